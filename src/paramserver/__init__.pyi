@@ -17,7 +17,7 @@ from paramserver.lab.simulation import Moment as Moment
 from paramserver.lab.simulation import SimulatedWorker as SimulatedWorker
 from paramserver.lab.simulation import simulate as simulate
 from paramserver.launch.local.cluster import LocalCluster as LocalCluster
-from paramserver.launch.local.ray_cluster import RayCluster as RayCluster
+from paramserver.launch.ray_cluster import RayCluster as RayCluster
 from paramserver.models.batches import Batch as Batch
 from paramserver.models.model import Model as Model
 from paramserver.server.controller.timeline import Span as Span

@@ -14,7 +14,8 @@ from typer.core import TyperGroup
 
 from paramserver.cli.dashboard_command import dashboard
 from paramserver.cli.key_command import key_app
-from paramserver.cli.local_commands import demo, run, serve, train, work
+from paramserver.cli.launch_command import launch
+from paramserver.cli.local_commands import demo, serve, train, work
 from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.plan_command import plan
 from paramserver.cli.server_commands import checkpoint, export, jobs, resume, set_policy, status, stop, watch
@@ -72,12 +73,15 @@ def _root(
 
 #: `serve` and `work` parse their arguments themselves.
 _FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
+#: The options of `launch` end at the file, so that a script can have the same ones.
+_SETTINGS: dict[object, dict[str, Any]] = {launch: {"allow_interspersed_args": False}}
+_SETTINGS |= dict.fromkeys((serve, work), _FORWARD_ARGUMENTS)
 
-# In the order of --help: to begin with, separate processes, a shared server, results, and clusters.
-for _command in (demo, train, serve, work, jobs, status, watch, dashboard, stop, resume):
-    app.command(context_settings=_FORWARD_ARGUMENTS if _command in (serve, work) else None)(_command)
+# In the order of --help: to begin with, separate processes, a shared server, and results.
+for _command in (demo, train, launch, serve, work, jobs, status, watch, dashboard, stop, resume):
+    app.command(context_settings=_SETTINGS.get(_command))(_command)
 app.command("set")(set_policy)
-for _other in (checkpoint, predict, evaluate, export, plan, run):
+for _other in (checkpoint, predict, evaluate, export, plan):
     app.command()(_other)
 app.add_typer(key_app, name="key")
 

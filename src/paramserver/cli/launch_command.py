@@ -1,154 +1,156 @@
-"""The command `launch`: runs several processes of a script that calls `paramserver.torch.join`."""
+"""The command `launch`: starts a server, one worker on each machine, and the client, for a script or a job file."""
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
-import shlex
 import sys
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from paramserver.cli.local_commands import report, train
+from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.launch.local.cluster import MOST_PROCESSES
-from paramserver.launch.ranks.rank import key_text
-from paramserver.launch.script import ranks
-from paramserver.launch.script.launcher import RESTARTS, Launcher
-from paramserver.launch.script.run_server import ADDRESS, listen_at, run_directory
-from paramserver.system.cores import usable_cores, visible_gpus
+from paramserver.launch.ranks.environment import find_group
+from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.wire.errors import RequestError, ScriptFailed
-from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, named_key, own_key, use_no_key
-from paramserver.wire.transport.address import DEFAULT_PORT, address_fault, addresses_of, is_loopback
-from paramserver.wire.transport.handshake import check_key
+from paramserver.wire.job.schema import Job
+from paramserver.wire.security.keys import RUN_VARIABLE, own_key, use_no_key
+from paramserver.wire.transport.address import address_fault
+
+if TYPE_CHECKING:
+    from paramserver.training.runs.launch import Launch
+
+_HANG_S = 1800.0
+
+
+def _option(metavar: str, text: str, default: str | bool = False) -> typer.models.OptionInfo:
+    option: typer.models.OptionInfo = typer.Option(metavar=metavar, help=text, show_default=default)
+    return option
 
 
 def launch(
-    script: Annotated[str, typer.Argument(metavar="SCRIPT", help="A Python file that calls paramserver.torch.join.")],
-    arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="ARGUMENTS", help="The arguments of the script.", show_default=False)
-    ] = None,
+    file: Annotated[str, typer.Argument(metavar="FILE", help="A script that calls join, or a job file (.toml).")],
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGUMENTS", help="Those of the script.")] = None,
     processes: Annotated[
-        str, typer.Option(metavar="N|auto", help="Number of processes. auto: one for each GPU, or else for each core.")
-    ] = "auto",
+        str, _option("N|auto", "Processes on each machine. auto: one for each GPU, or else for each core.", "auto")
+    ] = "",
+    hosts: Annotated[str, _option("A,B,…", "Compute on these machines, over ssh. localhost is this one.")] = "",
     server: Annotated[
-        str, typer.Option(metavar="ADDR", help="Add the processes to the run on this server.", show_default=False)
+        str, _option("ADDR", "Use this running server and its workers. With --processes, this machine computes too.")
     ] = "",
-    listen: Annotated[
-        str,
-        typer.Option(
-            metavar="HOST:PORT",
-            help="Where the server listens.",
-            show_default=f"all interfaces, on port {DEFAULT_PORT} if it is free",
-        ),
-    ] = "",
-    run: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="DIR",
-            help="Directory for the logs and the saved state.",
-            show_default="in runs/, named after the script and its arguments",
-        ),
-    ] = None,
-    threads: Annotated[
-        int, typer.Option(min=1, help="Threads of each process. The last bits of the result depend on this number.")
-    ] = 1,
-    restarts: Annotated[int, typer.Option(min=0, help="How often each killed process is started again.")] = RESTARTS,
-    module: Annotated[bool, typer.Option("-m", "--module", help="SCRIPT is a module, as with python -m.")] = False,
+    listen: Annotated[str, _option("HOST:PORT", "Where the server listens, so that machines can be added.")] = "",
+    run: Annotated[Path | None, _option("DIR", "Directory for logs and saved states.", "runs/ and the name")] = None,
+    name: Annotated[str, _option("TEXT", "The name of the job. Another name is another run.")] = "",
+    detach: Annotated[bool, typer.Option("--detach", help="With --server: submit the job and return.")] = False,
+    restarts: Annotated[int, typer.Option(min=0, help="How often a killed process is started again.")] = MAX_RESTARTS,
+    threads: Annotated[int, typer.Option(min=1, help="Scripts: threads of each process. The bits depend on it.")] = 1,
+    continue_from: Annotated[str, _option("RUN", "Scripts: continue from this earlier run, although it differs.")] = "",
+    hang_limit: Annotated[float, _option("SECONDS", "Scripts: restart a process that hangs so long.", True)] = _HANG_S,
+    module: Annotated[bool, typer.Option("-m", "--module", help="FILE is a module, as with python -m.")] = False,
+    server_per_machine: Annotated[
+        bool, typer.Option("--server-per-machine", help="Job files: divide the parameters over all machines.")
+    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Job files: print the result as JSON.")] = False,
     insecure: Annotated[bool, typer.Option("--insecure", help="Turn off encryption and the key.")] = False,
 ) -> None:
-    """Run your own PyTorch script in several processes.
+    """Run a script or a job file on this machine, on several, or on a running server.
 
-    Processes that are killed are restarted. Options come before the script. After an interruption, the same
-    command continues.
+    Options come before the file. Under srun, mpirun, torchrun or Kubernetes, all their processes train together.
+    Processes that are killed are restarted. After an interruption, the same command continues.
     """
-    count, arguments = _count(processes, threads), arguments or []
-    _check(script, module, server, listen)
-    _prefix_warnings()
+    from paramserver.client.script import script_job
+    from paramserver.training.runs.launch import Launch
+    from paramserver.training.runs.launched_run import launch_job
+    from paramserver.training.runs.launched_script import launch_script, submit_script
+
+    arguments, is_job_file = arguments or [], not module and file.endswith(".toml")
+    group = None if server else find_group(os.environ)
+    of_scripts = {"--threads": threads > 1, "--continue-from": continue_from, "--hang-limit": hang_limit != _HANG_S}
+    of_job_files = {"--server-per-machine": server_per_machine, "--json": as_json}
+    _check_file(file, module, arguments if is_job_file else [])
+    _refuse(of_scripts if is_job_file else of_job_files, f"is not for a {'job file' if is_job_file else 'script'}")
+    if server:
+        _refuse({"--listen": listen, "--hosts": hosts, "--server-per-machine": server_per_machine}, "excludes --server")
+        _refuse({"--processes": processes and is_job_file}, "adds no worker for a job file: use `paramserver work`")
+        _refuse({"--processes": processes and detach}, "excludes --detach, because the processes end with this command")
+    _refuse({"--detach": detach and not server}, "needs --server, because a run's own server ends with this command")
+    _refuse({"--hosts": hosts and group}, "cannot be used under another launcher, which has chosen the machines")
+    if listen and (fault := "host:port is expected" if listen.startswith("unix:") else address_fault(listen, 0)):
+        raise RequestError(f"cannot listen on {listen}: {fault}")
     if insecure:
         use_no_key()
-        _say("--insecure: anyone who can reach the server can read and change the model")
-    python_arguments = [*["-m"] * module, script, *arguments]
-    folder, key = run or run_directory(script, arguments), key_text(os.environ.get(RUN_VARIABLE, "").strip())
-    # srun has started this command on several machines.
-    group = None if server else ranks.find_group(os.environ)
-    if group is not None and group.rank:
-        server, key = ranks.find_server(group, folder, script)
-    elif group is not None:
-        key = ranks.key_for(script)
-    elif server and not server.startswith("@"):
-        check_key(addresses_of(server)[0])
-    launcher = Launcher(
-        [sys.executable, *python_arguments],
-        count,
-        folder,
-        server=server,
-        listen=listen or listen_at(DEFAULT_PORT if group is None else group.port, folder),
-        key=key,
-        threads=threads,
-        is_automatic=processes == "auto",
-        restarts=restarts,
-        name="" if group is None else group.name,
-    )
-    try:
-        with launcher:
-            if not server:
-                _say(f"to follow the run: paramserver watch --server @{folder / ADDRESS}")
-            if not server and group is not None:
-                ranks.announce(launcher, group, folder)
-            elif not server and not (listen and is_loopback(listen)):
-                _say_how_to_add(launcher.advertised, [*["--threads", str(threads)] * (threads > 1), *python_arguments])
-            launcher.wait(() if server or group is None else group.others)
-    except KeyboardInterrupt as error:
-        error.add_note("the other machines continue" if server else "the same command continues from the saved state")
-        raise
-    except ScriptFailed as error:
-        print(f"error: {error}", file=sys.stderr)
-        raise typer.Exit(error.status) from None
-    if not launcher.has_joined:
-        _say(f"{script} has not called paramserver.torch.join, so each process ran on its own")
-    elif not launcher.had_main and not server:
-        _say("at the end, the main process was on another machine; look there for the files that it has saved")
+        _say("--insecure: anyone who can reach the server can read and change the model, and run code on the workers")
+    folder, machines = run or _default_run(file, arguments, name), [*dict.fromkeys(filter(None, hosts.split(",")))]
+    plan = Launch(folder, group, machines, listen, _count(processes), restarts, server_per_machine, name)
+    if is_job_file and server:
+        train(Path(file), server=server, run=folder, name=name, detach=detach, as_json=as_json)
+    elif is_job_file:
+        with progress_on_stderr() as progress:
+            job, base = Job.from_toml(Path(file)), Path(file).parent.resolve()
+            result = launch_job(plan, job, base, progress, partial(_say_how_to_add, plan))
+        if result is not None:
+            report(result, as_json)
+    else:
+        # Mark this command's lines, which appear among those of the script.
+        logging.basicConfig(format="paramserver: %(message)s")
+        job = script_job(
+            file, arguments, module=module, threads=threads, continue_from=continue_from, hang_s=hang_limit
+        )
+        try:
+            if server:
+                submit_script(plan, job, server, bool(processes), detach)
+            else:
+                launch_script(plan, job, partial(_say_how_to_add, plan))
+        except ScriptFailed as error:
+            print(f"error: {error}", file=sys.stderr)
+            raise typer.Exit(error.status) from None
 
 
-def _count(processes: str, threads: int) -> int:
-    if processes == "auto":
-        return visible_gpus() or max(1, usable_cores() // threads)
+def _default_run(file: str, arguments: list[str], name: str) -> Path:
+    """Return `runs/NAME` for a file or a module, followed by a hash of the arguments and the name if there are any."""
+    suffix = f"-{hashlib.sha256(repr([arguments, name]).encode()).hexdigest()[:8]}" if arguments or name else ""
+    return Path("runs", Path(file).name.removesuffix(".py").removesuffix(".toml") + suffix)
+
+
+def _count(processes: str) -> int:
+    if processes in ("", "auto"):
+        return 0
     if not (processes.isdecimal() and 1 <= int(processes) <= MOST_PROCESSES):
         raise RequestError(f"--processes is {processes!r}, allowed are auto and 1 to {MOST_PROCESSES}")
     return int(processes)
 
 
-def _check(script: str, is_module: bool, server: str, listen: str) -> None:
-    if not is_module and not Path(script).exists():
-        hint = "; leave out the name of the interpreter" if Path(script).name.startswith("python") else ""
-        raise RequestError(f"there is no script {script!r}{hint}")
-    if server and listen:
-        raise RequestError("give either --server, to use a running server, or --listen, to start one")
-    if listen and (fault := "host:port is expected" if listen.startswith("unix:") else address_fault(listen, 0)):
-        raise RequestError(f"cannot listen on {listen}: {fault}")
+def _check_file(file: str, is_module: bool, surplus: list[str]) -> None:
+    if not is_module and not Path(file).exists():
+        hint = "; leave out the name of the interpreter" if Path(file).name.startswith("python") else ""
+        raise RequestError(f"there is no file {file!r}{hint}")
+    if surplus:
+        raise RequestError(f"a job file takes no arguments, but {surplus[0]!r} follows it: options come before it")
 
 
-def _say_how_to_add(address: str, arguments: list[str]) -> None:
-    command = ["paramserver", "launch", "--server", address, *arguments]
-    if own_key() is None:
-        _say(f"to add a machine, run there:\n  {shlex.join([*command[:2], '--insecure', *command[2:]])}")
+def _refuse(options: dict[str, object], why: str) -> None:
+    for option, is_given in options.items():
+        if is_given:
+            raise RequestError(f"{option} {why}")
+
+
+def _say_how_to_add(plan: Launch) -> None:
+    from paramserver.training.runs.launch import ADDRESS, KEY
+
+    _say(f"to follow the run: paramserver watch --server @{plan.run / ADDRESS}")
+    if not plan.is_open:
         return
-    # The key itself would end up in logs that others may read.
-    if os.environ.get(RUN_VARIABLE):
-        variable, where = RUN_VARIABLE, "the same as here"
-    elif named_key() is not None:
-        variable, where = RUN_VARIABLE, "in logs/server.address.key of the run directory"
+    command = f"paramserver work --accept-code --once --server {(plan.run / ADDRESS).read_text(encoding='utf-8')}"
+    if own_key() is None:
+        _say(f"to add a machine, run there:\n  {command} --insecure")
     else:
-        variable, where = KEY_VARIABLE, "what `paramserver key` prints here"
-    _say(f"to add a machine, run this there (KEY is {where}):\n  {variable}=KEY {shlex.join(command)}")
-
-
-def _prefix_warnings() -> None:
-    """Mark this command's lines, which appear among those of the script."""
-    handler = logging.StreamHandler()
-    handler.setFormatter(logging.Formatter("paramserver: %(message)s"))
-    logging.basicConfig(handlers=[handler])
+        # The key itself would end up in logs that others may read.
+        _say(f"to add a machine, run this there (KEY is in {plan.run / KEY}):\n  {RUN_VARIABLE}=KEY {command}")
 
 
 def _say(text: str) -> None:

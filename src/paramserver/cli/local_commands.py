@@ -1,9 +1,8 @@
-"""Commands that start processes on this machine: demo, train, run, serve and work."""
+"""Commands that start processes on this machine: demo, train, serve and work."""
 
 from __future__ import annotations
 
 import json
-import os
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from paramserver.cli.output import print_json, print_result, print_submitted
-from paramserver.cli.server_commands import AsJson, JobFile
+from paramserver.cli.server_commands import AsJson
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.system.signals import exit_now
 from paramserver.training.results.result import Result
@@ -138,7 +137,7 @@ def train(
         if detach and job is not None and server:
             submitted = submit(job, server, directory, name, servers, **settings)
             if isinstance(submitted, Result):
-                _print(submitted, as_json)
+                report(submitted, as_json)
             else:
                 print_submitted(submitted, server, directory, as_json)
             return
@@ -167,47 +166,10 @@ def train(
             if as_json and (written := directory / RESULT).exists():
                 print_json(json.loads(written.read_text(encoding="utf-8")))
             raise
-    _print(result, as_json)
+    report(result, as_json)
 
 
-def run(
-    job_file: JobFile,
-    directory: Annotated[
-        Path,
-        typer.Argument(
-            metavar="DIR",
-            help="Directory for the results, on a disk that all ranks see; empty, new, or of the run to continue.",
-        ),
-    ],
-    server_per_machine: Annotated[
-        bool,
-        typer.Option(
-            "--server-per-machine",
-            help="Divide the parameters over a server on every machine, so that no link carries more than the others.",
-        ),
-    ] = False,
-    as_json: AsJson = False,
-) -> None:
-    """Train a job under srun, mpirun, torchrun or Kubernetes.
-
-    Each process that they start is a rank.
-    Rank 0 runs the server and prints the result. The ranks of each machine share one worker, and end with the job.
-    The same command continues an interrupted run, also on fewer or more machines.
-    """
-    from paramserver.training.launcher import find_launch, run_first_rank, run_other_rank
-
-    launch = find_launch(os.environ)
-    job, base = Job.from_toml(job_file), job_file.parent.resolve()
-    job.check_without_sites("`paramserver run`")
-    if launch.rank:
-        run_other_rank(job, base, directory, launch, server_per_machine)
-        return
-    with progress_on_stderr() as progress:
-        result = run_first_rank(job, base, directory, launch, server_per_machine, progress)
-    _print(result, as_json)
-
-
-def _print(result: Result, as_json: bool) -> None:
+def report(result: Result, as_json: bool) -> None:
     """Print the result of a run. The exit status is 1 if the job was stopped."""
     if as_json:
         print_json(result.summary())

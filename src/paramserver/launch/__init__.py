@@ -1,1 +1,1 @@
-"""Starts servers, workers and scripts: on this machine, on Ray, or under a launcher such as `srun`."""
+"""Starts servers and workers: on this machine, over ssh, on Ray, or under a launcher such as `srun`."""

@@ -18,7 +18,7 @@ from paramserver.client.progress.advice import idle_advice
 from paramserver.client.progress.terminal import Progress
 from paramserver.dashboard.process import check_can_show, dashboard_of
 from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport
-from paramserver.launch.local.ray_cluster import RayCluster
+from paramserver.launch.ray_cluster import RayCluster
 from paramserver.models.embeddings import declared_tables
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions

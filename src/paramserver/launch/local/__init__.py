@@ -1,1 +1,1 @@
-"""Starts servers and workers as processes of this machine, or on Ray."""
+"""Starts servers and workers as processes of this machine."""

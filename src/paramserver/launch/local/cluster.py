@@ -2,34 +2,26 @@
 
 from __future__ import annotations
 
-import subprocess
-import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import Self
 
 from paramserver.client.connection.client import Client
+from paramserver.launch.local.processes import START_S, ServerProcess, stop_processes, wait_until
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.system.processes import LONGEST_START_S
 from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
 from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key
-from paramserver.wire.tensors.partitions import ALONE, Place
+from paramserver.wire.tensors.partitions import Place
 from paramserver.worker.session import TRANSPORTS
 
-#: How long a process may take to start.
-START_S = LONGEST_START_S
-#: Time between SIGTERM and SIGKILL.
-GRACE_S = 5.0
 #: Workers alternate between the transports auto and stream.
 MIXED = "mixed"
 
 #: Limit for the number of workers, and of servers.
 MOST_PROCESSES = 1024
-
-_POLL_S = 0.01
 
 
 def check_transport(transport: str) -> None:
@@ -57,18 +49,6 @@ def check_counts(workers: int, servers: int = 1) -> None:
             raise RequestError(f"{name} is {count}, allowed are up to {MOST_PROCESSES} on one machine")
 
 
-class Others(NamedTuple):
-    """How one server connects to workers and servers that other processes start, perhaps on other machines."""
-
-    #: Where the server listens for them, as `host:port`.
-    listen: str
-    #: The key that they have; empty if they use none.
-    key: str
-    place: Place = ALONE
-    #: The addresses of the followers, if this is their coordinator.
-    peers: Sequence[str] = ()
-
-
 class LocalCluster:
     """A context manager that runs a server and workers on this machine, and stops them at the end.
 
@@ -92,7 +72,7 @@ class LocalCluster:
         transport: how workers exchange tensors with the server: `shm` (shared memory), `stream` (TCP), `grpc`, or
             `auto`, which is shm if possible. With `mixed`, workers alternate between auto and stream.
         servers: number of server processes, which share the parameters. Jobs need the same `server.partitions`.
-        others: workers and servers that other processes start.
+        is_for_one_job: the server refuses a second job, and each worker is only the process for that job.
 
     Raises:
         RequestError: if the transport is unknown.
@@ -108,26 +88,20 @@ class LocalCluster:
         restarts: int = MAX_RESTARTS,
         transport: str = "auto",
         servers: int = 1,
-        others: Others | None = None,
+        is_for_one_job: bool = False,
     ) -> None:
         check_may_start("LocalCluster()")
         check_transport(transport)
-        self._transport = transport
-        self._partitions = servers
-        self._own_logs: TemporaryFolder | None = None
-        if logs is None:
-            self._own_logs = TemporaryFolder()
-            logs = self._own_logs.path
-        self._logs = logs
+        self._transport, self._partitions, self._is_for_one_job = transport, servers, is_for_one_job
+        self._cleanup = ExitStack()
+        self._logs = logs or self._cleanup.enter_context(TemporaryFolder())
         self._count, self._base, self._state = workers, base or Path.cwd(), state
-        self._others = others
         self._supervisor = Supervisor(self._logs / "supervisor.log", restarts)
         #: In descending order of their partitions, the coordinator last.
-        self._servers: list[LocalProcess] = []
-        self._addresses: list[str] = []
+        self._servers: list[ServerProcess] = []
         self._workers: list[LocalProcess] = []
         #: The only key that these processes accept.
-        self.key = new_key() if others is None else others.key
+        self.key = new_key()
         #: Address of the server, or of the coordinator; set on entry.
         self.address = ""
 
@@ -146,20 +120,21 @@ class LocalCluster:
         for partition in reversed(range(1, self._partitions)):
             peers.insert(0, self._wait_for(self._launch_server(partition)))
         coordinator = self._launch_server(0, peers)
-        if not peers and self._others is None:
+        if not peers:
             # Processes take about a second to start, so the workers do not wait for the server.
-            self._start_workers(f"@{self._address_file(coordinator.name)}")
+            self._start_workers(f"@{coordinator.address_file}")
             self.address = self._wait_for(coordinator)
         else:
             self.address = self._wait_for(coordinator)
             self._start_workers(",".join([self.address, *peers]))
 
     def _start_workers(self, servers: str) -> None:
+        module = "paramserver.worker.job_process" if self._is_for_one_job else "paramserver.worker"
         for number in range(self._count):
             name = f"worker-{number}"
             transport = ("auto", "stream")[number % 2] if self._transport == MIXED else self._transport
-            arguments = "--server", servers, "--name", name, "--transport", transport
-            self._workers.append(self._launch(name, "paramserver.worker", *arguments))
+            arguments = "--server", servers, "--name", name, "--transport", transport, "--base", str(self._base)
+            self._workers.append(LocalProcess(name, self._logs, module, *arguments, "--unrestricted", key=self.key))
 
     def __exit__(self, *_: object) -> None:
         self.stop()
@@ -172,12 +147,12 @@ class LocalCluster:
         Raises:
             JobFailed: if the server or all workers die.
         """
-        deadline = time.monotonic() + START_S
-        while time.monotonic() < deadline:
+
+        def have_joined() -> bool:
             self.check()
-            if len(client.status().workers) >= sum(map(self._supervisor.keep_running, self._workers)):
-                return
-            time.sleep(_POLL_S)
+            return len(client.status().workers) >= sum(map(self._supervisor.keep_running, self._workers))
+
+        wait_until(have_joined, timeout_s=START_S)
 
     def check(self) -> None:
         """Restart processes that have died. Call this often.
@@ -186,9 +161,7 @@ class LocalCluster:
             JobFailed: if the server or all workers have died too often.
         """
         for server in self._servers:
-            # Without a state directory a restarted server would not have the job.
-            if not server.alive and not (self._state and self._supervisor.keep_running(server)):
-                raise JobFailed(server.exit_report())
+            server.check(self._supervisor)
         usable = [self._supervisor.keep_running(worker) for worker in self._workers]
         if self._workers and not any(usable):
             raise JobFailed("\n".join(worker.exit_report() for worker in self._workers))
@@ -203,77 +176,25 @@ class LocalCluster:
 
         The coordinator stops before the other servers, because it needs them for its last snapshot.
         """
-        coordinator = self._servers[self._partitions - 1 :]
-        others = self._servers[: self._partitions - 1]
-        try:
-            for group in (self._workers, coordinator, others):
-                for member in group:
-                    member.process.terminate()
-                deadline = time.monotonic() + GRACE_S
-                for member in group:
-                    try:
-                        member.process.wait(max(0.0, deadline - time.monotonic()))
-                    except subprocess.TimeoutExpired:
-                        member.process.kill()
-        finally:
-            members = (*self._workers, *coordinator, *others)
-            for member in members:
-                member.process.kill()
-            for member in members:
-                member.process.wait()
-            for address in self._addresses:
-                use_key_for(address, "")
-            # Other workers keep the key while they wait for the next start.
-            if self._others is None:
-                for file in self._logs.glob(key_beside(self._address_file("server*")).name):
-                    file.unlink(missing_ok=True)
-            if self._own_logs is not None:
-                self._own_logs.remove()
+        with self._cleanup:
+            stop_processes(self._workers, self._servers[self._partitions - 1 :], self._servers[: self._partitions - 1])
 
-    def _address_file(self, name: str) -> Path:
-        return self._logs / f"{name}.address"
-
-    def _launch(self, name: str, module: str, *arguments: str) -> LocalProcess:
-        code = "--base", str(self._base), "--unrestricted"
-        return LocalProcess(name, self._logs, module, *arguments, *code, key=self.key)
-
-    def _launch_server(self, partition: int, peers: Sequence[str] = ()) -> LocalProcess:
+    def _launch_server(self, partition: int, peers: Sequence[str] = ()) -> ServerProcess:
         """Start a server. The coordinator gets the addresses of its `peers`."""
-        is_alone = self._partitions == 1
-        name = "server" if is_alone else f"server-{partition}"
-        listen, place = "127.0.0.1:0", Place(partition, self._partitions)
-        if self._others is not None:
-            listen, _, place, peers = self._others
-            name = f"server-{place.partition}" if place.partition else name
-        self._address_file(name).unlink(missing_ok=True)
+        name, state = "server", self._state
+        if self._partitions > 1:
+            name = f"server-{partition}"
+            state = state and state / name
+        key_file, place = key_beside(self._logs / f"{name}.address"), Place(partition, self._partitions)
         # Only other programs need the file. If the disk is full, the server says so.
-        if self.key and not (self._others and place.partition):
-            with suppress(OSError):
-                write_key(key_beside(self._address_file(name)), self.key, replace=True)
-        arguments = ["--listen", listen, "--address-file", str(self._address_file(name))]
-        if place != ALONE:
-            arguments += "--partition", f"{place.partition}/{place.partitions}"
-        if peers:
-            arguments += "--peers", ",".join(peers)
-        if self._state is not None:
-            arguments += "--state", str(self._state if is_alone else self._state / name)
-        self._servers.append(self._launch(name, "paramserver.launch.local.server", *arguments))
+        with suppress(OSError):
+            write_key(key_file, self.key, replace=True)
+            self._cleanup.callback(key_file.unlink, missing_ok=True)
+        options = state, self._base, place, peers, self._is_for_one_job and not partition
+        self._servers.append(ServerProcess(name, self._logs, self.key, "127.0.0.1:0", *options))
         return self._servers[-1]
 
-    def _wait_for(self, server: LocalProcess) -> str:
-        """Return the address of a server once it listens."""
-        file, deadline = self._address_file(server.name), time.monotonic() + START_S
-        while not file.exists():
-            if not server.alive:
-                raise JobFailed(server.exit_report())
-            if time.monotonic() > deadline:
-                raise JobFailed(f"{server.name} has not started within {START_S:g} s; see {self._logs}")
-            time.sleep(_POLL_S)
-        port = file.read_text(encoding="utf-8").strip().rpartition(":")[2]
-        # Workers and clients look for a restarted server at the same address.
-        _, listen, *others = server.arguments
-        server.arguments = ("--listen", f"{listen.rpartition(':')[0]}:{port}", *others)
-        address = f"127.0.0.1:{port}"
-        self._addresses.append(address)
-        use_key_for(address, self.key)
+    def _wait_for(self, server: ServerProcess) -> str:
+        use_key_for(address := server.wait_for_address(), self.key)
+        self._cleanup.callback(use_key_for, address, "")
         return address

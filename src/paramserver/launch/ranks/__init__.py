@@ -1,5 +1,5 @@
-"""Turns processes that a launcher or Ray has started (ranks) into one worker for each machine, and into servers.
+"""Turns processes that a launcher, ssh or Ray has started (ranks) into one worker for each machine, and into servers.
 
-Every `rank` reports what its machine offers to the `roster`, which runs with the coordinator, and gets its role back.
-`roles` decides who runs what. Under `paramserver run`, the reports travel through the `rendezvous`; on Ray, as calls.
+Every `rank` reports what its machine offers through the `rendezvous` to the `roster`, and gets its role back. `roles`
+decides who runs what. The `leader` holds the roster, and runs the coordinator.
 """

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from paramserver.wire.errors import RequestError
+from paramserver.wire.security.keys import FILE_VARIABLE, KEY_VARIABLE, RUN_VARIABLE
+from paramserver.wire.transport.address import DEFAULT_PORT, address_fault, join_address
 
 #: Each launcher's environment variables for the rank and the world size; "" if it has none. The first match wins: if a
 #: Slurm batch script calls `mpirun`, both set their variables, but it is `mpirun` that starts the ranks.
@@ -18,6 +20,19 @@ _LAUNCHERS = (
     # Kubernetes indexed jobs.
     ("JOB_COMPLETION_INDEX", ""),
 )
+
+
+class Group(NamedTuple):
+    """This process and the others that were started with it."""
+
+    #: Counted from 0. Rank 0 is the leader.
+    rank: int = 0
+    #: Number of ranks; 0 if it is unknown.
+    world_size: int = 1
+    is_on_one_machine: bool = True
+    #: The addresses of the server and of the rendezvous; empty if the ranks find them through the run directory.
+    server: str = ""
+    rendezvous: str = ""
 
 
 class GivenRank(NamedTuple):
@@ -40,6 +55,31 @@ def find_rank(environment: Mapping[str, str]) -> GivenRank | None:
         if rank in environment:
             return GivenRank(number_in(environment, rank), number_in(environment, world_size), (rank, world_size))
     return None
+
+
+def find_group(environment: Mapping[str, str]) -> Group | None:
+    """Return the group of this process; None if it was started alone.
+
+    Raises:
+        RequestError: if a variable is malformed.
+    """
+    given = find_rank(environment)
+    # A batch script of Slurm has a rank, but runs only once.
+    if given is None or ("SLURM_PROCID" in given.variables and not given.world_size):
+        return None
+    if environment.get("LOCAL_WORLD_SIZE") == str(given.world_size):
+        return Group(given.rank, given.world_size)
+    host = environment.get("MASTER_ADDR")
+    # With MASTER_ADDR alone, the ranks share a disk. Fixed ports would keep two runs from sharing a machine.
+    if not host or not any(map(environment.get, ("MASTER_PORT", RUN_VARIABLE, KEY_VARIABLE, FILE_VARIABLE))):
+        return Group(given.rank, given.world_size, given.world_size == 1)
+    port = number_in(environment, "MASTER_PORT") or DEFAULT_PORT
+    # torchrun uses MASTER_PORT itself.
+    is_taken = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    server, rendezvous = join_address(host, port + is_taken), join_address(host, port + 2)
+    if fault := address_fault(rendezvous):
+        raise RequestError(f"MASTER_ADDR and MASTER_PORT + 2 give the address {rendezvous!r}: {fault}")
+    return Group(given.rank, given.world_size, False, server, rendezvous)
 
 
 def number_in(environment: Mapping[str, str], name: str) -> int:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import socket
-import subprocess
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import Self
 
-from paramserver.launch.local.cluster import GRACE_S, LocalCluster, Others
-from paramserver.launch.ranks.roles import Member, Role, WorkerPlan
+from paramserver.launch.local.processes import GRACE_S, ServerProcess, stop_processes, wait_until
+from paramserver.launch.ranks.rendezvous import Answer, Locate, Reporter
+from paramserver.launch.ranks.roles import Member, WorkerPlan
 from paramserver.launch.ranks.roster import SILENT_S
 from paramserver.system.cores import (
     automatic_processes,
@@ -23,11 +23,15 @@ from paramserver.system.cores import (
     reachable_cores,
 )
 from paramserver.system.linux.namespaces import boot_id, namespace
+from paramserver.system.new_files import atomically
 from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.interfaces import any_host
+
+#: The folder for the state directories of servers, if the ranks do not share the run directory.
+SERVERS = "servers"
 
 #: Interval between reports: normally, and while the servers start.
 REPORT_S, _STARTING_S = 0.5, 0.1
@@ -36,18 +40,8 @@ REPORT_S, _STARTING_S = 0.5, 0.1
 _MANY_RANKS = 50
 
 
-class Answer(NamedTuple):
-    """The answer to a report."""
-
-    role: Role
-    #: The IP address at which this rank reaches the coordinator's machine.
-    coordinator: str
-    #: The IP address of this rank's machine on the same network.
-    host: str
-
-
-def describe(rank: int) -> Member:
-    """Return what this process can offer as a rank."""
+def describe(rank: int, processes: int = 0, folder: Path | None = None) -> Member:
+    """Return what this process can offer as a rank. It needs the run directory `folder` only to offer a server."""
     gpus = tuple(listed_gpus() or ())
     # A model that was given several GPUs may use all of them, so only single GPUs are pooled.
     container = namespace("mnt"), reachable_cores(), gpu_devices(), gpus if len(gpus) > 1 else len(gpus)
@@ -58,7 +52,18 @@ def describe(rank: int) -> Member:
         cores=tuple(bound_cores()),
         gpus=gpus,
         capacity=automatic_processes(),
+        processes=processes,
+        disk=disk_of(folder) if folder else "",
     )
+
+
+def disk_of(folder: Path) -> str:
+    """Return a random name that is kept in a run directory. It shows which ranks share the directory."""
+    file = folder / SERVERS / "disk"
+    file.parent.mkdir(mode=0o700, exist_ok=True)
+    with atomically(file, replace=False) as new:
+        new.write(os.urandom(16).hex().encode())
+    return file.read_text(encoding="utf-8")
 
 
 def worker_name(rank: int) -> str:
@@ -71,33 +76,25 @@ class Rank:
 
     Args:
         member: what it reports.
-        report: sends a report; returns None if there is no answer.
+        locate: finds the leader.
         folder: the run directory, which has a folder `logs`.
         base: directory for relative paths of jobs.
-        key: the key of the run, or `@FILE`; empty if there is none.
         world_size: the number of ranks; 0 if it is unknown.
         restarts: maximum number of restarts of each process.
     """
 
     def __init__(
-        self,
-        member: Member,
-        report: Callable[[Member], Answer | None],
-        folder: Path,
-        base: Path,
-        key: str,
-        world_size: int,
-        restarts: int = MAX_RESTARTS,
+        self, member: Member, locate: Locate, folder: Path, base: Path, world_size: int, restarts: int = MAX_RESTARTS
     ) -> None:
-        self._member, self._report = member, report
-        self._folder, self._logs, self._base, self._key = folder, folder / "logs", base, key
+        self._member, self._report = member, Reporter(locate)
+        self._folder, self._logs, self._base = folder, folder / "logs", base
         self._slowdown = min(max(world_size / _MANY_RANKS, 1), 10)
         self._restarts = restarts
         self._supervisor = Supervisor(self._logs / f"supervisor-{member.rank}.log", restarts)
-        self._worker: LocalProcess | None = None
-        #: What the worker was started with.
-        self._started_with: tuple[WorkerPlan | None, str] = None, ""
-        self._followers: list[LocalCluster] = []
+        #: At most one, and what it was started with.
+        self._workers: list[LocalProcess] = []
+        self._started_with: object = None
+        self._followers: list[ServerProcess] = []
         #: The last answer; None before the first.
         self.answer: Answer | None = None
         self._answered_at = time.monotonic()
@@ -110,12 +107,13 @@ class Rank:
         threading.Thread(target=self._keep_reporting, name="rank", daemon=True).start()
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._is_closed.set()
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         with ExitStack() as stack:
-            stack.callback(self._stop_followers)
-            # Killed, because a worker that is loading a model may not react to SIGTERM.
-            self._stop_worker(0)
+            stack.callback(stop_processes, self._workers, self._followers)
+            stack.callback(self._is_closed.set)
+            if isinstance(error, KeyboardInterrupt) and self._followers:
+                # If the leader is interrupted too, it needs all servers for its last snapshot.
+                wait_until(lambda: self.is_alone, timeout_s=GRACE_S)
 
     @property
     def silent_s(self) -> float:
@@ -126,11 +124,6 @@ class Rank:
     def is_over(self) -> bool:
         """Whether the roster has said that the run is over."""
         return self.answer is not None and self.answer.role.is_over
-
-    @property
-    def has_followers(self) -> bool:
-        """Whether this rank runs a server."""
-        return bool(self._followers)
 
     def _keep_reporting(self) -> None:
         try:
@@ -150,7 +143,6 @@ class Rank:
 
         Raises:
             JobFailed: if a server does not start, or a process has died too often.
-            ParamserverError: if `report` has raised it.
         """
         if self._error is not None:
             raise self._error
@@ -163,58 +155,37 @@ class Rank:
         # A rank that is cut off must release its state directories, which other ranks may get.
         wanted = role.followers if self.silent_s < SILENT_S else {}
         if role.attempt != self._member.attempt or wanted.keys() != self._member.followers.keys():
-            self._stop_followers()
+            stop_processes(self._followers)
+            self._followers = []
             addresses = {number: self._start_follower(number, state, answer) for number, state in wanted.items()}
             self._member = self._member.model_copy(update={"attempt": role.attempt, "followers": addresses})
         for follower in self._followers:
-            follower.check()
+            follower.check(self._supervisor)
 
     def _start_follower(self, partition: int, state: str, answer: Answer) -> str:
-        others = Others(join_address(any_host(), 0), key_text(self._key), Place(partition, answer.role.partitions))
-        folder = self._folder / state if state else None
-        follower = LocalCluster(0, self._logs, self._base, folder, self._restarts, others=others)
-        self._followers.append(follower.__enter__())
-        return join_address(answer.host, split_address(follower.address)[1])
-
-    def _stop_followers(self) -> None:
-        while self._followers:
-            self._followers.pop().stop()
+        name, place = f"server-{partition}", Place(partition, answer.role.partitions)
+        listen, folder = join_address(any_host(), 0), self._folder / state if state else None
+        self._followers.append(ServerProcess(name, self._logs, answer.key, listen, folder, self._base, place))
+        return join_address(answer.host, split_address(self._followers[-1].wait_for_address())[1])
 
     def _keep_worker(self, answer: Answer) -> None:
         role = answer.role
         servers = ",".join([join_address(answer.coordinator, role.port), *role.peers])
-        if role.port and (role.worker, servers) != self._started_with:
-            self._stop_worker(GRACE_S)
-            self._started_with = role.worker, servers
-            if role.worker is not None:
-                self._worker = self._start_worker(role.worker, servers)
-        if self._worker is not None and not self._supervisor.keep_running(self._worker):
-            raise JobFailed(self._worker.exit_report())
+        if role.port and (role.worker, servers, answer.key) != self._started_with:
+            stop_processes(self._workers)
+            self._started_with = role.worker, servers, answer.key
+            self._workers = [] if role.worker is None else [self._start_worker(role.worker, servers, answer.key)]
+        for worker in self._workers:
+            if not self._supervisor.keep_running(worker):
+                raise JobFailed(worker.exit_report())
 
-    def _start_worker(self, plan: WorkerPlan, servers: str) -> LocalProcess:
+    def _start_worker(self, plan: WorkerPlan, servers: str, key: str) -> LocalProcess:
         name = worker_name(self._member.rank)
-        options = ["--server", servers, "--name", name, "--base", str(self._base), "--unrestricted"]
-        if plan.processes > 1:
-            options += "--processes", str(plan.processes)
+        options = ["--server", servers, "--name", name, "--restarts", str(self._restarts)]
+        options += "--processes", "auto" if plan.is_automatic else str(plan.processes)
+        # Only the user who has started the run has its key.
+        options += "--base", str(self._base), "--unrestricted", "--accept-code"
         # The worker inherits the cores of this thread.
         bind_to_cores(plan.cores)
         gpus = {"CUDA_VISIBLE_DEVICES": ",".join(plan.gpus)} if plan.gpus else {}
-        return LocalProcess(name, self._logs, "paramserver.worker", *options, key=self._key, environment=gpus)
-
-    def _stop_worker(self, grace_s: float) -> None:
-        worker, self._worker = self._worker, None
-        if worker is not None:
-            try:
-                worker.process.terminate()
-                with suppress(subprocess.TimeoutExpired):
-                    worker.process.wait(grace_s)
-            finally:
-                worker.process.kill()
-                worker.process.wait()
-
-
-def key_text(key: str) -> str:
-    """Return a key that may be given as `@FILE`; empty if the file is missing."""
-    with suppress(OSError):
-        return Path(key[1:]).read_text(encoding="ascii").strip() if key.startswith("@") else key
-    return ""
+        return LocalProcess(name, self._logs, "paramserver.worker", *options, key=key, environment=gpus)

@@ -1,4 +1,4 @@
-"""Carries the reports of ranks to the roster of rank 0, over gRPC with the key of the run.
+"""Carries the reports of ranks to the roster of their leader, over gRPC with the key of the run.
 
 All ranks of a run run the same program, so the messages are JSON and not part of the protocol.
 """
@@ -9,18 +9,17 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 
-from paramserver.launch.ranks.rank import Answer, key_text
 from paramserver.launch.ranks.roles import Member, Role
 from paramserver.launch.ranks.roster import Roster
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.grpc_channels import add_port, open_channel
-from paramserver.wire.transport.interfaces import any_host, host_towards
+from paramserver.wire.transport.interfaces import host_towards
 
 _SERVICE, _METHOD = "paramserver.Rendezvous", "Report"
 
@@ -28,9 +27,25 @@ _SERVICE, _METHOD = "paramserver.Rendezvous", "Report"
 _ANSWER_S = 5.0
 
 
+#: Returns the addresses at which the leader may be, the best first, and the key of the run. The key also distinguishes
+#: the leader from other programs at an address.
+Locate = Callable[[], tuple[Sequence[str], str]]
+
+
+class Answer(NamedTuple):
+    """The answer to a report."""
+
+    role: Role
+    #: The IP address at which this rank reaches the coordinator's machine.
+    coordinator: str
+    #: The IP address of this rank's machine on the same network.
+    host: str
+    key: str
+
+
 @contextmanager
-def serve(roster: Roster, port: int, key: str) -> Iterator[int]:
-    """Answer reports on all interfaces until the block ends. Yield the port; 0 selects a free one.
+def serve(roster: Roster, listen: str, key: str) -> Iterator[int]:
+    """Answer reports at `listen` until the block ends. Yield the port; 0 selects a free one.
 
     Raises:
         RequestError: if the port is in use.
@@ -39,7 +54,6 @@ def serve(roster: Roster, port: int, key: str) -> Iterator[int]:
     def report(request: bytes, _context: object) -> bytes:
         return roster.report(Member.model_validate_json(request)).model_dump_json().encode()
 
-    listen = join_address(any_host(), port)
     handler = grpc.method_handlers_generic_handler(_SERVICE, {_METHOD: grpc.unary_unary_rpc_method_handler(report)})
     with ThreadPoolExecutor(1, "rendezvous") as thread, ExitStack() as stack:
         server = grpc.server(thread, [handler], options=[("grpc.so_reuseport", 0)])
@@ -49,7 +63,8 @@ def serve(roster: Roster, port: int, key: str) -> Iterator[int]:
             bound = add_port(server, listen, key_of=listen)
         except RuntimeError:
             raise RequestError(
-                f"rank 0 cannot listen for the other ranks on port {port}, which is in use: choose another MASTER_PORT"
+                f"cannot listen for the other ranks on {listen}: the address is in use or not this machine's. Choose "
+                "another MASTER_PORT or --listen"
             ) from None
         server.start()
         stack.callback(lambda: server.stop(_ANSWER_S).wait())
@@ -57,15 +72,10 @@ def serve(roster: Roster, port: int, key: str) -> Iterator[int]:
 
 
 class Reporter:
-    """Sends the reports of one rank. It tries all addresses of rank 0, and keeps the first one that works.
+    """Sends the reports of one rank. It tries all addresses of the leader, and keeps the first one that works."""
 
-    Args:
-        locate: returns the addresses at which rank 0 may be, the best first.
-        key: the key of the run, or `@FILE`. It also distinguishes rank 0 from other programs at an address.
-    """
-
-    def __init__(self, locate: Callable[[], Sequence[str]], key: str) -> None:
-        self._locate, self._key = locate, key
+    def __init__(self, locate: Locate) -> None:
+        self._locate, self._key = locate, ""
         #: The address that answered the last report, and the channel to it.
         self._found: tuple[str, grpc.Channel] | None = None
 
@@ -81,7 +91,7 @@ class Reporter:
             for address, call in calls.items():
                 with suppress(grpc.RpcError, OSError):
                     role, (host, port) = Role.model_validate_json(call.result()), split_address(address)
-                    answer = Answer(role, host, host_towards(host, port))
+                    answer = Answer(role, host, host_towards(host, port), self._key)
                     self._found = address, channels.pop(address)
                     return answer
             return None
@@ -90,12 +100,10 @@ class Reporter:
                 channel.close()
 
     def _open_all(self) -> dict[str, grpc.Channel]:
-        key = key_text(self._key)
-        if self._key and not key:
-            return {}
+        names, self._key = self._locate()
         channels = {}
-        for address in dict.fromkeys(each for name in self._locate() for each in _resolved(name)):
-            use_key_for(address, key)
+        for address in dict.fromkeys(each for name in names for each in _resolved(name)):
+            use_key_for(address, self._key)
             # Otherwise a new channel could inherit the backoff of an earlier one.
             channels[address] = open_channel(address, [("grpc.use_local_subchannel_pool", 1)])
         return channels

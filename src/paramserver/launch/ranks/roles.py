@@ -21,6 +21,8 @@ class Member(BaseModel, frozen=True):
     gpus: tuple[str, ...] = ()
     #: The number of computing processes that it wants if it is the only rank of its machine.
     capacity: int = 1
+    #: The number of computing processes that it was told to run; 0 if that is left open.
+    processes: int = 0
     #: Equal for ranks that see the same run directory.
     disk: str = ""
     #: The last `Role.attempt` that it has acted on.
@@ -35,6 +37,8 @@ class WorkerPlan(BaseModel, frozen=True):
     processes: int
     cores: tuple[int, ...]
     gpus: tuple[str, ...]
+    #: Whether the worker may choose the number of processes itself, because it has its machine to itself.
+    is_automatic: bool = False
 
 
 class Role(BaseModel, frozen=True):
@@ -58,7 +62,7 @@ class Role(BaseModel, frozen=True):
 def plan_workers(members: Iterable[Member], shards: int | None) -> dict[int, WorkerPlan]:
     """Return one worker for each container, keyed by the rank that runs it.
 
-    A worker has a computing process for each of its ranks, or the capacity of a rank that is alone on its machine. All
+    Unless a rank names a number, it adds one computing process, or its capacity if it is alone on its machine. All
     workers together have no more processes than there are shards, but each has at least one, so that it can take over.
     """
     groups: dict[tuple[str, str], list[Member]] = {}
@@ -66,13 +70,17 @@ def plan_workers(members: Iterable[Member], shards: int | None) -> dict[int, Wor
     for member in sorted(members, key=lambda each: each.rank):
         groups.setdefault((member.machine, member.container), []).append(member)
         ranks[member.machine] += 1
-    wanted = [group[0].capacity if ranks[machine] == 1 else len(group) for (machine, _), group in groups.items()]
+    wanted = [
+        sum(member.processes or (member.capacity if ranks[member.machine] == 1 else 1) for member in group)
+        for group in groups.values()
+    ]
     return {
         # The last rank, so that the worker and the data that it has read can outlive rank 0.
         group[-1].rank: WorkerPlan(
             processes=processes,
             cores=tuple(sorted({core for member in group for core in member.cores})),
             gpus=tuple(dict.fromkeys(gpu for member in group for gpu in member.gpus)),
+            is_automatic=shards is None and ranks[group[0].machine] == 1 and not group[0].processes,
         )
         for group, processes in zip(groups.values(), _limited(wanted, shards or sum(wanted)), strict=True)
     }

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 
+from paramserver.launch.local.processes import wait_until
 from paramserver.launch.ranks.roles import Member, Role, WorkerPlan, plan_workers
 
 #: A rank that has not reported for this long counts as lost.
 SILENT_S = 15.0
-
-_POLL_S = 0.02
 
 
 class ServerLost(Exception):
@@ -37,8 +37,8 @@ class Roster:
         self._shards: int | None = None
         #: None if it has to be computed again.
         self._workers: dict[int, WorkerPlan] | None = None
-        #: Ranks that were told that the run is over.
-        self._told: set[int] = set()
+        #: When each rank last reported, or -∞ if it was told that the run is over.
+        self._heard_at: dict[int, float] = {}
 
     def report(self, member: Member) -> Role:
         """Note that a rank is alive, and return its role."""
@@ -47,8 +47,7 @@ class Roster:
             self._reports[member.rank] = member, time.monotonic()
             if member != before:
                 self._workers = None
-            if self._common.is_over:
-                self._told.add(member.rank)
+            self._heard_at[member.rank] = -math.inf if self._common.is_over else time.monotonic()
             followers = {number: state for number, (rank, state) in self._followers.items() if rank == member.rank}
             worker = self._planned().get(member.rank) if self._common.port else None
             return self._common.model_copy(update={"followers": followers, "worker": worker})
@@ -61,13 +60,6 @@ class Roster:
                 del self._reports[rank]
                 self._workers = None
             return {rank: member for rank, (member, _) in self._reports.items()}
-
-    def forget(self, machines: Container[str]) -> None:
-        """Forget the ranks of machines that are known to be lost."""
-        with self._lock:
-            for rank in [rank for rank, (member, _) in self._reports.items() if member.machine in machines]:
-                del self._reports[rank]
-                self._workers = None
 
     def workers(self) -> list[int]:
         """Return the ranks that run a worker."""
@@ -128,23 +120,10 @@ class Roster:
         with self._lock:
             self._update(is_over=True, failure=failure)
 
-    def has_told(self, ranks: Sequence[int]) -> bool:
-        """Return whether these ranks know that the run is over."""
+    def heard_at(self) -> dict[int, float]:
+        """Return the time of the last report of every rank that has ever reported; -∞ if it knows of the end."""
         with self._lock:
-            return self._told.issuperset(ranks)
+            return dict(self._heard_at)
 
     def _update(self, **fields: object) -> None:
         self._common = self._common.model_copy(update=fields)
-
-
-def wait_until(
-    is_done: Callable[[], bool], check: Callable[[], None] = lambda: None, timeout_s: float = float("inf")
-) -> bool:
-    """Wait until `is_done` returns True, and return whether it did in time. `check` may raise to stop waiting."""
-    deadline = time.monotonic() + timeout_s
-    while not is_done():
-        if time.monotonic() > deadline:
-            return False
-        check()
-        time.sleep(_POLL_S)
-    return True

@@ -24,9 +24,6 @@ DATA_FOLDER = "data"
 #: The state directory of the run's own server, or the copy of a running server's snapshot.
 STATE = "state"
 
-#: The state directories of the servers of `paramserver run`, if its ranks do not share the run directory.
-SERVERS = "servers"
-
 HISTORY = "history.jsonl"
 
 #: Which worker computed which step, for trace viewers.
@@ -36,9 +33,6 @@ LOGS = "logs"
 
 #: Locked by the process that trains the run. NFS locks files, but not directories.
 LOCK = "lock"
-
-#: The error of rank 0 of `paramserver run`, if it failed.
-FAILURE = f"{LOGS}/failure.txt"
 
 #: With less free space than this, a disk counts as full: a process may not even start.
 _FULL_BYTES = 1 << 16
@@ -111,6 +105,13 @@ def new_run(job: Job) -> Iterator[Path]:
         yield path
     finally:
         remove_empty(made)
+
+
+def read_text(file: Path) -> str:
+    """Return the content of a file; empty if it cannot be read."""
+    with suppress(OSError, ValueError):
+        return file.read_text(encoding="utf-8")
+    return ""
 
 
 def result_entry(run: Path, key: str) -> Any:

@@ -15,6 +15,7 @@ from typing import Any, BinaryIO
 from numpy.typing import NDArray
 
 from paramserver.client.connection.client import Point, Validation, new_job_id
+from paramserver.launch.ranks.rank import SERVERS
 from paramserver.models.loading.session_objects import PREFIX, SUFFIX
 from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.storage.run_state import repair_state, stored_jobs
@@ -28,11 +29,11 @@ from paramserver.training.directory.files import (
     LOCK,
     LOGS,
     RESULT,
-    SERVERS,
     STATE,
     TRACE,
     job_text,
     missing_folders,
+    read_text,
     remove_empty,
     result_entry,
     writing,
@@ -51,7 +52,7 @@ LOCK_WAIT_S = 8.0
 #: What a run writes. Everything else in its directory belongs to the user.
 _FILES = frozenset((JOB, ORIGIN, DATA, SCALING, THETA, "theta.npz", HISTORY, TRACE, RESULT))
 _CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
-_LOG_FILES = re.compile(r"(server|worker|supervisor)(-\d+)?\.(log|address|address\.key)|failure\.txt")
+_LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|failure\.txt")
 #: A file that a killed process was writing, see `new_files.atomically`.
 _PARTIAL_FILES = re.compile(rf"\.({'|'.join(map(re.escape, _FILES))})\.[0-9a-f]{{16}}")
 
@@ -145,6 +146,11 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         return bool(stored_jobs(self.state))
 
     @property
+    def has_script(self) -> bool:
+        """Whether this is the run of a script."""
+        return '\n  "script": {' in read_text(self.path / JOB)
+
+    @property
     def is_on_server(self) -> bool:
         """Whether the last attempt submitted the job to a running server."""
         return self.origin is not None and self.origin.workers is None and self.was_submitted
@@ -153,7 +159,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     def has_work(self) -> bool:
         """Whether replacing the run could lose training progress, here or on a running server."""
         status = result_entry(self.path, "status")
-        return self.has_trained or status == "done" or (self.is_on_server and status != "failed")
+        return self.has_trained or self.has_script or status == "done" or (self.is_on_server and status != "failed")
 
     @property
     def can_be_resumed(self) -> bool:
@@ -185,6 +191,17 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             write_text(self.path / JOB, text)
             write_origin(self.path, self.origin, text)
             self._remove_files(_CODE_FILES, but_named_in=text)
+
+    def restore(self, job: Job) -> None:
+        """Create the directory again after its files were deleted during an attempt."""
+        assert self.origin is not None
+        with writing(self.path):
+            for folder in (self.path, self.logs, self.state):
+                make_private(folder)
+            if not (self.path / LOCK).exists():
+                self._lock.close()
+                self._lock = _lock(self.path, 0.0)
+        self.begin(job, Path(self.origin.base), self.origin.workers)
 
     def record_trained_digests(self, digests: Mapping[str, str]) -> None:
         """Record the digests of the objects after training, so that the same objects can continue the run."""

@@ -192,7 +192,7 @@ class TrainingRun:
         state = self._prepare(self._job, workers)
         logs, servers = self.directory.logs, self._job.server.partitions
         with self._naming_full_disk():
-            cluster = LocalCluster(workers, logs, self._access.base, state, restarts, transport, servers)
+            cluster = LocalCluster(workers, logs, self._access.base, state, restarts, transport, servers, True)
             with cluster, Client(cluster.address, START_S, cluster.check) as client:
                 if on_start is not None:
                     on_start(cluster)

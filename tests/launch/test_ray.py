@@ -75,7 +75,7 @@ def nodes(code: Path) -> Iterator[dict[str, Callable[[], None]]]:
                 node = cluster.add_node(node_ip_address=address, num_cpus=3, **small)
                 found[address] = partial(cluster.remove_node, node, allow_graceful=False)
             # A killed process leaves its temporary files.
-            variables = {"TMPDIR": folder, "GATE": str(code), "PYTHONPATH": str(Path(__file__).parents[3])}
+            variables = {"TMPDIR": folder, "GATE": str(code), "PYTHONPATH": str(Path(__file__).parents[2])}
             runtime = {"working_dir": str(code), "env_vars": variables}
             ray.init(address=cluster.address, runtime_env=runtime)
             yield found

@@ -1,0 +1,217 @@
+"""The leader of a run: keeps its server running, and tells the ranks which workers and further servers to run."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import math
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Self
+
+from paramserver.client.connection.client import Client
+from paramserver.launch.local.processes import START_S, ServerProcess, local_host, stop_processes, wait_until
+from paramserver.launch.ranks import rendezvous
+from paramserver.launch.ranks.rank import SERVERS, disk_of, worker_name
+from paramserver.launch.ranks.roles import Member, plan_followers
+from paramserver.launch.ranks.roster import SILENT_S, Roster, ServerLost
+from paramserver.server.storage.state_directory import folders_of
+from paramserver.system.supervisor import MAX_RESTARTS, Supervisor
+from paramserver.wire.errors import JobFailed
+from paramserver.wire.security.keys import use_key_for
+from paramserver.wire.tensors.partitions import Place
+from paramserver.wire.transport.address import join_address, split_address
+from paramserver.wire.transport.interfaces import own_hosts
+
+log = logging.getLogger(__name__)
+
+#: At the end, the leader waits for a machine that has fallen silent until it has been silent for this long.
+LINGER_S = 60.0
+
+#: At the end, the leader waits this long for ranks that have never reported.
+_LATE_S = 5.0
+
+#: A message names at most this many ranks.
+_MOST_NAMED = 8
+
+
+class Leader:
+    """A context manager for the server of a run. Call `start`, then `open`, and then `check` often, all in one thread.
+
+    Args:
+        folder: the run directory, which has a folder `logs`.
+        key: the key of the run.
+        listen: where the server listens.
+        base: the directory from which the servers load methods; None: they load no code.
+        world_size: the number of ranks to wait for.
+        restarts: maximum number of restarts of the server.
+    """
+
+    def __init__(
+        self, folder: Path, key: str, listen: str, base: Path | None, world_size: int = 0, restarts: int = MAX_RESTARTS
+    ) -> None:
+        self._folder, self.key, self._listen, self._base = folder, key, listen, base
+        self._world_size, self.roster = world_size, Roster()
+        self._supervisor = Supervisor(folder / "logs/supervisor.log", restarts)
+        #: Is closed after the server has stopped, which needs its followers for its last snapshot.
+        self.stack = ExitStack()
+        #: `check` calls these too.
+        self.checks: list[Callable[[], None]] = []
+        #: What a rank needs in order to take part, for messages.
+        self.remedy = ""
+        #: The server; None until `start`. This machine reaches it at `address`.
+        self.server: ServerProcess | None = None
+        self.address = ""
+        #: The number of servers, and whether all of them keep their state in the `state` of this run directory.
+        self.partitions, self.shares_disk = 1, True
+        self._machine = self._disk = ""
+        self._has_state, self._is_for_one_job = True, True
+        self._shards: int | None = None
+        #: Ranks whose absence was logged.
+        self._missed: set[int] = set()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self.stack:
+            self.stop_server()
+
+    def listen_for_ranks(self, port: int = 0) -> list[str]:
+        """Answer the reports of ranks from now on. Return the addresses at which they can try, the best first.
+
+        A host name is not enough: it often resolves to an address that other machines cannot reach.
+        """
+        host = split_address(self._listen)[0]
+        port = self.stack.enter_context(rendezvous.serve(self.roster, join_address(host, port), self.key))
+        others = [os.environ.get("MASTER_ADDR", ""), *own_hosts()] if host != local_host(host) else []
+        return [join_address(each, port) for each in (*others, local_host(host)) if each]
+
+    def divide(self, machine: str, patience_s: float) -> None:
+        """Wait for the ranks, and plan a server on each of their machines. `machine` is this one, see `Member`."""
+        self._wait_for_ranks(patience_s)
+        self._machine, self._disk = machine, disk_of(self._folder)
+        followers = plan_followers(self.roster.members().values(), machine)
+        self.partitions = 1 + len(followers)
+        self.shares_disk = all(each.disk == self._disk for each in followers)
+
+    def start(self, has_state: bool = True, is_for_one_job: bool = True) -> None:
+        """Start the servers.
+
+        Raises:
+            JobFailed: if one does not start.
+        """
+        self._has_state, self._is_for_one_job = has_state, is_for_one_job
+        while True:
+            with suppress(ServerLost):
+                return self._start()
+
+    def _start(self) -> None:
+        self.roster.begin(self._check_others)
+        members = self.roster.members().values()
+        usable: list[Member] = [each for each in members if each.disk == self._disk or not self.shares_disk]
+        followers = plan_followers(usable, self._machine, self.partitions - 1)
+        if len(followers) < self.partitions - 1:
+            raise JobFailed(f"no rank is left to run the {self.partitions} servers")
+        # The same disks in the same order find their state again. Any others start empty, and get the client's copy.
+        disks = hashlib.sha256(repr([self._disk, *(each.disk for each in followers)]).encode()).hexdigest()[:16]
+        own, *states = folders_of(Path("state") if self.shares_disk else Path(SERVERS, disks), self.partitions)
+        peers = self.roster.start_followers(followers, [str(s) * self._has_state for s in states], self._check_others)
+        state, place = self._folder / own if self._has_state else None, Place(0, self.partitions)
+        options = self._listen, state, self._base, place, peers, self._is_for_one_job
+        self.server = ServerProcess("server", self._folder / "logs", self.key, *options)
+        self.address, self._listen = self.server.wait_for_address(), self.server.arguments[1]
+        use_key_for(self.address, self.key)
+        self.stack.callback(use_key_for, self.address, "")
+
+    def open(self, client: Client, shards: int | None = None) -> None:
+        """Let the ranks start their workers, and wait for them. Otherwise, the first would read all the data."""
+
+        def joined() -> set[str]:
+            return {worker.name for worker in client.status().workers}
+
+        def plain_workers() -> int:
+            """Return the number of workers that no rank has started. They count as ranks."""
+            return len(joined() - set(map(worker_name, {*range(self._world_size), *self.roster.members()})))
+
+        def missing() -> list[int]:
+            names = joined()
+            return [rank for rank in self.roster.workers() if worker_name(rank) not in names]
+
+        if not self._disk:
+            self._wait_for_ranks(START_S, plain_workers)
+        self._shards = shards and max(shards - plain_workers(), 1)
+        self.roster.open(port := split_address(self.address)[1], self._shards)
+        if not wait_until(lambda: not missing(), self.check, START_S) and (ranks := missing()):
+            log.warning(
+                "training starts without the worker of %s, which has not joined within %g s. A firewall must let port "
+                "%d of this machine through",
+                *(_named(ranks), START_S, port),
+            )
+
+    def _wait_for_ranks(self, patience_s: float, others: Callable[[], int] = lambda: 0) -> None:
+        """Wait until all ranks have reported, and name those that do not in time."""
+        members, size = self.roster.members, self._world_size
+        wait_until(lambda: len(members()) + others() >= max(size, 1), self.check, patience_s)
+        if (count := len(members()) + others()) < size:
+            self._missed.update(missing := [rank for rank in range(size) if rank not in members()])
+            log.warning(
+                "only %d of %d ranks have reported within %g s; training starts without %s, which can still join. %s",
+                *(count, size, patience_s, _named(missing), self.remedy),
+            )
+
+    def check(self) -> None:
+        """Restart what has died. If a rank is lost with its server, all servers start again on the ranks that are left.
+
+        Raises:
+            JobFailed: if a process has died too often, or a server without a state directory is lost.
+        """
+        self._check_others()
+        alive = self.roster.members().keys()
+        if lost := sorted(self.roster.heard_at().keys() - alive - self._missed):
+            self._missed.update(lost)
+            log.warning("no report from %s for %g s; training continues without it", _named(lost), SILENT_S)
+        if self.server is None:
+            return
+        self.server.check(self._supervisor)
+        try:
+            self.roster.check()
+        except ServerLost as error:
+            if not self._has_state:
+                raise JobFailed(f"{error}, and with server.durability = 'none' its part of θ is gone") from None
+            log.warning("%s; the servers start again on the machines that are left", error)
+            self.restart()
+
+    def restart(self) -> None:
+        """Stop all servers, and start them again."""
+        self.stop_server()
+        self.start(self._has_state, self._is_for_one_job)
+        self.roster.open(split_address(self.address)[1], self._shards)
+
+    def _check_others(self) -> None:
+        for check in self.checks:
+            check()
+
+    def stop_server(self) -> None:
+        """Stop the server of this machine."""
+        server, self.server = self.server, None
+        stop_processes([] if server is None else [server])
+
+    def end(self, failure: str = "", waits: bool = True) -> None:
+        """Stop the server, and tell the ranks that the run is over, and why if it has failed."""
+        self.stop_server()
+        self.roster.end(failure)
+        late = dict.fromkeys(range(self._world_size), time.monotonic() + _LATE_S - LINGER_S)
+
+        def last_heard_at() -> float:
+            return max((late | self.roster.heard_at()).values(), default=-math.inf)
+
+        wait_until(lambda: not waits or time.monotonic() > last_heard_at() + LINGER_S)
+
+
+def _named(ranks: Sequence[int]) -> str:
+    more = f" and {len(ranks) - _MOST_NAMED} more" if len(ranks) > _MOST_NAMED else ""
+    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks[:_MOST_NAMED]))}{more}"

@@ -1,0 +1,156 @@
+"""Runs a rank on each of several hosts, over the system's `ssh`. On a host, this module is the program.
+
+The leader writes one line to its standard input, with the key. The rank ends when that input is closed, so it cannot
+outlive the leader.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib.metadata import version
+from pathlib import Path
+
+from paramserver.launch.local.processes import GRACE_S, stop_processes, wait_until
+from paramserver.launch.ranks.leader import Leader
+from paramserver.launch.ranks.rank import Rank, describe
+from paramserver.system.processes import start_command
+from paramserver.system.signals import exit_now
+from paramserver.system.supervisor import Supervised, Supervisor
+from paramserver.system.temporary import TemporaryFolder
+from paramserver.wire.errors import JobFailed, ParamserverError, RequestError, Unreachable
+from paramserver.wire.security.keys import use_no_key
+
+log = logging.getLogger(__name__)
+
+#: The host that is started without ssh.
+THIS_MACHINE = "localhost"
+
+#: A rank ends after this time without an answer. That is before ssh gives up, so that a host never has two.
+_SILENT_S = 30.0
+_OPTIONS = "BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=10", "ServerAliveCountMax=4"
+
+#: Runs this module with the first Python that has it: that of the leader, that of the command, or the default one.
+_FIND_PYTHON = (
+    'for python in "$0" "$(dirname "$(command -v paramserver)")/python" python3; do '
+    '"$python" -Pc "import paramserver" 2>/dev/null </dev/null && exec "$python" -Pm paramserver.launch.ssh; '
+    "done; exit 127"
+)
+
+
+class Host(Supervised):
+    """The ssh process that runs one rank. `setup` is the line for `main`."""
+
+    def __init__(self, name: str, log_file: Path, setup: dict[str, object]) -> None:
+        self._log, self._setup = log_file, setup
+        super().__init__(name)
+
+    def _start(self) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-Pm", __name__]
+        if self.name != THIS_MACHINE:
+            remote = shlex.join(["exec", "sh", "-c", _FIND_PYTHON, sys.executable])
+            command = ["ssh", "-T", *(f"-o{option}" for option in _OPTIONS), "--", self.name, remote]
+        with self._log.open("wb") as errors:
+            process = start_command(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=errors)
+        assert process.stdin is not None
+        with suppress(OSError):
+            process.stdin.write(json.dumps(self._setup).encode() + b"\n")
+        return process
+
+    def start_again(self) -> None:
+        """Start a new process after the last one has ended."""
+        if hasattr(self, "process"):
+            self.hang_up()
+        super().start_again()
+
+    def hang_up(self) -> None:
+        """Tell the rank to end."""
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+
+    def exit_reason(self) -> str:
+        """Return in one line how the process ended."""
+        return f"the connection to {super().exit_reason()}"
+
+    def exit_report(self) -> str:
+        """Return why the host takes no part, and what to do."""
+        said = self._log.read_text(encoding="utf-8", errors="replace").strip()
+        if self.process.returncode == 127:
+            return f"{self.name} does not have paramserver: install it there for {sys.executable}, or on ssh's PATH"
+        if self.process.returncode == 255:
+            return f"cannot log in to {self.name}: {said}\n`ssh {self.name} true` must work without a question"
+        return f"{self.name}: {said or super().exit_reason()}"
+
+
+def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, processes: int, restarts: int) -> None:
+    """Run a rank on each host until the leader ends, and wait until all have reported.
+
+    Raises:
+        RequestError: if a host cannot be used.
+    """
+    if {*names} != {THIS_MACHINE} and shutil.which("ssh") is None:
+        raise RequestError("--hosts needs the program ssh, which is not on the PATH: install OpenSSH")
+    hosts: list[Host] = []
+    supervisor = Supervisor(logs / "supervisor.log", restarts)
+    setup = {"version": version("paramserver"), "key": leader.key, "addresses": leader.listen_for_ranks()}
+    setup |= {"base": str(base), "processes": processes, "restarts": restarts}
+
+    def stop() -> None:
+        for host in hosts:
+            host.hang_up()
+        wait_until(lambda: not any(host.alive for host in hosts), timeout_s=3 * GRACE_S)
+
+    def check_start() -> None:
+        for host in hosts:
+            if not host.alive:
+                raise RequestError(host.exit_report())
+
+    def check() -> None:
+        if not sum(map(supervisor.keep_running, hosts)):
+            raise JobFailed("\n".join(["no host is left:", *(host.exit_report() for host in hosts)]))
+
+    leader.stack.callback(stop_processes, hosts)
+    leader.stack.callback(stop)
+    hosts.extend(Host(name, logs / f"host-{rank}.log", setup | {"rank": rank}) for rank, name in enumerate(names))
+    wait_until(lambda: len(leader.roster.heard_at()) == len(hosts), check_start)
+    leader.checks.append(check)
+
+
+def main() -> None:
+    """Run the rank of this host."""
+    setup = json.loads(sys.stdin.buffer.readline())
+    if setup["version"] != (own := version("paramserver")):
+        raise RequestError(f"{sys.executable} has paramserver {own}; install version {setup['version']} there")
+    if not setup["key"]:
+        use_no_key()
+    listener = threading.Thread(target=os.read, args=(sys.stdin.fileno(), 1), daemon=True)
+    listener.start()
+    with TemporaryFolder() as folder:
+        (folder / "logs").mkdir()
+        # Data that does not travel is found in the folder with the same path as the project's.
+        base = Path(setup["base"]) if os.path.isdir(setup["base"]) else folder / "logs"
+        os.chdir(base)
+        member, leader = describe(setup["rank"], setup["processes"], folder), (setup["addresses"], setup["key"])
+        with Rank(member, lambda: leader, folder, base, 1, setup["restarts"]) as rank:
+            while not wait_until(lambda: not listener.is_alive(), rank.check, timeout_s=GRACE_S):
+                # sshd notices a broken connection only when it has something to send.
+                print(flush=True)
+                if rank.silent_s > _SILENT_S:
+                    raise Unreachable(f"nothing answers at {', '.join(leader[0])}; does a firewall block the port?")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except ParamserverError as error:
+        print(error, file=sys.stderr)
+        exit_now(1)
+    exit_now(0)

@@ -1,0 +1,213 @@
+"""What `paramserver launch` does for job files and scripts alike: it leads a run, or is one of its other ranks.
+
+The ranks of a launcher such as `srun` find rank 0 and its key through the run directory, or through their environment.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from paramserver.launch.local.processes import wait_until
+from paramserver.launch.ranks.environment import Group
+from paramserver.launch.ranks.leader import Leader
+from paramserver.launch.ranks.rank import Rank, describe
+from paramserver.launch.ranks.roles import Member
+from paramserver.launch.ssh import start_hosts
+from paramserver.system.new_files import make_private, write_text
+from paramserver.system.owners import is_own_folder
+from paramserver.system.supervisor import MAX_RESTARTS
+from paramserver.training.directory.files import LOGS, RESULT, read_text, result_entry, writing
+from paramserver.training.directory.run_directory import check_usable
+from paramserver.wire.errors import JobFailed, RequestError, RunInUse, Unreachable
+from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import warn_once
+from paramserver.wire.security.keys import RUN_VARIABLE, derive_key, ensure_signing_key, own_key, write_key
+from paramserver.wire.transport.address import address_fault, is_loopback, join_address, port_of
+from paramserver.wire.transport.handshake import check_key
+from paramserver.wire.transport.interfaces import any_host
+
+log = logging.getLogger(__name__)
+
+#: How long a rank waits for rank 0 to start or to answer. Launchers may start it last.
+PATIENCE_S = 300
+
+#: Rank 0 deletes the outcome of an earlier attempt when it starts. One that is still there after this time counts.
+OLD_OUTCOME_S = 20.0
+
+#: Files in the run directory: the server's address, the key, the addresses of the rendezvous, and rank 0's error.
+ADDRESS, KEY = f"{LOGS}/server.address", f"{LOGS}/server.address.key"
+_RENDEZVOUS, _FAILURE = f"{LOGS}/rendezvous.address", f"{LOGS}/failure.txt"
+
+#: Pause between two checks of the run directory. Hundreds of ranks may check it on the same disk.
+_LOOK_S = 1.0
+
+
+class Launch(NamedTuple):
+    """Where a run takes place. The fields are the options of the command."""
+
+    run: Path
+    #: None unless a launcher has started this process as one of several ranks.
+    group: Group | None = None
+    hosts: Sequence[str] = ()
+    listen: str = ""
+    #: Of each rank or host; 0: automatic.
+    processes: int = 0
+    restarts: int = MAX_RESTARTS
+    server_per_machine: bool = False
+    name: str = ""
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks; 0 if it is unknown."""
+        return self.group.world_size if self.group else len(self.hosts) or 1
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the user has asked for a server to which other machines can be added."""
+        return bool(self.listen) and not is_loopback(self.listen)
+
+    def member(self) -> Member:
+        """Describe this process as a rank."""
+        with writing(self.run):
+            folder = self.run if self.server_per_machine else None
+            return describe(self.group.rank if self.group else 0, self.processes, folder)
+
+    def key(self, job: Job) -> str:
+        """Return the key of the run. The same command gets the same one, because other machines may wait for it."""
+        ensure_signing_key()
+        if given := os.environ.get(RUN_VARIABLE, "").strip():
+            own_key()
+            return read_text(Path(given[1:])).strip() if given.startswith("@") else given
+        if self.group and self.group.server:
+            # Ranks without a shared disk have only the job in common.
+            return derive_key(f"run {self.name} {job.model_copy(update={'versions': {}, 'project': ''}).to_json()}")
+        return derive_key(f"run in {self.run.resolve()}")
+
+
+@contextmanager
+def leading(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
+    """Yield the leader of a run. At the end, tell the other ranks, unless it was interrupted: they then wait for it."""
+    group, run = launch.group or Group(), launch.run
+    is_local = group.is_on_one_machine and not launch.hosts
+    listen = launch.listen or join_address("127.0.0.1" if is_local else any_host(), _port(group.server))
+    ranks = launch.world_size if launch.group or launch.hosts else 0
+    with Leader(run, launch.key(job), listen, None if job.is_script else base, ranks, launch.restarts) as leader:
+        try:
+            yield leader
+        except Exception as error:
+            # If another process has the run, leave its ranks alone.
+            if launch.group and not isinstance(error, RunInUse):
+                with suppress(OSError):
+                    (run / LOGS).mkdir(mode=0o700, parents=True, exist_ok=True)
+                    write_text(run / _FAILURE, str(error))
+                leader.end(str(error) or repr(error))
+            raise
+        leader.end(waits=launch.group is not None)
+
+
+def invite(leader: Leader, launch: Launch, base: Path, has_rank: bool = True) -> None:
+    """Let the ranks find the leader, which must hold the run directory by now. Start its own rank, or its hosts."""
+    group, run = launch.group or Group(), launch.run
+    for name in (KEY, _RENDEZVOUS):
+        leader.stack.callback(_delete, run / name)
+    _delete(run / _FAILURE)
+    write_run_key(leader, run)
+    if launch.hosts:
+        start_hosts(leader, launch.hosts, run / LOGS, base, launch.processes, launch.restarts)
+    elif has_rank:
+        addresses = leader.listen_for_ranks(_port(group.rendezvous))
+        with writing(run):
+            write_text(run / _RENDEZVOUS, "\n".join(addresses))
+        own = Rank(launch.member(), lambda: (addresses[-1:], leader.key), run, base, 1, launch.restarts)
+        leader.checks.append(leader.stack.enter_context(own).check)
+        leader.remedy = _remedy(launch)
+
+
+def write_run_key(leader: Leader, run: Path) -> None:
+    """Write the key beside the server's address, where `--server @FILE` and the other ranks find it."""
+    if leader.key:
+        with writing(run):
+            write_key(run / KEY, leader.key, replace=True)
+
+
+def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) -> None:
+    """Run a rank other than rank 0 until the run is over. `is_done` says whether the directory has this job's result.
+
+    Raises:
+        RequestError: if the directory cannot be used.
+        JobFailed: if rank 0 or a process of this rank has failed.
+        Unreachable: if rank 0 does not answer for `PATIENCE_S` seconds.
+    """
+    group, run, started, agreed_key = launch.group or Group(), launch.run, time.monotonic(), launch.key(job)
+    old = {name: read_text(run / name) for name in (_FAILURE, RESULT)}
+    with writing(run):
+        check_usable(run)
+        make_private(run)
+        (run / LOGS).mkdir(mode=0o700, exist_ok=True)
+        # The owner of the directory chooses the key and the server, and could run any code here.
+        if not all(is_own_folder(folder.stat()) for folder in (run, run / LOGS)):
+            raise RequestError(f"run directory {run} belongs to another user; choose a new one")
+
+    def locate() -> tuple[list[str], str]:
+        addresses = [
+            each for each in (group.rendezvous, *read_text(run / _RENDEZVOUS).split()) if not address_fault(each)
+        ]
+        return addresses, read_text(run / KEY).strip() or agreed_key
+
+    def has_ended() -> bool:
+        """Return whether the run directory says that the run is over. Rank 0 may end before this rank reports."""
+        is_late = time.monotonic() > started + OLD_OUTCOME_S
+        if (failure := read_text(run / _FAILURE)) and (is_late or failure != old[_FAILURE]):
+            raise JobFailed(f"rank 0 has failed: {failure}")
+        if read_text(run / RESULT) != old[RESULT]:
+            return result_entry(run, "status") in ("done", "stopped")
+        # A script that is done runs again, and may find that its data has changed.
+        return (is_late or not job.is_script) and result_entry(run, "status") == "done" and is_done()
+
+    with Rank(launch.member(), locate, run, base, group.world_size, launch.restarts) as rank:
+        while not wait_until(lambda: rank.is_over, rank.check, _LOOK_S):
+            if rank.is_alone and has_ended():
+                return
+            if rank.is_alone and rank.silent_s > PATIENCE_S:
+                raise Unreachable(f"rank 0 has not answered for {PATIENCE_S} s: {_why_alone(launch, locate()[0])}")
+            if rank.answer is None and rank.silent_s > 2 * OLD_OUTCOME_S:
+                warn_once(log, f"rank {group.rank} has not found rank 0 yet. {_remedy(launch)}")
+        if rank.answer is not None and rank.answer.role.failure:
+            raise JobFailed(f"rank 0 has failed: {rank.answer.role.failure}")
+
+
+def _remedy(launch: Launch) -> str:
+    """Return what a rank needs in order to find rank 0."""
+    if launch.group and launch.group.server:
+        return (
+            f"Every rank needs the same key and command, and must reach {launch.group.rendezvous} and "
+            f"{launch.group.server}: set MASTER_ADDR to an address of rank 0 that all reach, and open these ports"
+        )
+    return (
+        f"Every rank must see {launch.run} on a shared disk, and reach the machine of rank 0. Without a shared disk, "
+        f"or behind a firewall, set MASTER_ADDR, MASTER_PORT and {RUN_VARIABLE}, see docs/launch.md"
+    )
+
+
+def _why_alone(launch: Launch, addresses: list[str]) -> str:
+    try:
+        for address in addresses[:1]:
+            check_key(address)
+    except RequestError:
+        return f"{addresses[0]} has a different key. {_remedy(launch)}"
+    return f"it has ended, or cannot be reached. {_remedy(launch)}"
+
+
+def _port(address: str) -> int:
+    return port_of(address) if address else 0
+
+
+def _delete(file: Path) -> None:
+    with suppress(OSError):
+        file.unlink()

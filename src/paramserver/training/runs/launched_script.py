@@ -1,0 +1,143 @@
+"""`paramserver launch` with a script."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+
+from paramserver.client.connection.client import Client
+from paramserver.client.project import with_project
+from paramserver.client.script import run_script, script_job_id
+from paramserver.launch.local.processes import START_S
+from paramserver.launch.ranks.leader import Leader
+from paramserver.models.loading.access import Access
+from paramserver.system.cores import usable_cores, visible_gpus
+from paramserver.tabular.saved_model import JOB
+from paramserver.training.directory.files import job_text, read_text
+from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.training.runs.launch import Launch, follow, invite, leading, write_run_key
+from paramserver.wire.errors import ParamserverError, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.security.keys import run_key_for
+from paramserver.worker.identity import new_name
+from paramserver.worker.supervision import Worker
+
+log = logging.getLogger(__name__)
+
+#: What stays in `state/`: the saved states, the server's port, and its count of starts. The rest may name other jobs.
+_KEPT = ("scripts", "port", "server.json")
+
+
+def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> None:
+    """Run a script with a server of its own, or continue its run. `on_start` is called once the server runs.
+
+    Raises:
+        RequestError: if the directory or a host cannot be used.
+        JobFailed: if the script has failed or was stopped.
+    """
+    if launch.group and launch.group.rank:
+        follow(launch, job, job.folder, lambda: read_text(launch.run / JOB) == job_text(job))
+        return
+    has_ranks = bool(launch.group or launch.hosts)
+    with ExitStack() as held, leading(launch, job, job.folder) as leader, ExitStack() as stack:
+        directory = held.enter_context(RunDirectory(launch.run))
+        sent = with_project(job) if launch.hosts or launch.is_open else job
+        stack.enter_context(_recorded(directory, job, 1))
+        _remove_jobs(directory)
+        invite(leader, launch, job.folder, has_ranks)
+        leader.start()
+        on_start()
+
+        def check() -> None:
+            if not (directory.logs.exists() and directory.state.exists()):
+                _restore(directory, job, leader)
+            leader.check()
+
+        client = stack.enter_context(Client(leader.address, START_S, check))
+        stack.callback(_save_output, client, script_job_id(job, leader.address, launch.name), directory)
+        if has_ranks:
+            leader.open(client)
+        else:
+            leader.checks.append(stack.enter_context(_own_worker(launch, job, leader.address, leader.address)).check)
+        run_script(client, sent, launch.name, has_own_worker=True)
+
+
+def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detach: bool) -> None:
+    """Run a script on a running server, or take part in it. With `has_worker`, this machine computes too.
+
+    Raises:
+        JobFailed: if the script has failed or was stopped.
+    """
+    checks: list[Callable[[], None]] = []
+
+    def check() -> None:
+        for each in checks:
+            each()
+
+    with Client(server, check=check) as client, ExitStack() as stack:
+        sent = with_project(job)
+        if has_worker:
+            checks.append(stack.enter_context(_own_worker(launch, job, server, client.address)).check)
+        run_script(client, sent, launch.name, detach=detach, has_own_worker=has_worker)
+
+
+def _own_worker(launch: Launch, job: Job, server: str, address: str) -> Worker:
+    """Return a worker that runs only this script, in the user's folder."""
+    assert job.script is not None
+    return Worker(
+        server,
+        new_name(),
+        Access.unrestricted(job.folder),
+        launch.processes or visible_gpus() or max(1, usable_cores() // job.script.threads),
+        is_automatic=not launch.processes,
+        job=(script_job_id(job, address, launch.name), job),
+        restarts=launch.restarts,
+        key=run_key_for(address),
+    )
+
+
+@contextmanager
+def _recorded(directory: RunDirectory, job: Job, workers: int) -> Iterator[None]:
+    """Record the start of an attempt, and how it ends."""
+    if directory.has_work and not directory.has_script:
+        raise RequestError(f"{directory.path} has the run of a job file: choose another directory with --run")
+    directory.begin(job, job.folder, workers)
+    result = {"status": "done", "reason": ""}
+    try:
+        yield
+    except BaseException as error:
+        result = {"status": "failed" if isinstance(error, Exception) else "interrupted", "reason": str(error)}
+        raise
+    finally:
+        # The script has saved its own results, so a full disk is no failure.
+        with suppress(RequestError):
+            directory.finish({}, result)
+
+
+def _remove_jobs(directory: RunDirectory) -> None:
+    if directory.state.is_symlink():
+        raise RequestError(f"{directory.state} is a link: remove it, and use --run to keep the run on another disk")
+    for entry in directory.state.glob("*"):
+        if entry.name not in _KEPT:
+            shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
+
+
+def _restore(directory: RunDirectory, job: Job, leader: Leader) -> None:
+    log.warning("files in %s are gone; the processes will save their state again", directory.path)
+    leader.stop_server()
+    directory.restore(job)
+    write_run_key(leader, directory.path)
+    leader.restart()
+
+
+def _save_output(client: Client, job_id: str, directory: RunDirectory) -> None:
+    """Append what all processes have printed to `logs/output.log`."""
+    client.absent_s, after, process = 0, 0, ""
+    with suppress(ParamserverError, OSError), (directory.logs / "output.log").open("ab") as file:
+        while pieces := client.output(job_id, after, True).output:
+            for piece in pieces:
+                header = f"\n==> {piece.process} <==\n" * (piece.process != process)
+                file.write(header.encode() + piece.data)
+                after, process = piece.number, piece.process
