@@ -20,7 +20,8 @@ from benchmarks.rounds import constant_job
 from paramserver.client.connection.client import Client
 from paramserver.client.progress.view import View
 from paramserver.dashboard.process import dashboard_of
-from paramserver.launch.local.cluster import START_S, LocalCluster
+from paramserver.launch.local.cluster import LocalCluster
+from paramserver.launch.local.processes import START_S
 from paramserver.system.processes import start_command
 
 VIEWERS = {

@@ -62,7 +62,7 @@ def speeds_in(folder: Path, turns: Sequence[str]) -> Speeds:
 
 def launch(folder: Path, turns: Sequence[str]) -> subprocess.Popen[bytes]:
     """Start both processes on this machine."""
-    command = [*COMMAND, "launch", "--processes", "2", "--listen", "127.0.0.1:0", SCRIPT, ".", *turns]
+    command = [*COMMAND, "launch", "--processes", "2", SCRIPT, str(folder), *turns]
     return subprocess.Popen(command, cwd=folder, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
 
 
@@ -73,30 +73,14 @@ def on_one_machine(turns: Sequence[str]) -> Speeds:
         return speeds_in(folder, turns)
 
 
-def on_two_machines(turns: Sequence[str], mbit: float, servers: int) -> Speeds:
-    """Measure one process on each of two machines, with the server of `launch`, or with one on each machine."""
+def on_two_machines(turns: Sequence[str], mbit: float) -> Speeds:
+    """Measure one process on each of two machines."""
     with TemporaryFolder() as folder, Network(folder) as network:
         machines = [network.add(mbit) for _ in range(2)]
-        addresses, listen = [machine.at(50051) for machine in machines[:servers]], ["--listen", "0.0.0.0:50051"]
-        joining = ["--server", ",".join(addresses)]
-        if servers > 1:
-            for machine, options in zip(machines, (["0/2", "--peers", addresses[1]], ["1/2"]), strict=True):
-                serve = [*COMMAND, "serve", *listen, "--state", machine.home / "state", "--partition", *options]
-                machine.start(serve, stderr=subprocess.DEVNULL)
+        group = {"WORLD_SIZE": "2", "MASTER_ADDR": machines[0].host, "GLOO_SOCKET_IFNAME": "eth0"}
+        command = [*COMMAND, "launch", "--processes", 1, SCRIPT, folder, *turns]
         launchers = [
-            machine.start(
-                [
-                    *COMMAND,
-                    "launch",
-                    "--processes",
-                    1,
-                    *(joining if rank or servers > 1 else listen),
-                    SCRIPT,
-                    ".",
-                    *turns,
-                ],
-                {"FIRST_RANK": str(rank), "GLOO_SOCKET_IFNAME": "eth0"},
-            )
+            machine.start(command, group | {"RANK": str(rank), "FIRST_RANK": str(rank)})
             for rank, machine in enumerate(machines)
         ]
         while None in (codes := [each.poll() for each in launchers]) and not any(codes):
@@ -145,8 +129,7 @@ def main() -> None:
         rows += speed_rows("one machine", on_one_machine(turns_of(chosen.models or [*MODELS], chosen.turns)))
     if "two" in chosen.parts:
         turns, place = turns_of(chosen.models or ["transformer"], chosen.turns), f"two machines, {chosen.mbit:g} Mbit/s"
-        rows += speed_rows(place, on_two_machines(turns, chosen.mbit, 1))
-        rows += speed_rows(f"{place}, a server on each", on_two_machines(turns, chosen.mbit, 2))
+        rows += speed_rows(place, on_two_machines(turns, chosen.mbit))
     if rows:
         lines += [*table(["where", "model", "DDP, examples/s", "`shards=2` / DDP", "`shards=4` / DDP"], rows), ""]
     if "memory" in chosen.parts:

@@ -20,7 +20,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver import Client, Job
-from paramserver.launch.local.cluster import START_S, LocalCluster
+from paramserver.launch.local.cluster import LocalCluster
+from paramserver.launch.local.processes import START_S
 from paramserver.wire.tensors.layout import Array, theta_sha256
 
 #: θ has 3 MB, which is two chunks in messages.

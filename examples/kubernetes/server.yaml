@@ -25,7 +25,7 @@ spec:
         - name: paramserver
           image: paramserver
           command: [python, /job/files/rank_0.py]
-          args: [paramserver, run, /job/files/job.toml, /job/runs/training]
+          args: [paramserver, launch, --run, /job/runs/training, /job/files/job.toml]
           env:
             # The number of workers: this pod and those of workers.yaml.
             - { name: WORLD_SIZE, value: "4" }

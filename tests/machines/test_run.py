@@ -1,4 +1,4 @@
-"""`paramserver run` on separate machines."""
+"""`paramserver launch` on separate machines."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def start(folder: Path, machines: Sequence[Machine], run: str, env: Mapping[str,
     """Start a rank on each machine. `run` may contain `{name}`, the name of the machine."""
     ranks = []
     for rank, machine in enumerate(machines):
-        arguments = "run", "job.toml", run.format(name=machine.name), "--server-per-machine"
+        arguments = "launch", "--run", run.format(name=machine.name), "--server-per-machine", "job.toml"
         own = {**env, "RANK": str(rank), "WORLD_SIZE": str(len(machines))}
         with (folder / f"rank-{rank}.log").open("w") as log:
             ranks.append(machine.start([sys.executable, "-m", "paramserver.cli", *arguments], own, stderr=log))

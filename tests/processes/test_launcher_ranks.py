@@ -1,4 +1,4 @@
-"""`paramserver run` as several ranks, started the way a launcher starts them."""
+"""`paramserver launch` as several ranks, started the way a launcher starts them."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Start:
             patch.delenv(KEY_VARIABLE, raising=False)
             patch.setenv("XDG_CONFIG_HOME", str(cluster.folder / f"home-{number}"))
             patch.setenv("RANK", str(number))
-            return cluster.start("cli", "run", "job.toml", "run")
+            return cluster.start("cli", "launch", "--run", "run", "job.toml")
 
     return start
 
@@ -147,7 +147,7 @@ def test_a_run_refuses_the_key_of_its_user_and_is_reached_through_its_address_fi
     for rank in "01":
         # Both ranks inherit the user's key, which a team may share.
         monkeypatch.setenv("RANK", rank)
-        ranks.append(cluster.start("cli", "run", "job.toml", "run-0" if has_shared_disk else f"run-{rank}"))
+        ranks.append(cluster.start("cli", "launch", "--run", "run-0" if has_shared_disk else f"run-{rank}", "job.toml"))
     file = cluster.folder / "run-0/logs/server.address"
     until(file.exists, "the server")
     with ps.Client(file.read_text()) as colleague, pytest.raises(ps.RequestError, match="has a different key"):

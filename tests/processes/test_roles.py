@@ -18,7 +18,6 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from paramserver import Client, LocalCluster
-from paramserver.launch.script.launcher import Launcher
 from paramserver.server.rpc.permissions import PERMISSIONS, check_role
 from paramserver.torch.loop.replica.replica import Replica, loop_job
 from paramserver.v1 import paramserver_pb2 as pb
@@ -379,11 +378,7 @@ def test_a_user_with_only_a_named_key_can_sign_and_run_local_servers(cluster: Cl
         assert keys.is_signed("model", signature)
         with LocalCluster(workers=1) as local, Client(local.address, DEADLINE_S) as client:
             assert client.status().state == "idle"
-        # An empty key selects the user's key, as in `paramserver launch`.
-        with (
-            Launcher([sys.executable], 0, cluster.folder / "run", key="") as launcher,
-            Client(launcher.address, DEADLINE_S) as client,
-        ):
-            assert client.status().state == "idle"
+        (cluster.folder / "empty.py").touch()
+        assert cluster.run("cli", "launch", "--processes", "1", "empty.py")[0] == 0, cluster.logs()
     with using(bob):
         assert not keys.is_signed("model", signature)

@@ -67,7 +67,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=lambda how: how.name)
-@pytest.mark.parametrize("way", ["in process", "workers", "command", "server", "paramserver run"])
+@pytest.mark.parametrize("way", ["in process", "workers", "command", "server", "paramserver launch"])
 def test_the_same_command_resumes_with_identical_parameters(
     cluster: Cluster, undisturbed: str, way: str, how: signal.Signals
 ) -> None:
@@ -86,7 +86,7 @@ def test_the_same_command_resumes_with_identical_parameters(
         cluster.workers(control, "w0")
         command, second = [*command, "--server", control.address], {}
     else:
-        command, first = [*CLI, "run", "job.toml", "run"], {"RANK": "0", "WORLD_SIZE": "1"}
+        command, first = [*CLI, "launch", "--run", "run", "job.toml"], {"RANK": "0", "WORLD_SIZE": "1"}
     result = interrupt_and_repeat(folder, command, how, first, first | second)
     assert (result["status"], result["theta_sha256"]) == ("done", undisturbed)
     steps = [json.loads(line)["step"] for line in (folder / "run/history.jsonl").read_text().splitlines()]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 
-from paramserver.launch.local.cluster import GRACE_S, START_S
+from paramserver.launch.local.processes import GRACE_S, START_S
 from paramserver.system.supervisor import LocalProcess
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import RequestError

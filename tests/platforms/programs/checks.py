@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 import paramserver as ps
-from paramserver.launch.local import cluster as local_cluster
+from paramserver.launch.local import processes as local_processes
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.server.storage.run_state import stored_jobs
 from paramserver.system.processes import kill
@@ -75,7 +75,7 @@ def last_snapshot():
         }
     )
     Path("closed").touch()
-    local_cluster.GRACE_S = DEADLINE_S
+    local_processes.GRACE_S = DEADLINE_S
     with LocalCluster(1, state=Path("state").absolute()) as cluster, ps.Client(cluster.address) as client:
         client.submit(job)
         until(lambda: list(client.status().clock) == [10])

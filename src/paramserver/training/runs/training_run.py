@@ -17,7 +17,8 @@ from paramserver.client.progress.terminal import Progress, WithNotes
 from paramserver.client.progress.view import View
 from paramserver.client.progress.words import platform_text
 from paramserver.dashboard.process import dashboard_of
-from paramserver.launch.local.cluster import START_S, LocalCluster
+from paramserver.launch.local.cluster import LocalCluster
+from paramserver.launch.local.processes import START_S
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
