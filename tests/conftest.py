@@ -11,6 +11,8 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
+from paramserver.models.loading import stale_modules
+from paramserver.models.loading.import_path import ATTRIBUTE
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 
 # On other systems, every process of a test is a new interpreter.
@@ -60,6 +62,18 @@ def new_interpreters(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start local servers and workers as they start for users, see `forked`."""
     if FORKS:
         monkeypatch.setattr(forked, "FORKS_LOCAL_PROCESSES", False)
+
+
+@pytest.fixture(autouse=True)
+def _forgotten_modules() -> Iterator[None]:
+    """Forget the modules that jobs have imported. The next test may have others of the same names."""
+    yield
+    if stale_modules.claimed:
+        packages = {name.partition(".")[0] for name in stale_modules.claimed} - {"tests"}
+        stale_modules.claimed.clear()
+        for name, module in [*sys.modules.items()]:
+            if name.partition(".")[0] in packages and hasattr(module.__spec__, ATTRIBUTE):
+                del sys.modules[name]
 
 
 @pytest.fixture(autouse=True)

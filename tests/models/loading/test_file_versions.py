@@ -1,9 +1,10 @@
-"""A job names the versions of its files. Edited files are loaded again, and other versions are refused by name."""
+"""A job names the versions of its files. Other versions, and modules that were edited since, are refused by name."""
 
 from __future__ import annotations
 
 import importlib
 import os
+import py_compile
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -63,17 +64,38 @@ def test_the_files_that_a_program_imports_are_found_without_running_it(tmp_path:
     )
 
 
-@pytest.mark.parametrize("name", ["edited.py:VALUE", "edited:VALUE"])
-@pytest.mark.parametrize("file", ["edited", "helper_of_edited"])
-def test_an_edited_file_is_loaded_again(tmp_path: Path, name: str, file: str) -> None:
-    write(tmp_path, edited="from helper_of_edited import PART\nVALUE = 10 + PART", helper_of_edited="PART = 1")
-    assert load_object(name, Access.unrestricted(tmp_path), ModelError) == 11
-    path = tmp_path / f"{file}.py"
+def edit(path: Path) -> None:
+    """Replace 1 with 2, so that only the content tells the versions apart."""
     before = path.stat()
-    # The size and the modification time are the same. Only the content differs.
     path.write_text(path.read_text().replace("1", "2"))
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
-    assert load_object(name, Access.unrestricted(tmp_path), ModelError) == {"edited": 21, "helper_of_edited": 12}[file]
+
+
+def value_of(name: str, folder: Path) -> object:
+    return load_object(name, Access.unrestricted(folder), ModelError)
+
+
+def test_an_edited_file_is_loaded_again(tmp_path: Path) -> None:
+    write(tmp_path, edited="from helper_of_edited import PART\nVALUE = 10 + PART", helper_of_edited="PART = 1")
+    assert value_of("edited.py:VALUE", tmp_path) == 11
+    edit(tmp_path / "edited.py")
+    assert value_of("edited.py:VALUE", tmp_path) == 21
+
+
+@pytest.mark.parametrize(("name", "file"), [("edited.py", "part"), ("edited", "part"), ("edited", "edited")])
+def test_an_edited_module_is_refused(tmp_path: Path, name: str, file: str) -> None:
+    write(tmp_path, edited="from part import PART\nVALUE = 10 + PART", part="PART = 1")
+    assert value_of(f"{name}:VALUE", tmp_path) == 11
+    edit(tmp_path / f"{file}.py")
+    with pytest.raises(ModelError, match=rf"{file}\.py was edited after .*: restart Python"):
+        value_of(f"{name}:VALUE", tmp_path)
+
+
+def test_stale_bytecode_is_not_used(tmp_path: Path) -> None:
+    write(tmp_path, edited="from part import PART", part="PART = 1")
+    py_compile.compile(str(tmp_path / "part.py"), invalidation_mode=py_compile.PycInvalidationMode.TIMESTAMP)
+    edit(tmp_path / "part.py")
+    assert value_of("edited.py:PART", tmp_path) == 2
 
 
 def test_an_unchanged_file_runs_only_once(tmp_path: Path) -> None:
@@ -82,16 +104,6 @@ def test_an_unchanged_file_runs_only_once(tmp_path: Path) -> None:
     assert load_object("one.py:made", Access.unrestricted(tmp_path), ModelError) is load_object(
         "two.py:made", Access.unrestricted(tmp_path), ModelError
     )
-
-
-def test_a_module_that_does_not_import_an_edited_file_is_not_reloaded(tmp_path: Path) -> None:
-    write(tmp_path, uses="import changing\nmade = object()", stays="made = object()", changing="")
-    names = ("uses.py:made", "stays.py:made")
-    before = [load_object(name, Access.unrestricted(tmp_path), ModelError) for name in names]
-    write(tmp_path, changing="# edited")
-    load_object("changing:__name__", Access.unrestricted(tmp_path), ModelError)
-    after = [load_object(name, Access.unrestricted(tmp_path), ModelError) for name in names]
-    assert [old is new for old, new in zip(before, after, strict=True)] == [False, True]
 
 
 def test_a_module_imported_by_the_program_keeps_its_state_unless_it_was_edited(tmp_path: Path) -> None:
@@ -103,12 +115,24 @@ def test_a_module_imported_by_the_program_keeps_its_state_unless_it_was_edited(t
     assert load_object("uses_state.py:value", Access.unrestricted(tmp_path), ModelError)() == 5
 
 
-def test_a_file_that_the_program_has_imported_is_loaded_again_after_an_edit(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_bytecode", [True, False])
+def test_an_edit_after_the_program_has_imported_a_module_does_not_go_unnoticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, has_bytecode: bool
+) -> None:
+    monkeypatch.setattr(sys, "dont_write_bytecode", not has_bytecode)
     write(tmp_path, imported_before="VALUE = 1")
     sys.path.append(str(tmp_path))
-    assert importlib.import_module("imported_before").VALUE == 1
+    module = importlib.import_module("imported_before")
     write(tmp_path, imported_before="VALUE = 22")
-    assert load_object("imported_before:VALUE", Access.unrestricted(tmp_path), ModelError) == 22
+    later = (tmp_path / "imported_before.py").stat().st_mtime + 5
+    os.utime(tmp_path / "imported_before.py", (later, later))
+    if has_bytecode:
+        with pytest.raises(ModelError, match="was edited after"):
+            value_of("imported_before:VALUE", tmp_path)
+        assert value_of("imported_before.py:VALUE", tmp_path) == 22
+    else:
+        assert value_of("imported_before:VALUE", tmp_path) == module.VALUE
+        assert "if that was after its import, restart Python" in caplog.text
 
 
 def job_in(folder: Path) -> Job:

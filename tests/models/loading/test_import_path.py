@@ -56,21 +56,13 @@ def test_a_method_can_import_sibling_modules_later_but_the_program_cannot(tmp_pa
     assert function() == 1
 
 
-@pytest.mark.parametrize("name", ["lazy.py:statement", "lazy:statement"])
-def test_the_next_job_gets_an_edited_sibling_module_and_an_unchanged_module_runs_once(
-    tmp_path: Path, name: str
-) -> None:
-    for value in (1, 2):
-        write_project(tmp_path, value)
-        function = load(name, tmp_path)
-        assert function() == value
-        assert load(name, tmp_path) is function
-
-
-def test_jobs_in_two_folders_get_their_own_modules_of_the_same_name(tmp_path: Path) -> None:
+def test_a_module_is_refused_if_code_from_another_folder_may_still_import_its_namesake(tmp_path: Path) -> None:
     write_project(tmp_path / "a", 1)
     write_project(tmp_path / "b", 2)
-    assert [load(f"{folder}/lazy.py:statement", tmp_path)() for folder in "aba"] == [1, 2, 1]
+    first = load("a/lazy.py:statement", tmp_path)
+    with pytest.raises(ModelError, match=r"b.parts.layer\.py cannot be imported, .* uses .*a.parts.layer\.py as"):
+        load("b/lazy.py:statement", tmp_path)
+    assert first() == 1
 
 
 SAVE = """

@@ -1,4 +1,4 @@
-"""Code gets the module of its own folder, even if other folders have one of the same name."""
+"""Code gets the module of its own folder, or is refused if the program uses another one of the same name."""
 
 from __future__ import annotations
 
@@ -51,15 +51,19 @@ def run(folder: Path, line: str, script: str) -> str:
 
 @pytest.mark.long
 @IMPORTS
-def test_each_model_trains_and_predicts_with_its_own_module_which_keeps_its_state(tmp_path: Path, line: str) -> None:
+def test_a_second_project_with_a_module_of_the_same_name_is_refused(tmp_path: Path, line: str) -> None:
     script = """
-import sys
-a = train("a")
-sys.modules["helper"].VALUE = 5.0
-b = train("b")
-print(a.theta["w"][0], b.theta["w"][0], *(each.predict(np.eye(4))[0] for each in (a, b, a)))
+import builtins
+before, a = builtins.__import__, train("a")
+try:
+    train("b")
+except ps.ModelError as error:
+    print(error)
+print(a.predict(np.eye(4))[0], builtins.__import__ is before)
 """
-    assert run(tmp_path, line, script).split() == ["1.0", "2.0", "5.0", "2.0", "5.0"]
+    refusal, first = run(tmp_path, line, script).splitlines()
+    assert f"{tmp_path / 'b/helper.py'} cannot be imported" in refusal
+    assert first == "1.0 True"
 
 
 @pytest.mark.long
@@ -69,10 +73,8 @@ def test_the_folder_of_the_model_takes_precedence_over_the_folder_of_the_script(
 print(train("a", workers=1).theta["w"][0], (a := train("a")).theta["w"][0])
 a.save("saved")
 print(ps.load("saved").predict(np.eye(4))[0])
-import helper
-print(helper.VALUE)
 """
-    assert run(tmp_path, "import helper", script).split() == ["1.0", "1.0", "1.0", "9.0"]
+    assert run(tmp_path, "import helper", script).split() == ["1.0", "1.0", "1.0"]
 
 
 @pytest.mark.long
@@ -82,4 +84,4 @@ def test_a_module_of_the_same_name_that_the_script_has_imported_is_refused(tmp_p
     script = "import helper\ntry:\n    train('a')\nexcept Exception as error:\n    print(error)\n"
     message = run(tmp_path, line, script)
     assert f"{tmp_path / 'a/helper.py'} cannot be imported" in message
-    assert f"already imported {tmp_path / 'helper.py'}" in message
+    assert f"already uses {tmp_path / 'helper.py'}" in message

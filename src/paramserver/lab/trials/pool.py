@@ -21,7 +21,7 @@ from paramserver.lab.trials.runner import in_virtual_time
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.launch.local.process import ONE_THREAD
 from paramserver.models.loading import session_objects
-from paramserver.models.loading.user_code import forget_files
+from paramserver.models.loading.import_path import AsWritten
 from paramserver.system.cores import usable_cores
 from paramserver.system.processes import OWN_SESSION
 from paramserver.system.temporary import TemporaryFolder
@@ -79,7 +79,9 @@ def main(file: str, first: str, count: str) -> None:
     cases, _ = session_objects.read(Path(file))
     for number in range(int(first), len(cases), int(count)):
         # A model or a method may have state. So each trial gets new objects, and loads the files that it names again.
-        forget_files()
+        for name, module in [*sys.modules.items()]:
+            if isinstance(getattr(module, "__dict__", {}).get("__loader__"), AsWritten):
+                del sys.modules[name]
         cases, target = session_objects.read(Path(file))
         method, arguments = cases[number]
         try:

@@ -7,14 +7,16 @@ calling program stay as they were.
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import os
 import sys
 import sysconfig
 from collections.abc import Callable, Mapping, Sequence
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from itertools import takewhile
 from pathlib import Path
+from types import CodeType
 from typing import Any, NamedTuple, TypeVar
 
 from paramserver.models.loading.path_rules import PACKAGE_FOLDERS, folded
@@ -23,6 +25,9 @@ T = TypeVar("T")
 
 #: The name of the path among the globals of a function, and among the attributes of a module's spec.
 ATTRIBUTE = "__paramserver_path__"
+
+#: The attribute of a module's spec with the `digest_of` its file when it was imported.
+DIGEST = "__paramserver_digest__"
 
 _PACKAGE = Path(sys.modules["paramserver"].__path__[0]).resolve()
 
@@ -48,7 +53,7 @@ class ImportPath(NamedTuple):
 
     def folders(self) -> list[str]:
         """Return all folders in the order of the search. Those of the calling program come even later than `after`."""
-        last = program_folders() if self.after else []
+        last = _program_folders() if self.after else []
         others = [folder for folder in sys.path if not last or os.path.realpath(folder) not in last]
         return [*self.before, *others, *self.after, *last]
 
@@ -57,7 +62,7 @@ class ImportPath(NamedTuple):
         return PathFinder.find_spec(name, self.folders())
 
 
-def program_folders() -> list[str]:
+def _program_folders() -> list[str]:
     """Return the folder of the running script or notebook, and those that it has put at the front of `sys.path`."""
     given = {os.path.realpath(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder}
     front = [*takewhile(lambda folder: not is_installed(Path(folder)), sys.path), *([""] if "" in sys.path else [])]
@@ -82,7 +87,7 @@ def path_of(namespace: Mapping[str, Any]) -> ImportPath | None:
     return path
 
 
-def path_of_caller() -> ImportPath | None:
+def _path_of_caller() -> ImportPath | None:
     """Return the path of the innermost code in the call stack that has one."""
     frame = inspect.currentframe()
     while frame is not None:
@@ -93,12 +98,26 @@ def path_of_caller() -> ImportPath | None:
     return None
 
 
+def digest_of(source: bytes) -> str:
+    """Return the SHA-256 of Python code with LF for CRLF. Python reads both alike, even inside a string."""
+    return hashlib.sha256(source.replace(b"\r\n", b"\n")).hexdigest()
+
+
+class AsWritten(SourceFileLoader):
+    """Ignores cached bytecode, which misses an edit of the same length within the same second."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Compile the file."""
+        path = self.get_filename(fullname)
+        return self.source_to_code(self.get_data(path), path)
+
+
 class _Finder:
     """Finds modules for code that has an `ImportPath`, and leaves all other imports to Python."""
 
     @staticmethod
     def find_spec(name: str, package: Sequence[str] | None = None, _target: object = None) -> ModuleSpec | None:
-        if (path := path_of_caller()) is None:
+        if (path := _path_of_caller()) is None:
             return None
         spec = path.find(name) if package is None else PathFinder.find_spec(name, package)
         if spec is None:
@@ -109,6 +128,9 @@ class _Finder:
             if spec.origin is None:
                 # Python would search `sys.path` again for the folders of a namespace package.
                 spec.submodule_search_locations = places
+            elif spec.origin.endswith(".py"):
+                spec.loader = AsWritten(name, spec.origin)
+                setattr(spec, DIGEST, digest_of(Path(spec.origin).read_bytes()))
         return spec
 
 

@@ -1,33 +1,29 @@
 """Finds the user's files that a program imports, and the names that they define, without running any of them.
 
-Reads the import statements in the source. Imports that only exist at run time, such as `importlib.import_module(name)`,
+Reads the import statements in the source. Names that are computed, as in `importlib.import_module(name)`,
 are not found. Installed packages are left out: only the user's own files change between two trainings.
 """
 
 from __future__ import annotations
 
 import ast
-import hashlib
 import importlib
 import importlib.util
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.models.loading.import_path import ATTRIBUTE, beside, is_installed
+from paramserver.models.loading.import_path import ATTRIBUTE, beside, digest_of, is_installed
 
 
 class CodeFile(NamedTuple):
     """A file of the user's code."""
 
     file: Path
-    #: SHA-256 of the content with LF for CRLF. Python reads both alike, even inside a string.
     digest: str
-    #: Names of the sources that it imports.
-    imports: set[str]
 
 
 #: Cache of each file's import statements, by digest: a large library takes seconds to parse.
@@ -53,39 +49,28 @@ def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
     if origin.endswith(".py"):
         if (file := folder / origin).is_file():
             _add(origin, file, "", file.parent, sources)
-    elif all(part.isidentifier() for part in origin.split(".")):
+    else:
         _import(origin, folder, sources)
     return sources
-
-
-def reached_from(name: str, sources: Mapping[str, CodeFile]) -> list[str]:
-    """Return the names of a source and of all that it imports, directly or not, in a fixed order."""
-    reached, waiting = set(), [name]
-    while waiting:
-        if (each := waiting.pop()) not in reached:
-            reached.add(each)
-            waiting += sources[each].imports
-    return sorted(reached)
 
 
 def _add(key: str, file: Path, package: str, folder: Path, sources: dict[str, CodeFile]) -> None:
     """Add a file and what it imports; `package` is the one that its relative imports start from."""
     if key not in sources:
-        content = file.read_bytes().replace(b"\r\n", b"\n")
-        source = sources[key] = CodeFile(file, hashlib.sha256(content).hexdigest(), set())
+        content = file.read_bytes()
+        source = sources[key] = CodeFile(file, digest_of(content))
         if source.digest not in _parsed:
             _parsed[source.digest] = [*_imports(content)]
         for level, module in _parsed[source.digest]:
             parents = package.split(".")[: package.count(".") + 2 - level] if level else []
             if name := ".".join(filter(None, [*parents, module])):
-                source.imports.update(_import(name, folder, sources))
+                _import(name, folder, sources)
 
 
-def _import(name: str, folder: Path, sources: dict[str, CodeFile]) -> list[str]:
-    """Add the user's files that run when a dotted name is imported, and return their names."""
-    if name.partition(".")[0] in sys.stdlib_module_names:
-        return []
-    keys: list[str] = []
+def _import(name: str, folder: Path, sources: dict[str, CodeFile]) -> None:
+    """Add the user's files that run when a dotted name is imported."""
+    if name.partition(".")[0] in sys.stdlib_module_names or not all(map(str.isidentifier, name.split("."))):
+        return
     parts, places = name.split("."), [folder]
     for count, part in enumerate(parts, start=1):
         file, places = _top_level(part, folder) if count == 1 else _inside(part, places)
@@ -96,8 +81,6 @@ def _import(name: str, folder: Path, sources: dict[str, CodeFile]) -> list[str]:
         is_package = file.name == "__init__.py"
         key = "/".join([*parts[:count], "__init__"] if is_package else parts[:count]) + ".py"
         _add(key, file, ".".join(parts[: count if is_package else count - 1]), folder, sources)
-        keys.append(key)
-    return keys
 
 
 def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
@@ -110,7 +93,7 @@ def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
         # For a top-level module, this only looks for the file and imports nothing.
         spec = importlib.util.find_spec(name)
     if hasattr(spec, ATTRIBUTE):
-        # An earlier job may have loaded the module from its own folder.
+        # Other code may have loaded the module from its own folder.
         spec = PathFinder.find_spec(name)
     if spec is not None and spec.has_location and spec.origin:
         return Path(spec.origin), [*map(Path, spec.submodule_search_locations or ())]
@@ -140,6 +123,9 @@ def _imports(content: bytes) -> Iterator[tuple[int, str]]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from ((0, alias.name) for alias in node.names)
+        elif isinstance(node, ast.Call) and node.args and isinstance(text := node.args[0], ast.Constant):
+            if getattr(node.func, "attr", getattr(node.func, "id", "")) in ("import_module", "__import__"):
+                yield 0, str(text.value)
         elif isinstance(node, ast.ImportFrom):
             for alias in node.names:
                 # The name may be a module or an attribute.

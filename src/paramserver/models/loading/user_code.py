@@ -12,20 +12,20 @@ import importlib
 import importlib.util
 import sys
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.machinery import ModuleSpec
 from pathlib import Path
-from types import CodeType, ModuleType
+from types import ModuleType
 from typing import Any
 
-from paramserver.models.loading import namesakes, session_objects
+from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import describe_error
-from paramserver.models.loading.import_path import ATTRIBUTE, beside, call_with
-from paramserver.models.loading.imported_files import CodeFile, reached_from, sources_of
-from paramserver.system.processes import started_at
+from paramserver.models.loading.import_path import ATTRIBUTE, AsWritten, beside, call_with
+from paramserver.models.loading.imported_files import CodeFile, sources_of
+from paramserver.models.loading.stale_modules import check_modules
 from paramserver.wire.errors import DataError, RequestError, did_you_mean
 from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
 from paramserver.wire.job.section import is_custom
@@ -34,18 +34,8 @@ _GUARD = 'put code that starts something under `if __name__ == "__main__":`'
 
 #: While one of the user's files is being loaded: the calls that were refused since then.
 _refused: ContextVar[list[str]] = ContextVar("refused")
-#: The attribute of a module's spec with the digests of its file and its imports when it was loaded.
-_DIGESTS = "__paramserver_digests__"
 #: Number of open `only_the_main_thread_starts` blocks.
 _ours = 0
-
-
-class _AsWritten(SourceFileLoader):
-    """Compiles a file at every load. Python's cache misses an edit of the same length within the same second."""
-
-    def get_code(self, fullname: str) -> CodeType:
-        path = self.get_filename(fullname)
-        return self.source_to_code(self.get_data(path), path)
 
 
 class _OnlyLoaded(SystemExit):
@@ -95,6 +85,7 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
 
     This is the only function that runs the code that a job names. Modules are searched among the installed ones, then
     in the base, then beside the program. Files are relative to the base, and may import modules of their own folder.
+    An edited file is loaded as a new module. Edited modules are refused, see `stale_modules`.
 
     Raises:
         RequestError: of type `error`, if `access` does not allow it, if the module, file or attribute does not exist,
@@ -114,11 +105,16 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
             raise error(f"this worker may not load {name!r}, because it can contain any code: {NAME_A_CLASS}")
         return load_written(name, folder / origin, error)
     access.check_code(origin, error)
-    with _current_modules(origin, folder):
-        if origin.endswith(".py"):
-            module = _load_file(name, folder / origin, attribute, access, error)
-        else:
-            module = call_with(beside(folder), _load_module, name, origin, attribute, access, error)
+    sources: dict[str, CodeFile] = {}
+    # The import will report an error.
+    with suppress(OSError):
+        sources = sources_of(origin, folder)
+    check_modules({key: source for key, source in sources.items() if key != origin}, error)
+    if origin.endswith(".py"):
+        version = "".join(source.digest for source in sources.values())
+        module = _load_file(name, folder / origin, version, attribute, access, error)
+    else:
+        module = call_with(beside(folder), _load_module, name, origin, attribute, access, error)
     try:
         loaded = getattr(module, attribute)
     except AttributeError:
@@ -130,49 +126,9 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
     return loaded
 
 
-@contextmanager
-def _current_modules(origin: str, folder: Path) -> Iterator[None]:
-    """Make a block that loads a module read the user's files again if they or their imports have changed."""
-    namesakes.enter((folder / origin).parent if origin.endswith(".py") else folder)
-    sources: dict[str, CodeFile] = {}
-    # The import will report an error.
-    with suppress(OSError):
-        sources = sources_of(origin, folder)
-    reached = {str(each.file): [sources[key] for key in reached_from(name, sources)] for name, each in sources.items()}
-    for name, module, files in _modules_of(reached):
-        digests = getattr(module.__spec__, _DIGESTS, None)
-        if digests is None:
-            # The program or a method has imported the file, at any time since the process started.
-            is_current = all(each.file.stat().st_mtime < started_at() for each in files)
-        else:
-            is_current = digests == [each.digest for each in files]
-        if not is_current:
-            del sys.modules[name]
-    for file in reached.keys() - {module.__file__ for _, module, _ in _modules_of(reached)}:
-        _forget_bytecode(file)
-    try:
-        yield
-    finally:
-        for _, module, files in _modules_of(reached):
-            setattr(module.__spec__, _DIGESTS, [each.digest for each in files])
-
-
-def _forget_bytecode(file: str) -> None:
-    """Delete the cached bytecode of a file if an edit of the same length within the same second could go unnoticed."""
-    with suppress(OSError, NotImplementedError):
-        cached = Path(importlib.util.cache_from_source(file))
-        if cached.stat().st_mtime <= Path(file).stat().st_ctime:
-            cached.unlink()
-
-
-def _modules_of(files: Mapping[str, list[CodeFile]]) -> Iterator[tuple[str, ModuleType, list[CodeFile]]]:
-    """Yield the loaded modules whose file is a key of `files`, with their name and the value."""
-    for name, module in [*sys.modules.items()]:
-        if name != "__main__" and (file := getattr(module, "__file__", "")) in files and module.__spec__:
-            yield name, module, files[file]
-
-
-def _load_file(name: str, path: Path, attribute: str, access: Access, error: type[RequestError]) -> ModuleType:
+def _load_file(
+    name: str, path: Path, version: str, attribute: str, access: Access, error: type[RequestError]
+) -> ModuleType:
     if not path.is_file():
         raise error(f"{name!r}: no such file: {path}")
     program = sys.modules["__main__"]
@@ -180,20 +136,13 @@ def _load_file(name: str, path: Path, attribute: str, access: Access, error: typ
         # The running script is not executed again.
         return program
     # The name must differ from every installed module, yet be the same in every process.
-    module_name = f"{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:12]}"
+    module_name = f"{path.stem}_{hashlib.sha256(f'{path}{version}'.encode()).hexdigest()[:12]}"
     if module_name in sys.modules:
         return sys.modules[module_name]
-    spec = importlib.util.spec_from_file_location(module_name, path, loader=_AsWritten(module_name, str(path)))
+    spec = importlib.util.spec_from_file_location(module_name, path, loader=AsWritten(module_name, str(path)))
     assert spec is not None
     setattr(spec, ATTRIBUTE, beside(path.parent))
     return call_with(beside(path.parent), _execute, name, str(path), spec, attribute, access, error)
-
-
-def forget_files() -> None:
-    """Make `load_object` execute each `file.py` again when it is next named."""
-    for name, module in [*sys.modules.items()]:
-        if type(module) is ModuleType and isinstance(getattr(module, "__loader__", None), _AsWritten):
-            del sys.modules[name]
 
 
 def load_written(name: str, path: Path, error: type[RequestError]) -> Any:
@@ -213,7 +162,6 @@ def load_written(name: str, path: Path, error: type[RequestError]) -> Any:
 def _load_module(name: str, module: str, attribute: str, access: Access, error: type[RequestError]) -> ModuleType:
     missing = module
     try:
-        namesakes.claim(module.partition(".")[0], beside(access.base.resolve()))
         if module in sys.modules:
             return sys.modules[module]
         spec = importlib.util.find_spec(module)
