@@ -16,6 +16,7 @@ import grpc
 from paramserver.system.linux.progress import Meter, sockets
 from paramserver.wire.errors import Unreachable, from_rpc_error
 from paramserver.wire.logs import duration
+from paramserver.wire.security.printable import printable
 from paramserver.wire.transport.address import likely_cause, port_of
 from paramserver.wire.transport.grpc_channels import PINGS
 from paramserver.wire.transport.grpc_channels import open_channel as new_channel
@@ -157,21 +158,24 @@ class RetryPolicy:
             reason = likely_cause(address) or ("" if is_timeout else failure.details() or failure.code().name)
             waited = f"no server answers at {address} within {self.timeout_s:g} s"
             raise Unreachable(f"{waited}: {reason}" if reason else waited) from None
-        self._log_outage(address)
+        self._log_outage(address, "" if is_timeout else printable(failure.details() or ""))
         if time.monotonic() - self._connected_at > _RECONNECT_S:
             self._connected_at = time.monotonic()
             self._reconnect()
         self.pause()
 
-    def _log_outage(self, address: str) -> None:
+    def _log_outage(self, address: str, details: str) -> None:
         """Log why the client is waiting, unless the timeout is short."""
         now = time.monotonic()
         if self.timeout_s <= SHORT_S or now - self._since < QUIET_S:
             return
         if self._logged_at is None:
-            waiting = f"no server answers at {address}; waiting up to {duration(self.timeout_s)} for it"
-            cause = likely_cause(address)
-            log.warning("%s", f"{waiting} ({cause})" if cause else waiting)
+            waiting = f"waiting up to {duration(self.timeout_s)} for it"
+            if (cause := likely_cause(address)) or not details:
+                log.warning("no server answers at %s; %s%s", address, waiting, cause and f" ({cause})")
+            else:
+                # It may be up, and wait for another server.
+                log.warning("the server at %s is not ready; %s (%s)", address, waiting, details)
             self._logged_at = now
         elif now - self._logged_at >= REMIND_S:
             log.warning("still waiting for the server at %s, for another %s", address, duration(self.left_s))

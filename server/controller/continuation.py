@@ -7,6 +7,7 @@ of this at that step, so continuing undoes all three.
 from __future__ import annotations
 
 from dataclasses import replace
+from operator import attrgetter
 from pathlib import Path
 
 import numpy as np
@@ -16,8 +17,9 @@ from paramserver.server.engine.stopping import StopRule, all_complete, out_of_ti
 from paramserver.server.engine.validation import Validation
 from paramserver.server.partition.optimizers import lbfgs
 from paramserver.server.storage.snapshot import Parameters, Snapshot, new_secret
-from paramserver.server.storage.state_directory import rewrite
+from paramserver.server.storage.state_directory import keep_only_snapshots, rewrite
 from paramserver.wire.errors import RequestError
+from paramserver.wire.job.identity import differences, identity_of
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.job.section import is_custom
@@ -63,21 +65,22 @@ def check_same_problem(saved: Job, job: Job) -> None:
     Raises:
         RequestError: if other keys differ. The message names them.
     """
-    before, now = _problem(saved), _problem(job)
-    if keys := sorted(key for key in before.keys() | now.keys() if before.get(key) != now.get(key)):
+    if differing := differences(_problem(saved), _problem(job)):
         raise RequestError(
-            f"the job differs from the saved one in {', '.join(keys)}: to continue, set these keys as they were; to "
+            f"the job differs from the saved one: {'; '.join(differing)}. To continue, set these keys as they were; to "
             "train another job, choose a new run directory"
         )
 
 
-def _problem(job: Job) -> dict[str, object]:
-    """Return the values that a job must keep when it continues, by key."""
-    sections = job.model_dump(exclude={"versions": True, "train": {"epochs", "steps"}})
-    settings = {f"{name}.{key}": value for name, section in sections.items() for key, value in (section or {}).items()}
+def _problem(job: Job) -> dict[str, str]:
+    """Return the part of its identity that a job must keep when it continues. Files may have other names."""
+    identity = identity_of(job.model_copy(update={"versions": {}}))
     files = ["task.start", "data.source", "data.test", "data.validation", *custom_methods(job)]
     files += ["task.use"] if is_custom(job.task.use) else []
-    return settings | {key: bool(settings[key]) for key in files if isinstance(settings[key], str)}
+    for key in identity.keys() & files:
+        if isinstance(name := attrgetter(key)(job), str) and name:
+            identity[key] = "a file"
+    return {key: value for key, value in identity.items() if key not in ("train.epochs", "train.steps")}
 
 
 def continue_in(path: Path, job: Job) -> None:
@@ -90,6 +93,8 @@ def continue_in(path: Path, job: Job) -> None:
         RequestError: if `job` is shorter, or the saved job was switched to code that `job` does not name.
         StateError: if a server uses the directory, or it cannot be read or written.
     """
+    for folder in (path, *path.glob("server-*")):
+        keep_only_snapshots(folder)
     # Followers get the job from the coordinator, so their files stay as they are.
     for folder in (path, path / "server-0"):
         _continue_in(folder, job)

@@ -23,6 +23,7 @@ import json
 import logging
 import os
 import re
+import shutil
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -54,6 +55,8 @@ FINISHED = "finished"
 _MARK = "server.json"
 _PARTIAL = "snapshot.partial"
 _NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
+#: What `rewrite` makes safe, the directories of several servers, and the states of scripts, which hold only values.
+_HARMLESS = re.compile(rf"{_NAME.pattern}|[0-9a-f-]+\.log|{_MARK}|{disk.FOLDER_LOCK}|server-\d+|scripts")
 
 
 class Saved(NamedTuple):
@@ -411,7 +414,16 @@ class StateDirectory:
         starts = _read_mark(mark) if names else 0
         self._serial = max((int(file.name[:10]) for file in _snapshots(self.path)), default=0)
         self._newest = self._load()
-        self.write_file(_MARK, [memoryview(_mark_text(starts + 1).encode())])
+        text = _mark_text(starts + 1).encode()
+        try:
+            self.write_file(_MARK, [memoryview(text)])
+        except StateError:
+            if not names:
+                raise
+            # On a full disk, the file's own block can still be written. The text fits in one sector, so it stays whole.
+            with mark.open("r+b", buffering=0) as file:
+                file.write(text)
+                os.fsync(file.fileno())
         if self._newest is not None:
             # The last server may have died before it had done so.
             self._erase_secret(self._newest)
@@ -550,6 +562,31 @@ def rewrite(
                 os.fsync(folder)
                 file.unlink()
                 os.fsync(folder)
+    except OSError as error:
+        raise StateError(f"state directory {path}: {error.strerror}") from None
+
+
+def keep_only_snapshots(path: Path) -> None:
+    """Remove all but the last job's snapshots and log from a state directory that somebody else may have written.
+
+    Waiting jobs, their files and named keys could make a server or its workers run code.
+
+    Raises:
+        StateError: if a server uses the directory, or a file cannot be removed.
+    """
+    # `path` may be a link to any folder. A server refuses a folder without this file.
+    if not (path / _MARK).exists():
+        return
+    try:
+        with _opened_folder(path) as folder:
+            _lock(folder, path)
+            for entry in path.iterdir():
+                if _HARMLESS.fullmatch(entry.name):
+                    continue
+                if entry.is_dir() and not entry.is_symlink():
+                    shutil.rmtree(entry)
+                else:
+                    entry.unlink()
     except OSError as error:
         raise StateError(f"state directory {path}: {error.strerror}") from None
 

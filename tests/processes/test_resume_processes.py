@@ -122,7 +122,7 @@ def test_a_job_resumes_after_a_stop_and_after_every_extension(cluster: Cluster, 
         until(lambda: client.status().version > 2, "a few steps")
         with pytest.raises(RequestError, match=r"train\.steps = 99 is shorter"):
             client.resume(job_of(folder, 99, count), "j")
-        with pytest.raises(RequestError, match=r"differs from the saved one in optimizer\.name"):
+        with pytest.raises(RequestError, match=r"differs from the saved one: optimizer\.name"):
             client.resume(job_of(folder, 100, count, optimizer={"name": "sgd"}), "j")
         version = client.stop()
         assert client.resume(job, "j")

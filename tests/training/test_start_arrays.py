@@ -51,7 +51,7 @@ def test_a_run_with_worker_processes_continues_only_with_the_same_values(tmp_pat
     how: dict[str, Any] = PLAIN | {"run": tmp_path / "run"}
     assert_descended(ps.train("linear_regression", (X, Y), start=START, steps=3, workers=2, **how), 3)
     assert_descended(ps.train("linear_regression", (X, Y), start=START, steps=5, workers=0, **how), 5)
-    with pytest.raises(ps.RequestError, match=r"another job: task\.start has other values"):
+    with pytest.raises(ps.RequestError, match=r"another job: task\.start has changed"):
         ps.train("linear_regression", (X, Y), start=START | {"b": 0}, steps=7, workers=0, **how)
 
 

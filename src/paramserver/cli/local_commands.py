@@ -132,7 +132,7 @@ def train(
     job, chosen = None if job_file is None else Job.from_toml(job_file), resume or run
     settings: dict[str, Any] = {} if mode is None else {"mode": mode}
     if job is not None and chosen is None:
-        chosen = unfinished_run(job, **settings)
+        chosen = unfinished_run(job, name, **settings)
     with nullcontext(chosen) if chosen or job is None else new_run(job) as directory:
         assert directory is not None
         if detach and job is not None and server:

@@ -150,7 +150,7 @@ def train(
     arguments = Arguments(model, sources, options, settings, base, labels)
     access = arguments.access
     remove_abandoned()
-    with exit_on_sigterm() if server is None else nullcontext(), open_run(run, arguments) as directory:
+    with exit_on_sigterm() if server is None else nullcontext(), open_run(run, arguments, job_name) as directory:
         if (result := finished_result(directory, arguments)) is not None:
             return result
         if server is not None:
@@ -224,7 +224,7 @@ def submit(
         check_counts(1, servers)
         settings["partitions"] = servers
     arguments = Arguments.of_job(job, **settings)
-    with open_run(run, arguments) as directory:
+    with open_run(run, arguments, job_name) as directory:
         if (result := finished_result(directory, arguments)) is not None:
             return result
         with _server_run(arguments, directory, server, job_name) as on_server, Client(server) as client:

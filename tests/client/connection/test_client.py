@@ -226,7 +226,7 @@ def test_a_known_server_is_waited_for_and_the_wait_is_logged_once(
         client._timeout_s = 0.3
         list(getattr(client, method.lower())())
     waiting, back = caplog.messages
-    assert waiting == f"no server answers at {address}; waiting up to 10 minutes for it"
+    assert waiting == f"the server at {address} is not ready; waiting up to 10 minutes for it (gone)"
     assert back.startswith("the server is back after ")
 
 

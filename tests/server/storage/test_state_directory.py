@@ -296,6 +296,16 @@ def test_every_restart_gets_new_lease_terms(tmp_path: Path) -> None:
     assert firsts == [0, TERMS_PER_START, 2 * TERMS_PER_START]
 
 
+def test_a_start_on_a_full_disk_finds_the_job_and_is_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with opened(tmp_path) as directory:
+        directory.save(snapshot(7))
+    monkeypatch.setattr(StateDirectory, "_write", fail)
+    for starts in range(1, 12):
+        with opened(tmp_path) as directory:
+            newest = directory.take_newest()
+            assert (newest and newest.version, directory.first_term) == (7, starts * TERMS_PER_START)
+
+
 def test_a_full_disk_is_an_error_and_loses_no_saved_snapshot(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(6))

@@ -115,13 +115,13 @@ def test_an_object_that_training_has_changed_continues_its_run(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ({"learning_rate": 0.5}, r"optimizer.learning_rate = 0\.5 \(the run has 0\.01\)"),
-        ({"seed": 1, "batch_size": 8}, r"data.batch_size = 8 \(the run has 256\); train.seed = 1 \(the run has 0\)"),
-        ({"epochs": 2}, r"train.epochs = 2\.0 \(the run has 3\.0\)"),
-        ({"data": (X, ~Y)}, "the data has other rows"),
-        ({"test": (X, Y)}, "data.test differs"),
-        ({"model": Counting(2.0)}, "the model has other code or attributes"),
-        ({"model": "mlp"}, "the model differs"),
+        ({"learning_rate": 0.5}, r"optimizer.learning_rate is 0\.5, not 0\.01"),
+        ({"seed": 1, "batch_size": 8}, r"data.batch_size is 8, not 256; train.seed is 1, not 0"),
+        ({"epochs": 2}, r"train.epochs is 2\.0, not 3\.0"),
+        ({"data": (X, ~Y)}, "the data has changed"),
+        ({"test": (X, Y)}, "data.test has changed"),
+        ({"model": Counting(2.0)}, "the model has changed"),
+        ({"model": "mlp"}, ".*the model has changed"),
     ],
 )
 def test_a_different_job_is_refused_with_the_differing_keys_and_the_run_is_kept(
@@ -161,7 +161,7 @@ def test_a_run_that_failed_before_training_can_be_corrected_in_the_same_director
 def test_data_that_cannot_be_repeated_continue_with_resume(tmp_path: Path) -> None:
     with pytest.raises(Interrupted) as first:
         ps.train("mlp", (X, Y), steps=10**6, workers=0, run=tmp_path, progress=interrupt)
-    with pytest.raises(ps.RequestError, match=r"data has other rows.* paramserver\.resume"):
+    with pytest.raises(ps.RequestError, match=r"data has changed.* paramserver\.resume"):
         ps.train("mlp", (X[::-1], Y[::-1]), steps=10**6, workers=0, run=tmp_path)
     resumed = ps.resume(tmp_path, progress=lambda update: update.step > first.value.args[0])
     assert resumed.theta_sha256 == ps.train("mlp", (X, Y), steps=resumed.steps, workers=0).theta_sha256

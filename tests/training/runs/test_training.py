@@ -421,7 +421,7 @@ def test_a_terminated_client_resumes_its_job(tmp_path: Path) -> None:
             result = train(wanted, server=cluster.address, run=run)
             assert (result.status, result.steps, len(result.history)) == ("done", 2000, 2000)
             assert other.status().job_id == job_id
-        with pytest.raises(RequestError, match=r"another job: train.steps = 40 \(the run has 2000\)"):
+        with pytest.raises(RequestError, match=r"another job: train.steps is 40, not 2000"):
             train(changed(), server=cluster.address, run=run)
         train(changed(), server=cluster.address, run=False)
     # The result needs no server.

@@ -18,16 +18,16 @@ ORIGIN = "origin.json"
 
 
 class Identity(NamedTuple):
-    """The values that a call must match to continue a run. Keys have the form `train.epochs`."""
+    """The values that a call must match to continue a run."""
 
-    #: The job's settings that differ from the format's defaults, except those that name objects.
-    settings: Mapping[str, Any]
-    #: See `Job.versions`.
-    versions: Mapping[str, str]
-    #: The digests of the program's objects. If training changes a model, it has two: before and after training.
+    #: The job, with the versions of its files, as `Job.non_defaults` returns it.
+    job: Mapping[str, Any]
+    #: The digests of the program's objects, by key. If training changes a model, it has two: before and after.
     objects: Mapping[str, Sequence[str]]
     #: `epochs` or `steps` as given in the first call. The run keeps the defaults that were chosen for this length.
     first_length: Mapping[str, float]
+    #: The name that the user has given the job on a server; may be empty.
+    name: str = ""
 
 
 class RunOrigin(NamedTuple):
@@ -38,7 +38,7 @@ class RunOrigin(NamedTuple):
     base: str = ""
     #: Number of worker processes on this machine; None if the job trains on a running server.
     workers: int | None = 0
-    identity: Identity = Identity({}, {}, {}, {})
+    identity: Identity = Identity({}, {}, {})
     #: Where the directory was when this was written. The job names the files of objects by their absolute paths.
     folder: str = ""
     #: Made with the key of the user who started the run. Another user's job could run any code.
@@ -75,7 +75,8 @@ def read_origin(run: Path) -> RunOrigin:
     """
     try:
         fields = json.loads((run / ORIGIN).read_text(encoding="utf-8"))
-        identity = Identity(**{name: dict(part) for name, part in fields["identity"].items()})
+        job, objects, length, name = Identity(**fields["identity"])
+        identity = Identity(dict(job), dict(objects), dict(length), str(name))
         return RunOrigin(**fields | {"identity": identity})
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from None

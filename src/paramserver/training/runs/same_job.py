@@ -7,14 +7,15 @@ and somebody else's directory cannot make this process run code.
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping
+import logging
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Literal
 
 from paramserver.models.loading.file_versions import with_versions
-from paramserver.training.directory.files import runs_of
+from paramserver.server.storage.run_state import stored_jobs
+from paramserver.training.directory.files import STATE, runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import Identity, read_origin
 from paramserver.training.directory.unrecorded import Unrecorded
@@ -22,13 +23,16 @@ from paramserver.training.results.result import Result
 from paramserver.training.runs.training_run import TrainingRun
 from paramserver.training.settings.arguments import LENGTH_KEYS, Arguments
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.schema import SECTIONS, Job
+from paramserver.wire.job.identity import DIGEST, differences, identity_of
+from paramserver.wire.job.schema import Job
 
-_LENGTH = [f"train.{key}" for key in LENGTH_KEYS]
+log = logging.getLogger(__name__)
 
 
 @contextmanager
-def open_run(run: str | Path | Literal[False] | None, arguments: Arguments) -> Iterator[RunDirectory | Unrecorded]:
+def open_run(
+    run: str | Path | Literal[False] | None, arguments: Arguments, name: str = ""
+) -> Iterator[RunDirectory | Unrecorded]:
     """Yield the directory in which a call continues a run or begins a new one.
 
     A run of another job is replaced if it has trained nothing, so that a mistake can be corrected in place.
@@ -43,13 +47,14 @@ def open_run(run: str | Path | Literal[False] | None, arguments: Arguments) -> I
     with RunDirectory(run) as directory:
         if directory.origin is not None:
             before = directory.origin.identity
-            directory.identity = identity_of(arguments, before.first_length)
-            if differing := differences(before, directory.identity):
+            directory.identity = _identity(arguments, name or before.name, before)
+            # A run without a name can get one when it moves to a server.
+            if differing := _differences(before._replace(name=before.name or name), directory.identity):
                 if directory.has_work:
                     raise RequestError(_explain(directory, differing))
                 directory.start_over()
         if directory.is_new:
-            directory.identity = identity_of(arguments)
+            directory.identity = _identity(arguments, name)
         try:
             yield directory
         finally:
@@ -64,53 +69,58 @@ def finished_result(directory: RunDirectory | Unrecorded, arguments: Arguments) 
     return TrainingRun(job, directory, arguments.access).earlier_result()
 
 
-def unfinished_run(job: Job, **settings: Any) -> Path | None:
-    """Return the newest unfinished run of a job in `runs/` that no process uses; None if there is none."""
+def unfinished_run(job: Job, name: str = "", **settings: Any) -> Path | None:
+    """Return the newest unfinished run of a job in `runs/` that no process uses.
+
+    If there is none, return None, and log how the job differs from the newest unfinished run of its model.
+    """
+    others = []
     for path in runs_of(job):
         with suppress(OSError, ValueError, RequestError):
             before = read_origin(path).identity
             if RunDirectory.is_done(path) or RunDirectory.is_in_use(path):
                 continue
-            if not differences(before, identity_of(Arguments.of_job(job, **settings), before.first_length)):
+            if not (differing := _differences(before, _identity(Arguments.of_job(job, **settings), name, before))):
                 return path
+            others.append((path, "; ".join(differing)))
+    for path, changes in others[:1]:
+        has_parameters = any(steps for _, steps in stored_jobs(path / STATE))
+        way = f". To start from its parameters instead, set task.start = '{path.absolute()}'" if has_parameters else ""
+        log.warning("a new run begins, because the job differs from the unfinished run in %s: %s%s", path, changes, way)
     return None
 
 
 def is_finished(path: Path, job: Job) -> bool:
     """Return whether a directory has the result of a job of this length, so that nothing is left to train."""
     with suppress(OSError, ValueError):
-        return _length(read_origin(path).identity.settings) == _length(_flat(job)) and RunDirectory.is_done(path)
+        train = read_origin(path).identity.job.get("train", {})
+        return all(train.get(key) == getattr(job.train, key) for key in LENGTH_KEYS) and RunDirectory.is_done(path)
     return False
 
 
-def identity_of(arguments: Arguments, first_length: Mapping[str, float] | None = None) -> Identity:
-    """Return the identity of a call. If `first_length` is given, the call gets the defaults for that length."""
-    first_length = arguments.length if first_length is None else first_length
+def _identity(arguments: Arguments, name: str, before: Identity | None = None) -> Identity:
+    """Return the identity of a call. With `before`, the call gets the defaults for the first length of that run."""
+    first_length = arguments.length if before is None else before.first_length
     arguments.use_defaults_for(first_length)
     objects = {key: [digest] for key, digest in arguments.digests().items()}
-    job = arguments.in_this_process()
-    settings = {key: value for key, value in _flat(job).items() if key not in objects}
-    return Identity(settings, with_versions(job, arguments.access).versions, objects, first_length)
+    job = with_versions(arguments.in_this_process(), arguments.access)
+    return Identity(job.non_defaults(), objects, first_length, name)
 
 
-def differences(before: Identity, now: Identity) -> list[str]:
+def _differences(before: Identity, now: Identity) -> list[str]:
     """Describe each difference that keeps a call from continuing a run."""
-    lines = []
-    objects = {*before.objects, *now.objects}
-    for key in sorted(objects):
-        if {*before.objects.get(key, ())}.isdisjoint(now.objects.get(key, ())):
-            what = "rows" if key.startswith("data.") else "values" if key == "task.start" else "code or attributes"
-            is_both = key in before.objects and key in now.objects
-            name = {"task.use": "the model", "data.source": "the data"}.get(key, key)
-            lines.append(f"{name} has other {what}" if is_both else f"{name} differs")
-    for key in sorted({*before.settings, *now.settings} - objects - {"server.partitions"}):
-        old, new = (each.settings.get(key, _default(key)) for each in (before, now))
+    jobs = [Job.from_dict(dict(each.job), "the job of the run") for each in (before, now)]
+    old, new = (identity_of(job) | {"the name": repr(each.name)} for job, each in zip(jobs, (before, now), strict=True))
+    old |= {key: DIGEST + digests[0] for key, digests in before.objects.items()}
+    new |= {key: DIGEST + digests[0] for key, digests in now.objects.items()}
+    allowed = {"server.partitions", *(key for key in now.objects if now.objects[key][0] in before.objects.get(key, ()))}
+    for key in LENGTH_KEYS:
+        first, second = (getattr(job.train, key) for job in jobs)
         # If the lengths have different units, the server compares their numbers of steps.
-        is_longer = key in _LENGTH and (None in (old, new) or new > old)
-        if old != new and not is_longer:
-            lines.append(f"{key} = {json.dumps(new)} (the run has {json.dumps(old)})".replace("null", "none"))
-    changed = [name for name, version in before.versions.items() if now.versions.get(name, version) != version]
-    return lines + [f"{name} has changed" for name in changed]
+        if None in (first, second) or second > first:
+            allowed.add(f"train.{key}")
+    shown = {"task.use": "the model", "data.source": "the data"}
+    return differences(*({shown.get(key, key): each[key] for key in each.keys() - allowed} for each in (old, new)))
 
 
 def _explain(directory: RunDirectory, differing: list[str]) -> str:
@@ -122,23 +132,3 @@ def _explain(directory: RunDirectory, differing: list[str]) -> str:
         f"{directory.path} has the run of another job: {'; '.join(differing)}. {ways}. To train the new job, give it "
         "another directory; the run stays as it is"
     )
-
-
-def _length(settings: Mapping[str, Any]) -> list[Any]:
-    return [settings.get(key) for key in _LENGTH]
-
-
-def _flat(job: Job) -> dict[str, Any]:
-    """Return the keys of a job that differ from the defaults of the format, named as in `task.options.hidden`."""
-
-    def items(prefix: str, table: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-        for key, value in table.items():
-            yield from items(f"{prefix}{key}.", value) if isinstance(value, dict) else [(prefix + key, value)]
-
-    return dict(items("", job.model_copy(update={"versions": {}}).non_defaults()))
-
-
-def _default(key: str) -> Any:
-    """Return the format's default for a key; None if it has none."""
-    section, _, name = key.partition(".")
-    return SECTIONS[section].default_of(name) if section in SECTIONS else None

@@ -59,6 +59,8 @@ class ServerRun(TrainingRun):
         self._reports_idle = True
         #: Whether to log which sites the job waits for. The progress view shows that too.
         self._logs_waits = True
+        #: The state of the job in the last update.
+        self._state = ""
 
     def detach(self, client: Client) -> Status:
         """Submit the job and return its status. A later `train` with the same directory fetches its result."""
@@ -108,16 +110,24 @@ class ServerRun(TrainingRun):
             raise
 
     def _run_until_done(self, progress: Progress | None) -> Result:
+        was_done = False
         while True:
             try:
                 return self.run(self._client, progress)
             except JobLost as error:
+                if self._state == "waiting":
+                    self._state = ""
+                    log.warning("the server has lost the waiting job, and gets it again")
+                    continue
                 if self.directory.path is None:
                     raise
                 # Without a snapshot, a server that crashes early every time would start the job again and again.
                 if not self.directory.has_snapshot:
                     self._check_private(str(error))
                     raise JobLost(f"{error}. To start from the beginning, {CONTINUE}") from None
+                if was_done:
+                    raise JobLost(f"{error}. To restore it from {self.directory.path}, {CONTINUE}") from None
+                was_done = self._state == "done"
                 log.warning("the server has lost the job, and gets the newest snapshot in %s", self.directory.path)
 
     def _submit(self, _client: Client | InProcessClient) -> None:
@@ -160,6 +170,7 @@ class ServerRun(TrainingRun):
     def _watch(self) -> Generator[Update]:
         place, missing = None, set[str]()
         for update in self._client.watch():
+            self._state = update.state
             if update.state == "waiting":
                 # Without the step of the running job, which changes all the time.
                 before, place = place, re.sub(r"at step [\d of]+", "", update.status.reason)

@@ -88,6 +88,8 @@ class TrainingRun:
         #: The job is over, and its results are being written.
         self._is_over = False
         self._has_failed = False
+        #: The step at which this attempt has found the job.
+        self._continued_at: int | None = None
         self._test: Batch | None = None
         #: Workers whose refusal of the job has been logged.
         self._refusing: set[str] = set()
@@ -149,10 +151,9 @@ class TrainingRun:
         jobs = [] if state is None else stored_jobs(state)
         if any(job_id != directory.job_id for job_id, _ in jobs):
             raise RequestError(f"{state} has the state of another job: move it out of the run directory")
-        if state is not None and jobs:
-            # Afterwards, the snapshots name only the code of this call. That matters because workers are unrestricted.
-            continue_in(state, with_partitions(self._job, stored_partitions(state)))
         if state is not None:
+            # Afterwards, the state names only the code of this call. That matters because workers are unrestricted.
+            continue_in(state, with_partitions(self._job, stored_partitions(state)))
             resize(state, self._job.server.partitions, method_loader(self._access))
             self._say_continued(max((steps for _, steps in stored_jobs(state)), default=0))
         if not jobs:
@@ -226,8 +227,14 @@ class TrainingRun:
                 with suppress(ParamserverError):
                     self._pull(client)
             raise failure(status.failure, status.reason)
-        with suppress(NotReady):
+        try:
             self._pull(client)
+        except NotReady as error:
+            # A job can be stopped before it has parameters.
+            if status.state == "done":
+                raise JobLost(f"the job is done, but its parameters are lost: {error}") from None
+        if status.state == "done" and View(status).step == self._continued_at:
+            log.warning("the job had ended already, so nothing was trained now: this is its result")
         # The parameters are here, so the result does not depend on the server any more.
         with suppress(ParamserverError):
             timeline, deaths = client.timeline()
@@ -356,4 +363,5 @@ class TrainingRun:
 
     def _say_continued(self, steps: int) -> None:
         if steps:
+            self._continued_at = steps
             log.warning("continuing the run in %s at step %d", self.directory.path, steps)
