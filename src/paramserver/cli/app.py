@@ -18,7 +18,7 @@ from paramserver.cli.launch_command import launch
 from paramserver.cli.local_commands import demo, serve, train, work
 from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.plan_command import plan
-from paramserver.cli.server_commands import checkpoint, export, jobs, resume, set_policy, status, stop, watch
+from paramserver.cli.server_commands import checkpoint, export, jobs, logs, resume, set_policy, status, stop, watch
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.system.signals import ENDING, Terminated, handle
 from paramserver.wire.errors import ParamserverError, exit_status
@@ -78,7 +78,7 @@ _SETTINGS: dict[object, dict[str, Any]] = {launch: {"allow_interspersed_args": F
 _SETTINGS |= dict.fromkeys((serve, work), _FORWARD_ARGUMENTS)
 
 # In the order of --help: to begin with, separate processes, a shared server, and results.
-for _command in (demo, train, launch, serve, work, jobs, status, watch, dashboard, stop, resume):
+for _command in (demo, train, launch, serve, work, jobs, status, watch, logs, dashboard, stop, resume):
     app.command(context_settings=_SETTINGS.get(_command))(_command)
 app.command("set")(set_policy)
 for _other in (checkpoint, predict, evaluate, export, plan):

@@ -15,7 +15,7 @@ from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
 from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key
 from paramserver.wire.tensors.partitions import Place
-from paramserver.worker.session import TRANSPORTS
+from paramserver.worker.options import TRANSPORTS
 
 #: Workers alternate between the transports auto and stream.
 MIXED = "mixed"
