@@ -567,10 +567,10 @@ def rewrite(
         raise StateError(f"state directory {path}: {error.strerror}") from None
 
 
-def keep_only_snapshots(path: Path) -> None:
+def keep_only_snapshots(path: Path, kept: re.Pattern[str] = _HARMLESS) -> None:
     """Remove all but the last job's snapshots and log from a state directory that somebody else may have written.
 
-    Waiting jobs, their files and named keys could make a server or its workers run code.
+    Waiting jobs, their files and named keys could make a server or its workers run code. `kept` names what stays.
 
     Raises:
         StateError: if a server uses the directory, or a file cannot be removed.
@@ -582,7 +582,7 @@ def keep_only_snapshots(path: Path) -> None:
         with _opened_folder(path) as folder:
             _lock(folder, path)
             for entry in path.iterdir():
-                if _HARMLESS.fullmatch(entry.name):
+                if kept.fullmatch(entry.name):
                     continue
                 if entry.is_dir() and not entry.is_symlink():
                     shutil.rmtree(entry)

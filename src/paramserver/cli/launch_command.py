@@ -72,7 +72,8 @@ def launch(
     group = None if server else find_group(os.environ)
     of_scripts = {"--threads": threads > 1, "--continue-from": continue_from, "--hang-limit": hang_limit != _HANG_S}
     of_job_files = {"--server-per-machine": server_per_machine, "--json": as_json}
-    _check_file(file, module, arguments if is_job_file else [])
+    if is_job_file and arguments:
+        raise RequestError(f"a job file takes no arguments, but {arguments[0]!r} follows it: options come before it")
     _refuse(of_scripts if is_job_file else of_job_files, f"is not for a {'job file' if is_job_file else 'script'}")
     if server:
         _refuse({"--listen": listen, "--hosts": hosts, "--server-per-machine": server_per_machine}, "excludes --server")
@@ -98,9 +99,8 @@ def launch(
     else:
         # Mark this command's lines, which appear among those of the script.
         logging.basicConfig(format="paramserver: %(message)s")
-        job = script_job(
-            file, arguments, module=module, threads=threads, continue_from=continue_from, hang_s=hang_limit
-        )
+        settings = {"name": name, "threads": threads, "continue_from": continue_from, "hang_s": hang_limit}
+        job = script_job(file, arguments, module=module, **settings)
         try:
             if server:
                 submit_script(plan, job, server, bool(processes), detach)
@@ -123,14 +123,6 @@ def _count(processes: str) -> int:
     if not (processes.isdecimal() and 1 <= int(processes) <= MOST_PROCESSES):
         raise RequestError(f"--processes is {processes!r}, allowed are auto and 1 to {MOST_PROCESSES}")
     return int(processes)
-
-
-def _check_file(file: str, is_module: bool, surplus: list[str]) -> None:
-    if not is_module and not Path(file).exists():
-        hint = "; leave out the name of the interpreter" if Path(file).name.startswith("python") else ""
-        raise RequestError(f"there is no file {file!r}{hint}")
-    if surplus:
-        raise RequestError(f"a job file takes no arguments, but {surplus[0]!r} follows it: options come before it")
 
 
 def _refuse(options: dict[str, object], why: str) -> None:

@@ -58,7 +58,7 @@ class ServerProcess(LocalProcess):
         if base is not None:
             arguments += "--base", str(base), "--unrestricted"
         if is_for_one_job:
-            pass  # ONEJOB
+            arguments.append("--one-job")
         module = "paramserver.server" if base is None else "paramserver.launch.local.server"
         super().__init__(name, logs, module, *arguments, key=key)
 

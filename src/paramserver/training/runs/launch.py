@@ -155,10 +155,8 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
             raise RequestError(f"run directory {run} belongs to another user; choose a new one")
 
     def locate() -> tuple[list[str], str]:
-        addresses = [
-            each for each in (group.rendezvous, *read_text(run / _RENDEZVOUS).split()) if not address_fault(each)
-        ]
-        return addresses, read_text(run / KEY).strip() or agreed_key
+        addresses = group.rendezvous, *read_text(run / _RENDEZVOUS).split()
+        return [each for each in addresses if not address_fault(each)], read_text(run / KEY).strip() or agreed_key
 
     def has_ended() -> bool:
         """Return whether the run directory says that the run is over. Rank 0 may end before this rank reports."""

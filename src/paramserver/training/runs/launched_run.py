@@ -49,7 +49,7 @@ def launch_job(
         return None
     arguments = Arguments.of_job(job, base)
     with ExitStack() as held, leading(launch, job, base) as leader:
-        directory = held.enter_context(open_run(launch.run, arguments))
+        directory = held.enter_context(open_run(launch.run, arguments, launch.name))
         assert isinstance(directory, RunDirectory)
         result = finished_result(directory, arguments)
         if result is None or launch.group:

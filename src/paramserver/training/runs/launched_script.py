@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -13,7 +14,9 @@ from paramserver.client.script import run_script, script_job_id
 from paramserver.launch.local.processes import START_S
 from paramserver.launch.ranks.leader import Leader
 from paramserver.models.loading.access import Access
+from paramserver.server.storage.state_directory import keep_only_snapshots
 from paramserver.system.cores import usable_cores, visible_gpus
+from paramserver.system.disk import FOLDER_LOCK
 from paramserver.tabular.saved_model import JOB
 from paramserver.training.directory.files import job_text, read_text
 from paramserver.training.directory.run_directory import RunDirectory
@@ -21,13 +24,13 @@ from paramserver.training.runs.launch import Launch, follow, invite, leading, wr
 from paramserver.wire.errors import ParamserverError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import run_key_for
-from paramserver.worker.identity import new_name
+from paramserver.worker.options import new_name
 from paramserver.worker.supervision import Worker
 
 log = logging.getLogger(__name__)
 
 #: What stays in `state/`: the saved states, the server's port, and its count of starts. The rest may name other jobs.
-_KEPT = ("scripts", "port", "server.json")
+_KEPT = re.compile(rf"scripts|port|server\.json|{FOLDER_LOCK}")
 
 
 def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> None:
@@ -44,24 +47,24 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
     with ExitStack() as held, leading(launch, job, job.folder) as leader, ExitStack() as stack:
         directory = held.enter_context(RunDirectory(launch.run))
         sent = with_project(job) if launch.hosts or launch.is_open else job
-        stack.enter_context(_recorded(directory, job, 1))
-        _remove_jobs(directory)
+        stack.enter_context(_recorded(directory, job))
+        keep_only_snapshots(directory.state, _KEPT)
         invite(leader, launch, job.folder, has_ranks)
         leader.start()
         on_start()
 
         def check() -> None:
-            if not (directory.logs.exists() and directory.state.exists()):
+            if not (directory.logs.exists() and (directory.state / "server.json").exists()):
                 _restore(directory, job, leader)
             leader.check()
 
         client = stack.enter_context(Client(leader.address, START_S, check))
-        stack.callback(_save_output, client, script_job_id(job, leader.address, launch.name), directory)
+        stack.callback(_save_output, client, script_job_id(job, leader.address), directory)
         if has_ranks:
             leader.open(client)
         else:
             leader.checks.append(stack.enter_context(_own_worker(launch, job, leader.address, leader.address)).check)
-        run_script(client, sent, launch.name, has_own_worker=True)
+        run_script(client, sent, has_own_worker=True)
 
 
 def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detach: bool) -> None:
@@ -80,7 +83,7 @@ def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detac
         sent = with_project(job)
         if has_worker:
             checks.append(stack.enter_context(_own_worker(launch, job, server, client.address)).check)
-        run_script(client, sent, launch.name, detach=detach, has_own_worker=has_worker)
+        run_script(client, sent, detach=detach, has_own_worker=has_worker)
 
 
 def _own_worker(launch: Launch, job: Job, server: str, address: str) -> Worker:
@@ -92,18 +95,18 @@ def _own_worker(launch: Launch, job: Job, server: str, address: str) -> Worker:
         Access.unrestricted(job.folder),
         launch.processes or visible_gpus() or max(1, usable_cores() // job.script.threads),
         is_automatic=not launch.processes,
-        job=(script_job_id(job, address, launch.name), job),
+        job=(script_job_id(job, address), job),
         restarts=launch.restarts,
         key=run_key_for(address),
     )
 
 
 @contextmanager
-def _recorded(directory: RunDirectory, job: Job, workers: int) -> Iterator[None]:
+def _recorded(directory: RunDirectory, job: Job) -> Iterator[None]:
     """Record the start of an attempt, and how it ends."""
     if directory.has_work and not directory.has_script:
         raise RequestError(f"{directory.path} has the run of a job file: choose another directory with --run")
-    directory.begin(job, job.folder, workers)
+    directory.begin(job, job.folder, 1)
     result = {"status": "done", "reason": ""}
     try:
         yield
@@ -116,17 +119,11 @@ def _recorded(directory: RunDirectory, job: Job, workers: int) -> Iterator[None]
             directory.finish({}, result)
 
 
-def _remove_jobs(directory: RunDirectory) -> None:
-    if directory.state.is_symlink():
-        raise RequestError(f"{directory.state} is a link: remove it, and use --run to keep the run on another disk")
-    for entry in directory.state.glob("*"):
-        if entry.name not in _KEPT:
-            shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
-
-
 def _restore(directory: RunDirectory, job: Job, leader: Leader) -> None:
     log.warning("files in %s are gone; the processes will save their state again", directory.path)
     leader.stop_server()
+    if not (directory.state / "server.json").exists():
+        shutil.rmtree(directory.state, ignore_errors=True)
     directory.restore(job)
     write_run_key(leader, directory.path)
     leader.restart()
