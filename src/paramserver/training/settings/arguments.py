@@ -88,7 +88,7 @@ class Arguments:
         #: Objects by section and key of the job.
         self._objects: dict[tuple[str, str], Any] = {}
         if isinstance(model, Job):
-            self._sections = model.model_dump(exclude_unset=True)
+            self._sections = model.model_dump(exclude_unset=True, exclude={"project"})
             self._forget_options(model.optimizer.name, settings.get("optimizer"))
         elif isinstance(model, str) or callable(model) or hasattr(model, "init"):
             self._set("task", "use", model)
