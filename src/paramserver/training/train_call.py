@@ -16,6 +16,7 @@ from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.advice import idle_advice
 from paramserver.client.progress.terminal import Progress
+from paramserver.client.project import with_project
 from paramserver.dashboard.process import check_can_show, dashboard_of
 from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport
 from paramserver.launch.local.process import MAX_RESTARTS
@@ -239,7 +240,7 @@ def _server_run(arguments: Arguments, directory: RunDirectory | Unrecorded, serv
         job = with_partitions(job, server.servers).in_folder(job.folder)
     if job.data.test:
         check_model(job, arguments.access)
-    return ServerRun(job, directory, arguments.access, name)
+    return ServerRun(with_project(job.in_folder(arguments.base)), directory, arguments.access, name)
 
 
 def warn_of_idle_workers(job: Job, workers: int) -> None:

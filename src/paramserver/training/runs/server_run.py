@@ -13,7 +13,6 @@ from paramserver.client.connection.status import Status
 from paramserver.client.progress.advice import idle_workers, missing_sites
 from paramserver.client.progress.terminal import Progress, WithNotes
 from paramserver.client.progress.view import View
-from paramserver.client.project import with_project
 from paramserver.models.loading.access import Access
 from paramserver.system.signals import Terminated
 from paramserver.training.directory.run_directory import RunDirectory
@@ -51,10 +50,10 @@ class ServerRun(TrainingRun):
     _client: Client
 
     def __init__(self, job: Job, directory: RunDirectory | Unrecorded, access: Access, name: str) -> None:
-        super().__init__(job, directory, access)
+        super().__init__(job.with_archive("", b""), directory, access)
         self._name = name
-        #: The job with its files as they are now. They are sent again if the server loses the job.
-        self._sent = with_project(job.in_folder(access.base))
+        #: The job with the files that travel. They are sent again if the server loses the job.
+        self._sent = job.in_folder(access.base)
         #: The server has continued the job, and the next update says from which step.
         self._has_continued = False
         self._is_submitted = directory.was_submitted
@@ -77,7 +76,7 @@ class ServerRun(TrainingRun):
 
     def _connect(self, client: Client) -> None:
         self._client = client
-        # They are packed already.
+        # If files should travel, the job has them already.
         client.sends_files = False
         if self.directory.is_on_server:
             client.follow(self.directory.job_id)
