@@ -20,6 +20,7 @@ from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.section import is_custom
 from paramserver.wire.security.keys import key_file, old_key_file
 
 log = logging.getLogger(__name__)
@@ -53,7 +54,8 @@ def with_project(job: Job) -> Job:
     folder = job.folder.resolve()
     try:
         code = _code_of(job, folder)
-        files, stayed = _chosen(job, folder, code)
+        # If only the workers have the model, they must run it in their own folders.
+        files, stayed = _chosen(job, folder, code) if code or not is_custom(job.task.use) else (code, {})
         if not files:
             return job.with_archive("", b"")
         data = pack(folder, files, stayed)

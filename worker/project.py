@@ -66,8 +66,11 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
     project, returned = unpack(data), read(returned=True) if job.is_script else b""
     try:
         folder = _claim(job_id)
-        written = _written(folder)
-        for name in _files(folder).keys() - {name for name in written if not (folder / name).is_symlink()}:
+        sent_code = {name for name in project.files if not can_return(name)}
+        kept = {name for name in _written(folder).keys() - sent_code if not (folder / name).is_symlink()}
+        # If this process is killed now, the next one must not mistake files of the project for results.
+        write_text(folder.with_name("given.json"), json.dumps({"kept": [*kept]}))
+        for name in _files(folder).keys() - kept:
             (folder / name).unlink()
         # A finished script runs its last lines again, which may read what it wrote the first time.
         if returned:
@@ -227,7 +230,7 @@ def _given(folder: Path) -> dict[str, Any]:
 
 def _written(folder: Path) -> dict[str, list[int]]:
     """Return the files that the job has made or changed."""
-    if (given := _given(folder).get("files")) is None:
-        return {}
-    files = _files(folder).items()
+    about, files = _given(folder), _files(folder).items()
+    if (given := about.get("files")) is None:
+        return {name: now for name, now in files if name in about.get("kept", ())}
     return {name: now for name, now in files if any(now) and now != given.get(name) and "__pycache__/" not in name}

@@ -105,7 +105,7 @@ def test_a_folder_that_is_too_large_refuses_a_script_but_not_a_job_file(
 
 def test_the_user_is_told_of_code_outside_the_folder(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     write(folder, {"../shared.py": ""})
-    with_project(job_in(folder, "../shared.py:Net"))
+    assert not sent(job_in(folder, "../shared.py:Net"))
     assert "shared.py is hidden or outside" in caplog.text
 
 

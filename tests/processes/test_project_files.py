@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -58,6 +60,45 @@ def test_a_waiting_job_keeps_its_files_through_edits_and_a_restart(cluster: Clus
         assert content(open_project(control.address, "second", job, cluster.folder / "none"))["settings/net.yaml"]
 
 
+MODEL = """
+from paramserver.tabular.models.linear import LinearRegression
+from lib.layers import NAME
+
+class Net(LinearRegression):
+    def loss_and_grad(self, params, batch):
+        assert NAME == open("settings/net.yaml").read() == "submitted"
+        return super().loss_and_grad(params, batch)
+"""
+ROWS = "a,y\n" + "".join(f"{row},{2 * row + 0.5}\n" for row in range(20))
+
+
+@pytest.mark.long
+def test_a_worker_runs_the_submitted_files_only_with_accept_code(cluster: Cluster, job: Job) -> None:
+    toml = '[task]\nuse = "model.py:Net"\n[data]\nsource = "rows.csv"\nvalidation = "test.csv"\n[train]\nsteps = 3'
+    files = {"model.py": MODEL, "lib/layers.py": "NAME = 'submitted'", "settings/net.yaml": "submitted"}
+    write(job.folder, files | {"job.toml": toml, "rows.csv": ROWS, "test.csv": ROWS})
+    write(job.folder, {".gitignore": "test.csv"})
+    (base := cluster.folder / "base").mkdir()
+    control = cluster.server("127.0.0.1:0", "--state", "state")
+    with Client(control.address) as client:
+
+        def outcome(name: str, *options: str) -> str:
+            train = "train", "project/job.toml", "--server", control.address, "--run", name, "--name", name, "--detach"
+            write(job.folder, files)
+            assert cluster.run("cli", *train)[0] == 0, cluster.logs()
+            write(job.folder, {"lib/layers.py": "NAME = 'edited'", "settings/net.yaml": "edited"})
+            worker = cluster.start("worker", "--server", control.address, "--base", "base", "--once", *options)
+            client.follow(name)
+            *_, last = client.watch()
+            worker.wait(DEADLINE_S)
+            return f"{last.state}: {last.status.reason}"
+
+        assert re.match("failed: .*no such file", outcome("own"))
+        assert "test.csv was not sent with the job, because .gitignore lists it" in outcome("lacks", "--accept-code")
+        write(base, {"test.csv": ROWS})
+        assert outcome("has", "--accept-code").startswith("done")
+
+
 def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, job: Job) -> None:
     address, base = cluster.server().address, cluster.folder / "base"
     write(job.folder, {".gitignore": "*.npy", "settings/x.npy": "", "y.npy": ""})
@@ -85,10 +126,14 @@ def test_written_files_outlast_an_interruption_and_return_up_to_the_limit(
         other = open_project(address, "job", job, base)
         assert close_project(address, "job", other, was_main=False, returns=False) == ""
         assert (folder.exists(), other.exists()) == (True, False)
-        write(folder, {"out/best.pt": "best", "lib/__pycache__/layers.pyc": ""})
+        write(folder, {"out/best.pt": "best", "lib/layers.py": "changed", "lib/__pycache__/layers.pyc": ""})
         assert f"in {folder}" in close_project(address, "job", folder, was_main=True, returns=False)
 
+        with mock.patch.object(project, "_link", side_effect=SystemExit), pytest.raises(SystemExit):
+            open_project(address, "job", job, base)
+        project._locks.pop(folder).close()
         assert open_project(address, "job", job, base) == folder
+        assert content(folder) == FILES | {"out/best.pt": "best"}
         write(folder, {"rows.csv": "changed", "huge.pt": "x" * 100, "model.py": "changed"})
         monkeypatch.setattr(project, "MOST_BYTES", 100)
         assert "has left huge.pt, model.py on " in close_project(address, "job", folder, was_main=True, returns=True)
