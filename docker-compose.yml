@@ -1,4 +1,5 @@
 # docker compose up --build --scale worker=4 --exit-code-from client
+# JOB=own_loop.py docker compose up --build --scale worker=3 --exit-code-from client
 # FOLDER=~/mine JOB=mine.toml docker compose up --build --scale worker=4 --exit-code-from client
 #
 # The results appear in ./runs. After an interruption, the same command continues. See docs/compose.md.
@@ -69,7 +70,7 @@ services:
   worker:
     <<: *paramserver
     attach: false
-    command: [python, -m, paramserver.worker, --server, "server:50051", --base, folder]
+    command: [python, -m, paramserver.worker, --server, "server:50051", --base, folder, --accept-code]
     restart: unless-stopped
     depends_on:
       server: { condition: service_healthy }
@@ -77,7 +78,16 @@ services:
 
   client:
     <<: *paramserver
-    command: [paramserver, train, "folder/${JOB:-digits.toml}", --server, "server:50051"]
+    # JOB is a job file, or a script with its arguments. The folder is read-only, so the files that a script writes come
+    # back to the working directory.
+    command:
+      - sh
+      - -efc
+      - |
+        case $$0 in *.toml) exec paramserver train "folder/$$0" --server server:50051; esac
+        mkdir -p "runs/$${0%%.py*}" && cd "runs/$${0%%.py*}"
+        exec paramserver launch --server server:50051 /job/folder/$$0
+      - ${JOB:-digits.toml}
     restart: "no"
     depends_on:
       server: { condition: service_healthy }

@@ -14,9 +14,9 @@ import os
 import shutil
 import socket
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from itertools import count, islice
+from itertools import accumulate, count, islice
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
@@ -24,7 +24,7 @@ import grpc
 
 from paramserver.models.files.archive import Archive, can_return, joined, pack, pieces, unpack
 from paramserver.system import disk
-from paramserver.system.new_files import write_text
+from paramserver.system.new_files import atomically, write_text
 from paramserver.system.owners import is_own_folder
 from paramserver.system.processes import user_name
 from paramserver.v1 import paramserver_pb2 as pb
@@ -78,6 +78,7 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         written = _files(folder)
         _write_missing(project, folder)
         _link(base.resolve(), folder)
+        _copy_small_files(folder, project.stayed)
         given = {name: version for name, version in _files(folder).items() if name not in written}
         missing = {name: why for name, why in project.stayed.items() if not os.path.exists(folder / name)}
         write_text(folder.with_name("given.json"), json.dumps({"files": given, "missing": missing}))
@@ -113,10 +114,7 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
     """
     written, sent, why = _written(folder), [], ""
     if returns:
-        room = MOST_BYTES
-        for name in sorted(filter(can_return, written), key=written.__getitem__)[:MOST_FILES]:
-            if (room := room - written[name][0]) >= 0:
-                sent.append(name)
+        sent = _smallest({name: version for name, version in written.items() if can_return(name)})
         why = f": code, hidden files and more than {MOST_BYTES // 10**6} MB are not returned"
         try:
             if sent:
@@ -208,6 +206,22 @@ def _link(source: Path, folder: Path) -> None:
                 _link(path, own)
             else:
                 own.symlink_to(path, path.is_dir())
+
+
+def _copy_small_files(folder: Path, stayed: Collection[str]) -> None:
+    """Replace links to the project's own files with copies. They may be earlier results, which the job overwrites."""
+    files = _files(folder)
+    links = {name: files[name] for name in files if (folder / name).is_symlink() and files[name][0]}
+    for name in _smallest({name: links[name] for name in links if name in stayed or name.partition("/")[0] in stayed}):
+        with suppress(OSError), (folder / name).open("rb") as source, atomically(folder / name, sync=False) as copy:
+            shutil.copyfileobj(source, copy)
+
+
+def _smallest(files: dict[str, list[int]]) -> list[str]:
+    """Return the smallest of `_files` that are within the limits together."""
+    names = sorted(files, key=files.__getitem__)[:MOST_FILES]
+    totals = accumulate(files[name][0] for name in names)
+    return [name for name, total in zip(names, totals, strict=True) if total <= MOST_BYTES]
 
 
 def _files(folder: Path) -> dict[str, list[int]]:

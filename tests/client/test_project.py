@@ -13,6 +13,8 @@ import pytest
 from paramserver.client import project
 from paramserver.client.project import fetch_results, with_project
 from paramserver.models.files.archive import unpack
+from paramserver.server.controller.continuation import continued_snapshot
+from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.schema import Job
 from tests.models.files.test_archive import archive_of
@@ -114,6 +116,7 @@ def test_other_files_do_not_make_another_job(folder: Path) -> None:
     write(folder, {"notes.txt": ""})
     after = with_project(job_in(folder))
     assert (after == before, after.project == before.project) == (True, False)
+    assert continued_snapshot(Snapshot.first("job", before), after).job.project == after.project
 
 
 @pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile"])

@@ -28,6 +28,18 @@ class Slow(LogisticRegression):
 """
 
 
+def hashing_script(before: str = "") -> str:
+    """Return examples/own_loop.py, which also writes the hash of its last parameters to `out/hash.txt`."""
+    end = """
+if run.is_main:
+    import hashlib, pathlib
+    digest = hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in model.parameters())).hexdigest()
+    pathlib.Path("out").mkdir(exist_ok=True)
+    pathlib.Path("out/hash.txt").write_text(digest)
+"""
+    return before + (ROOT / "examples/own_loop.py").read_text(encoding="utf-8") + end
+
+
 class Shell:
     """Runs command lines in a folder, with further environment variables."""
 

@@ -8,6 +8,7 @@ import re
 import runpy
 import secrets
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +16,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from tests.containers.commands import ROOT, SLOW_MODEL, Shell, wait_until
+from tests.containers.commands import ROOT, SLOW_MODEL, Shell, hashing_script, wait_until
 from tests.package import copy_sources
 
 # The first test builds the image.
@@ -137,6 +138,48 @@ def test_a_private_folder_continues_after_the_server_was_killed(clone: Shell, tm
     assert first_step(clone.run(UP)) >= version
     loaded, rows = ps.load(only_run(clone, calm), model=model), mine / "penguins.csv"
     assert (loaded.predict_proba(rows) == calm.predict_proba(rows)).all()
+
+
+def test_a_script_and_a_job_file_wait_in_one_queue_and_end_like_local_runs(clone: Shell, tmp_path: Path) -> None:
+    examples, local = clone.folder / "examples", tmp_path / "local"
+    (examples / "requirements.txt").write_text("torch\n", encoding="utf-8")
+    (examples / "own_loop.py").write_text(hashing_script(), encoding="utf-8")
+    shutil.copytree(examples, local)
+    Shell(local, PARAMSERVER_KEY_FILE=str(tmp_path / "key")).run(
+        f"{sys.executable} -m paramserver.cli launch --processes 1 own_loop.py"
+    )
+    calm = ps.train(ps.Job.from_toml(examples / "huber.toml"), workers=0)
+    # The result of an earlier run must not stand in the way, although the folder is read-only.
+    (examples / "best.pt").write_bytes(b"old")
+    (examples / ".gitignore").write_text("*.pt\n", encoding="utf-8")
+    give_to_owner(examples)
+
+    # Without workers, the job file cannot end, so the script has to wait.
+    clone.run("docker compose up --detach --build --wait server")
+    jobs = "docker compose exec -T server paramserver jobs"
+    with clone.start("JOB=huber.toml exec docker compose run --rm -T client > first.log 2>&1") as first:
+        try:
+            wait_until(lambda: "Huber" in clone.run(jobs), "the job file is submitted")
+            with clone.start("JOB=own_loop.py exec docker compose run --rm -T client") as second:
+                try:
+                    wait_until(lambda: second.poll() is not None or "waiting" in clone.run(jobs), "the script waits")
+                    clone.run("docker compose up --detach --scale worker=3 worker")
+                    output, _ = second.communicate()
+                finally:
+                    second.kill()
+            assert (first.wait(), second.returncode) == (0, 0), output
+        finally:
+            first.kill()
+    assert "waits for its turn" in output
+    assert "epoch 9" in output
+    returned = clone.folder / "runs/own_loop"
+    assert (returned / "out/hash.txt").read_bytes() == (local / "out/hash.txt").read_bytes()
+    assert (returned / "best.pt").read_bytes() == (local / "best.pt").read_bytes()
+    shutil.rmtree(returned)
+    only_run(clone, calm)
+    # The command of the documentation finds the finished run, and brings its files again.
+    clone.run("JOB=own_loop.py docker compose up --scale worker=3 --exit-code-from client")
+    assert (returned / "best.pt").read_bytes() == (local / "best.pt").read_bytes()
 
 
 def test_the_file_for_two_servers_trains_the_same_model(clone: Shell) -> None:

@@ -111,8 +111,8 @@ def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, jo
     assert len(os.listdir(folder / "images")) == 300
     assert "y.npy was not sent with the job, because .gitignore lists it" in why_missing(folder, "no file 'y.npy'")
     assert not why_missing(folder, "settings/x.npy is damaged")
-    write(folder, {"out/new": ""})
-    assert "has left out/new on " in close_project(address, "job", folder, was_main=True, returns=False)
+    write(folder, {"out/new": "", "settings/x.npy": "overwritten"})
+    assert "has left out/new, settings/x.npy on " in close_project(address, "job", folder, was_main=True, returns=False)
     assert content(base) == before
 
 
