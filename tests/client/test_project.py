@@ -13,6 +13,8 @@ import pytest
 from paramserver.client import project
 from paramserver.client.project import fetch_results, with_project
 from paramserver.models.files.archive import unpack
+from paramserver.server.controller.continuation import continued_snapshot
+from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.schema import Job
 from tests.models.files.test_archive import archive_of
@@ -105,7 +107,7 @@ def test_a_folder_that_is_too_large_refuses_a_script_but_not_a_job_file(
 
 def test_the_user_is_told_of_code_outside_the_folder(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
     write(folder, {"../shared.py": ""})
-    with_project(job_in(folder, "../shared.py:Net"))
+    assert not sent(job_in(folder, "../shared.py:Net"))
     assert "shared.py is hidden or outside" in caplog.text
 
 
@@ -114,6 +116,7 @@ def test_other_files_do_not_make_another_job(folder: Path) -> None:
     write(folder, {"notes.txt": ""})
     after = with_project(job_in(folder))
     assert (after == before, after.project == before.project) == (True, False)
+    assert continued_snapshot(Snapshot.first("job", before), after).job.project == after.project
 
 
 @pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile"])
