@@ -88,6 +88,8 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         metavar="HOST:PORT",
         help="serve /metrics for Prometheus and /health at this address, over plain HTTP and without a key",
     )
+    # For the server of a single run.
+    parser.add_argument("--one-job", action="store_true", help=argparse.SUPPRESS)
     add_log_format(parser)
     if loader is not None:
         parser.add_argument(
@@ -137,6 +139,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
                     load,
                     arguments.keep_jobs,
                     arguments.metrics,
+                    arguments.one_job,
                 )
             )
     except ParamserverError as error:

@@ -21,6 +21,7 @@ from paramserver.server.follower.follower import Follower
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import key_service
 from paramserver.server.rpc import partition_service as partition
+from paramserver.server.rpc import script_service as script
 from paramserver.server.rpc import training_service as training
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.rpc.data_port import DataPort
@@ -100,6 +101,7 @@ async def serve(
     load: Loader = load_nothing,
     kept_jobs: int = KEPT_JOBS,
     metrics: str = "",
+    is_for_one_job: bool = False,
 ) -> None:
     """Serve until a signal ends the process, see `signals`.
 
@@ -115,6 +117,7 @@ async def serve(
         load: loads the user's methods that jobs name.
         kept_jobs: number of finished jobs whose results stay in `state`.
         metrics: `host:port` for /metrics and /health; empty for no such port.
+        is_for_one_job: refuse every job but the first.
 
     Raises:
         RequestError: if an address cannot be bound, or the state directory cannot be used.
@@ -146,6 +149,8 @@ async def serve(
     directory = None if state is None else StateDirectory(state, kept_jobs)
     guard.use(keys := KeyList(directory, is_copy=place.partition > 0))
     jobs = make_job_manager(place, peers, directory, load)
+    if isinstance(jobs, JobManager):
+        jobs.queue.is_for_one_job = is_for_one_job
     if state is not None:
         # The port file is optional, so ignore errors such as a full disk.
         with contextlib.suppress(OSError):
@@ -185,6 +190,8 @@ async def serve(
     for task in filter(None, (calling, sharing)):
         task.cancel()
     log.info("stopping")
+    if isinstance(jobs, JobManager):
+        await jobs.save_script()
     if metrics_port is not None:
         metrics_port.close()
     await health.enter_graceful_shutdown()
@@ -214,8 +221,9 @@ def add_services(
     server.add_generic_rpc_handlers((TrainingService(jobs, data_port).handler(),))
     if not isinstance(jobs, Follower):
         rpc.add_ControlServiceServicer_to_server(ControlService(jobs), server)  # type: ignore[no-untyped-call]
+        rpc.add_ScriptServiceServicer_to_server(script.ScriptService(jobs), server)  # type: ignore[no-untyped-call]
         rpc.add_KeyServiceServicer_to_server(KeyService(keys), server)  # type: ignore[no-untyped-call]
-        return [training.SERVICE, control.SERVICE, key_service.SERVICE]
+        return [training.SERVICE, control.SERVICE, script.SERVICE, key_service.SERVICE]
     rpc.add_ControlServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_KeyServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_PartitionServiceServicer_to_server(PartitionService(jobs, data_port, keys), server)  # type: ignore[no-untyped-call]

@@ -191,11 +191,25 @@ class Controller:
         """The phase shown to clients. It hides the end of the job while the partitions still check the result."""
         return "train" if self._awaited is not None and self.engine.phase == "done" else self.engine.phase
 
+    @property
+    def total_steps(self) -> int:
+        """The number of steps of the job; 0 if it is not known."""
+        return self.engine.total_steps
+
+    def waits(self, now: float) -> list[pb.Wait]:
+        """Describe the shards that hold the job up."""
+        return self.engine.waits(now)
+
     # From messages to events.
 
     def welcome(self, session: Session) -> None:
         """Add a worker to the job, or tell it why it gets no work."""
-        self._start(session)
+        if self.takes_part(session):
+            self._start(session)
+
+    def takes_part(self, session: Session) -> bool:
+        """Return whether a connection is meant for this job. The processes of a script know only their own."""
+        return not session.join.HasField("loop")
 
     def _start(self, session: Session, admission: pb.Admission | None = None) -> None:
         session.start_job()
@@ -732,7 +746,7 @@ class Controller:
 
     def _end(self, end: ev.End) -> Action[ev.Unusable | None]:
         """Announce the end of the job, unless it is done and a partition finds its part of the result unusable."""
-        if end.status == "done" and self._replaying is None:
+        if end.status == "done" and self._replaying is None and self.store is not None:
             answers = [remote.why_unusable() for remote in self.remotes]
             faults = [self.partition.why_unusable()]
             yield from answers

@@ -216,7 +216,7 @@ class JobList:
         if before is not None and before.job_id != record.job_id:
             end = End(before.engine.phase, before.engine.reason, before.engine.failure)
             last = _changed(with_progress(records[before.job_id], before), end=end)
-            records = _with(records, _changed(last, job_json="") if last.steps else last)
+            records = _with(records, _changed(last, job_json="") if last.steps and not before.job.is_script else last)
         if record.waiting:
             return _with(records, _changed(record, started_at=time.time()))
         return _with(records, _changed(record, started_at=time.time()), is_last=True)
@@ -233,7 +233,7 @@ class JobList:
 def with_progress(record: JobRecord, run: Controller) -> JobRecord:
     """Return a record with the steps and the loss of its job."""
     engine, loss = run.engine, run.engine.loss if math.isfinite(run.engine.loss) else None
-    return _changed(record, steps=min(engine.clocks), total_steps=engine.total_steps, loss=loss)
+    return _changed(record, steps=min(engine.clocks), total_steps=run.total_steps, loss=loss)
 
 
 def _changed(record: JobRecord, **fields: Any) -> JobRecord:

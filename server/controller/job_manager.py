@@ -20,13 +20,15 @@ from paramserver.server.controller.job_queue import JobQueue
 from paramserver.server.controller.readers import Readers
 from paramserver.server.controller.recovery import newest_common, read_version, replay_log
 from paramserver.server.controller.remote_partition import RemotePartition
+from paramserver.server.controller.script_controller import ScriptController
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import End, JobRecord
+from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
-from paramserver.server.storage.state_directory import Reach, Saved, StateDirectory
+from paramserver.server.storage.state_directory import KEPT_JOBS, Reach, Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import remove_segments
 from paramserver.system.linux.malloc import release_free_memory
@@ -53,6 +55,9 @@ log = logging.getLogger(__name__)
 LATE_S = 0.2
 #: Time to read them before workers are judged silent.
 CATCH_UP_S = 0.1
+
+#: A script that is stopped gets at least this long to reach its next step, where it saves its state.
+SAVE_S = 10.0
 
 
 class JobManager(WorkerHost):
@@ -83,6 +88,9 @@ class JobManager(WorkerHost):
         self._directory = directory
         self._load = load
         self.readers = Readers()
+        self.loop_states = LoopStates(
+            *((None, KEPT_JOBS) if directory is None else (directory.path, directory.kept_jobs))
+        )
         snapshot = None if directory is None else directory.take_newest()
         self.job_list = JobList(directory, snapshot)
         self.earlier = EarlierJobs(directory, self.followers, self.job_list)
@@ -159,6 +167,8 @@ class JobManager(WorkerHost):
         Raises:
             RequestError: if the job is for another number of servers, or names a method that cannot be loaded.
         """
+        if job.is_script and self.place.partitions > 1:
+            raise RequestError(f"a script needs a single server, but this is {self.place}: start one without --peers")
         if job.server.partitions != self.place.partitions:
             raise RequestError(
                 f"server.partitions = {job.server.partitions}, but this is {self.place}: "
@@ -319,7 +329,7 @@ class JobManager(WorkerHost):
     def durability(self) -> str:
         """A description of what survives the end of this process."""
         if self._checkpointer is not None:
-            return self._checkpointer.describe()
+            return self.run.durability if isinstance(self.run, ScriptController) else self._checkpointer.describe()
         if self.run is None:
             return ""
         if self._directory is None:
@@ -330,16 +340,16 @@ class JobManager(WorkerHost):
         return f"none: nothing of this job survives the server process; {why}"
 
     @property
-    def saver(self) -> Checkpointer | None:
+    def saver(self) -> Checkpointer | ScriptController | None:
         """The object that saves the current job to disk; None if the job is not saved."""
-        return self._checkpointer
+        return self.run if isinstance(self.run, ScriptController) else self._checkpointer
 
     def waits(self) -> list[pb.Wait]:
         """Return what holds the job up: the disk if the write-ahead log waits for it, otherwise workers."""
         if self.run is None:
             return []
         disk = None if self.run.wal is None or self.run.engine.ended else self.run.wal.wait
-        return self.run.engine.waits(time.monotonic()) if disk is None else [disk]
+        return self.run.waits(time.monotonic()) if disk is None else [disk]
 
     async def save(self) -> Saved:
         """Take a snapshot of the job now.
@@ -351,10 +361,21 @@ class JobManager(WorkerHost):
         if self.run is None:
             raise NotReady("no job was submitted")
         if self.run.job.is_script:
-            raise StateError(f"a training loop saves its state by itself: {self.durability}")
+            raise StateError(f"a script saves its state by itself, also when it is stopped: {self.durability}")
         if self._checkpointer is None:
             raise StateError(f"durability is {self.durability}")
         return await self._checkpointer.save()
+
+    async def save_script(self) -> None:
+        """If a script is training, give it a few steps' time to save its state, because it is about to be stopped."""
+        run = self.run
+        if not isinstance(run, ScriptController) or (loop := run.loops.open) is None:
+            return
+        before, began, limit_s = loop.saved, time.monotonic(), min(SAVE_S + 3 * run.watch.longest_round_s, 60.0)
+        while loop.saved is before and run.loops.present and time.monotonic() < max(began, run.received_at) + limit_s:
+            run.save_at = -math.inf
+            await asyncio.sleep(0.01)
+        await self.loop_states.until_written()
 
     async def until_idle(self) -> None:
         """Wait until no server writes a snapshot. The last one may have failed, see `until_saved`.
@@ -368,6 +389,7 @@ class JobManager(WorkerHost):
             await run.until_handled()
         if self._checkpointer is not None:
             await self._checkpointer.until_idle()
+        await self.loop_states.until_written()
         if run is not None and not run.is_given_up:
             run.check_remotes()
 
@@ -390,6 +412,7 @@ class JobManager(WorkerHost):
         checkpointer, self._checkpointer = self._checkpointer, None
         if checkpointer is not None:
             await checkpointer.close()
+        await self.loop_states.close()
 
     def controller(self, start: Snapshot, record: JobRecord | None = None) -> Controller:
         """Return a controller that continues from a snapshot; `record` is needed if the job is not in the list yet.
@@ -401,8 +424,12 @@ class JobManager(WorkerHost):
         first_term = 0 if self._directory is None else self._directory.first_term
         term = first_term if self.run is None else self.run.engine.term
         try:
-            arguments = start, self.sessions, time.monotonic, term, self._load, self.followers.remotes
-            return Controller(*arguments)
+            arguments = start, self.sessions, time.monotonic, term
+            if not start.job.is_script:
+                return Controller(*arguments, self._load, self.followers.remotes)
+            is_restored, record = record is None, record or self.job_list.get(start.job_id)
+            assert record is not None
+            return ScriptController(*arguments, record, self.loop_states, is_restored)
         except (KeyError, ValueError, TypeError) as error:
             raise StateError(f"the snapshot does not fit its job: {error!r}") from None
 
@@ -416,7 +443,7 @@ class JobManager(WorkerHost):
             if durability == "log":
                 run.wal = WriteAheadLog(run, directory, len(run.remotes))
             self._checkpointer = Checkpointer(run, directory)
-        elif directory is None or not run.job.is_script:
+        else:
             log.warning("durability is %s", self.durability)
         run.after_event = self._after_event
         run.add_to(self.totals)

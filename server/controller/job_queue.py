@@ -18,6 +18,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import Busy, NotAllowed, NotReady, ParamserverError, RequestError, StateError
+from paramserver.wire.job.identity import differences, identity_of
 from paramserver.wire.job.schema import Job
 
 log = logging.getLogger(__name__)
@@ -70,12 +71,14 @@ class JobQueue:
         self._is_closed = False
         #: Why the next job could not start although none is running; usually empty.
         self.obstacle = ""
+        #: The server was started for one run, and ends with it.
+        self.is_for_one_job = False
 
     async def submit(self, job_id: str, job: Job, caller: Caller = _ADMIN, name: str = "") -> None:
         """Start a job, or let it wait.
 
         Raises:
-            Busy: if too many jobs are waiting, or if a user's loop would have to wait.
+            Busy: if too many jobs are waiting.
             JobFailed: if the job has already ended and its parameters are gone. Training it again needs a new id.
             RequestError: if the job is invalid, or another one with its id is waiting or running.
             StateError: if the job cannot be written to disk.
@@ -85,19 +88,36 @@ class JobQueue:
         host.followers.check()
         async with self._lock:
             self._check_owner(job_id, caller)
-            if (run := self._current(job_id)) is not None and run.submitted == job:
-                return
-            if (is_waiting := self._list.is_waiting(job_id)) and (await self._list.snapshots(job_id))[0].job == job:
-                return
-            if is_waiting or (run is not None and not run.engine.ended):
-                raise RequestError(f"another job with the id {job_id} has not ended yet: choose a new id")
-            if self._list.end_of(job_id) and (await host.earlier.result(job_id)).submitted == job:
+            self._check_only_job(job_id, job)
+            if await self._has(job_id, job):
                 return
             host.check_job(job)
             await self._yield_to_next_job(job_id)
             record = self._new_record(job_id, job, caller, name)
             await host.earlier.remove(job_id)
             await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
+
+    async def _has(self, job_id: str, job: Job) -> bool:
+        """Return whether a submission changes nothing. The id of a script says all, and one that has ended runs again."""
+        run, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
+        is_active = is_waiting or (run is not None and not run.engine.ended)
+        if job.is_script:
+            return is_active
+        if run is not None and run.submitted == job:
+            return True
+        if is_waiting and (await self._list.snapshots(job_id))[0].job == job:
+            return True
+        if is_active:
+            raise RequestError(f"another job with the id {job_id} has not ended yet: choose a new id")
+        return bool(self._list.end_of(job_id)) and (await self._host.earlier.result(job_id)).submitted == job
+
+    def _check_only_job(self, job_id: str, job: Job) -> None:
+        if self.is_for_one_job and (run := self._host.run) is not None and run.job_id != job_id:
+            differing = "; ".join(differences(identity_of(run.submitted), identity_of(job))) or "it has another name"
+            raise RequestError(
+                f"this server belongs to a single run, and your job differs from it: {differing}. To add this machine, "
+                "use the same files and arguments, or run `paramserver work --accept-code`"
+            )
 
     async def resume(
         self,
@@ -123,6 +143,9 @@ class JobQueue:
             Busy, StateError, Unreachable: as `submit`.
         """
         host = self._host
+        if job.is_script:
+            await self.submit(job_id, job, caller, name)
+            return True
         if host.lacks_state and (run := self._current(job_id)) is not None and steps >= 0:
             # A server has lost its part, so only the client's snapshot can help.
             check_same_problem(run.submitted, job)
@@ -216,14 +239,14 @@ class JobQueue:
         host.check_job(first.current_job)
         if not self._list.waiting:
             # If a client takes long to fetch the last result, this job waits like any other.
-            with suppress(*(() if first.job.is_script or self._current(record.job_id) else (Busy,))):
+            with suppress(*(() if self._current(record.job_id) else (Busy,))):
                 await host.until_free()
                 if not self._is_running:
                     await host.start(host.controller(first, record), first, sent, record)
                     _log_request(record, first, caller)
                     _log_start(record, first)
                     return
-        if first.job.is_script or self._current(record.job_id):
+        if self._current(record.job_id):
             raise Busy(f"{self._describe_next()}, and this job cannot wait for its turn: start it again later")
         if len(self._list.waiting) >= MOST_WAITING and not record.waiting:
             raise Busy(f"{MOST_WAITING} jobs are waiting, which is the limit: submit this one later")

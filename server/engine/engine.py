@@ -42,8 +42,8 @@ from paramserver.server.engine.times import DECAY, Seconds, split_turn
 from paramserver.server.engine.validation import SiteScores, Validation
 from paramserver.server.engine.waiting import Outlook, explain_wait, late_shards, longest_waits, name_of_work
 from paramserver.v1.paramserver_pb2 import Wait
-from paramserver.wire.job.methods import Methods
-from paramserver.wire.job.schema import HELD_OUT, Job, TrainSection
+from paramserver.wire.job.methods import BUILT_IN, Methods
+from paramserver.wire.job.schema import HELD_OUT, MAX_STEPS, Job, TrainSection
 from paramserver.wire.job.states import Cause, Ending
 from paramserver.wire.tensors.sum_tree import sum_tree
 
@@ -184,6 +184,15 @@ class Engine:
         engine.ended_at = now if engine.ended else math.nan
         return engine
 
+    @classmethod
+    def of_script(cls, job: Job, term: int, round: int, now: float) -> Self:
+        """Return an engine for a loop of a script, which needs no statistics and no first θ, and ends by `Finished`."""
+        engine = cls(job, BUILT_IN, term)
+        engine.version = engine._finished_steps = round
+        engine.clocks, engine.total_steps = [round] * job.data.shards, MAX_STEPS
+        engine._start_training(now)
+        return engine
+
     @property
     def term(self) -> int:
         """The last lease term that was issued."""
@@ -260,7 +269,7 @@ class Engine:
             case ev.Measured(norm):
                 if ending := self._stop_rule.after_update(norm):
                     self._finish(ending, effects, now)
-            case ev.SearchEnded(ending):
+            case ev.SearchEnded(ending) | ev.Finished(ending):
                 self._finish(ending, effects, now)
             case ev.PolicyChanged(train, methods):
                 self._change_policy(train, methods, effects)
@@ -322,8 +331,9 @@ class Engine:
         if self.phase != "train":
             reason = f"the job is in its {self.phase} phase, not training"
             return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
-        max_samples = self.shards[c.shard].rows * self._job.train.local_steps
-        return admission.check_numbers(c, self.version, max_samples, self.policy)
+        most = self.shards[c.shard].rows * self._job.train.local_steps
+        # Only a script knows its rows, and a part of a short batch may have none.
+        return admission.check_numbers(c, self.version, (1, most) if most else (0, MAX_STEPS), self.policy)
 
     def next_deadline(self) -> float:
         """Return when the next Tick is due (infinity: never)."""

@@ -220,6 +220,12 @@ class SearchEnded(NamedTuple):
     ending: Ending
 
 
+class Finished(NamedTuple):
+    """The main process of a script has run it to its end."""
+
+    ending: Ending
+
+
 class PolicyChanged(NamedTuple):
     """A client switches the policy; `train` is the new section, and `methods` are the objects that it names."""
 
@@ -270,6 +276,7 @@ Event = (
     | Failed
     | Measured
     | SearchEnded
+    | Finished
     | PolicyChanged
     | StopRequested
     | Broken

@@ -106,7 +106,7 @@ class ControlService(rpc.ControlServiceServicer):
         jobs, record = self._jobs, self._jobs.job_list.get(job_id)
         if record is not None and record.waiting:
             return True
-        if record is None or record.steps or not record.job_json:
+        if record is None or not record.job_json or (record.steps and not Job.from_json(record.job_json).is_script):
             return await jobs.queue.resume(job_id, (await jobs.find(job_id)).submitted, who)
         job = Job.from_json(record.job_json)
         is_resumed = await jobs.queue.resume(job_id, job, who)
@@ -213,7 +213,7 @@ class ControlService(rpc.ControlServiceServicer):
             run = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
             if run.job.is_script:
                 raise RequestError(
-                    f"job {run.job_id} is a training loop of the user, so the server has no parameters: save the model "
+                    f"job {run.job_id} is a script, so the server has no parameters: save the model "
                     "in your script, with `if run.is_main: torch.save(…)`"
                 )
             start, itemsize = 0, np.dtype(run.job.train.dtype).itemsize
@@ -255,6 +255,8 @@ class ControlService(rpc.ControlServiceServicer):
             job_id, who = self._target_job_id(context, request, "stop"), _caller(context, request.user)
             if not self._jobs.job_list.is_waiting(job_id) and self._jobs.current_job(job_id) is None:
                 raise NotReady("no job is running")
+            if not self._jobs.job_list.is_waiting(job_id):
+                await self._jobs.save_script()
             version = await asyncio.shield(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))
             if self._jobs.run is not None and self._jobs.run.job_id == job_id:
                 # The answer must stay true after a restart.

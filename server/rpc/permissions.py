@@ -36,6 +36,8 @@ PERMISSIONS: dict[str, tuple[Role, ...]] = {
     "/paramserver.v1.ControlService/Snapshot": _SUBMIT,
     "/paramserver.v1.ControlService/Pull": _SUBMIT,
     "/paramserver.v1.ControlService/ReadSnapshot": _SUBMIT,
+    "/paramserver.v1.ScriptService/SaveState": _COMPUTE,
+    "/paramserver.v1.ScriptService/LoadState": _COMPUTE,
     "/paramserver.v1.KeyService/AddKey": _ADMINISTER,
     "/paramserver.v1.KeyService/ListKeys": _ADMINISTER,
     "/paramserver.v1.KeyService/RevokeKey": _ADMINISTER,
@@ -121,6 +123,12 @@ def check_owner(context: Context, job: str, owner: str) -> None:
         )
         log_refusal(context, key.name, "owner", error)
         raise error
+
+
+def check_may_run(context: Context, job: str, owner: str) -> None:
+    """Check that the caller may run the processes of a script, which read and write its state; as `check_owner`."""
+    if identity_of(context).role != "worker":
+        check_owner(context, job, owner)
 
 
 def log_refusal(context: Context, key: str, kind: str, error: NotAllowed) -> None:

@@ -14,6 +14,7 @@ from paramserver.server.engine.times import bottleneck
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_enum
 
 
@@ -39,8 +40,6 @@ class SharedStatus:
 
 def add_data(status: pb.StatusResponse, run: Controller) -> None:
     """Add the dataset statistics and moments. With many features, they take megabytes."""
-    if run.job.is_script:
-        return
     if run.stats is not None:
         status.stats.CopyFrom(run.stats)
     if run.moments is not None:
@@ -115,14 +114,14 @@ def describe_job(run: Controller, with_data: bool = True) -> pb.StatusResponse:
     until = engine.ended_at if engine.ended else now
     reply = pb.StatusResponse(
         job_id=run.job_id,
-        job_json=run.job.to_json(),
+        job_json=_without_arguments(run.job).to_json(),
         state=to_enum(pb.JobState, run.phase),
         reason=engine.reason,
         cause=to_enum(pb.Cause, engine.cause if engine.ended else ""),
         failure=to_enum(pb.FailureKind, engine.failure),
         version=engine.version,
         clock=engine.clocks,
-        total_steps=engine.total_steps,
+        total_steps=run.total_steps,
         steps_per_epoch=engine.steps_per_epoch,
         validation=run.last_validation,
         best=run.best_validation,
@@ -154,6 +153,11 @@ def describe_job(run: Controller, with_data: bool = True) -> pb.StatusResponse:
     if not math.isnan(engine.loss):
         reply.loss = engine.loss
     return reply
+
+
+def _without_arguments(job: Job) -> Job:
+    """Remove the arguments of a script. They may hold secrets, and every key may read the status."""
+    return job.model_copy(update={"script": job.script and job.script.model_copy(update={"arguments": ()})})
 
 
 def _workers(run: Controller, now: float) -> list[pb.WorkerStatus]:
@@ -193,7 +197,8 @@ def _workers(run: Controller, now: float) -> list[pb.WorkerStatus]:
                 platform=session.join.platform,
             )
         )
-    return statuses + [_idle_worker(s) for name, s in run.sessions.items() if name not in engine.workers]
+    others = [s for name, s in run.sessions.items() if name not in engine.workers]
+    return statuses + [_idle_worker(s) for s in others if engine.ended or run.takes_part(s)]
 
 
 def _state(worker: WorkerState) -> pb.WorkerState:

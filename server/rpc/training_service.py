@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 
+from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
@@ -83,6 +84,11 @@ class TrainingService:
         if not 1 <= len(join.worker) <= 256:
             raise ProtocolError(f"a worker name has 1 to 256 characters, this one {len(join.worker)}")
         self._jobs.check(join)
+        if join.HasField("loop"):
+            record = self._jobs.job_list.get(join.loop.job_id) if isinstance(self._jobs, JobManager) else None
+            if record is None:
+                raise Unreachable("the server does not have the job of this process yet")
+            permissions.check_may_run(context, record.name, record.key)
         session = Session(join, meter=meter, key=permissions.identity_of(context).name, totals=self._jobs.totals)
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
         if self._jobs.probe is not None:

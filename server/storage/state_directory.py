@@ -88,7 +88,7 @@ class StateDirectory:
 
     def __init__(self, path: Path, kept_jobs: int = KEPT_JOBS) -> None:
         self.path = path
-        self._kept_jobs = kept_jobs
+        self.kept_jobs = kept_jobs
         with self._as_state_error():
             _make(path)
             self._lock = disk.open_folder(path)
@@ -214,7 +214,7 @@ class StateDirectory:
                 # already exists if an earlier attempt to begin a job has failed.
                 with suppress(FileExistsError):
                     (folder / newest.name).hardlink_to(newest)
-                for old in sorted(folder.iterdir())[: -self._kept_jobs]:
+                for old in sorted(folder.iterdir())[: -self.kept_jobs]:
                     old.unlink()
             except OSError as error:
                 log.warning("the last parameters of job %s are not kept: %s", self._job_id, error.strerror)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,11 +12,10 @@ import typer
 
 from paramserver.cli.output import describe_state, print_jobs, print_json, print_status
 from paramserver.cli.status_json import job_summary, summary
-from paramserver.client.connection.client import ENDED, Client, Update
+from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.terminal import progress_on_stderr
-from paramserver.client.progress.view import View
-from paramserver.wire.errors import JobFailed, JobLost, NotReady
+from paramserver.wire.errors import JobFailed, NotReady
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
 Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server: host:port, unix:PATH or @FILE.")]
@@ -106,7 +104,7 @@ def watch(
             if job:
                 # `follow` would wait long for a server that may not exist.
                 client.follow(client.status(job).job_id)
-            for update in _updates(client):
+            for update in client.watch():
                 progress(update)
                 last = update.status
         except KeyboardInterrupt as error:
@@ -119,23 +117,6 @@ def watch(
         print_status(last)
     if last.state != "done":
         raise JobFailed(f"the job was {last.state}: {last.reason}" if last.state == "stopped" else last.reason)
-
-
-def _updates(client: Client) -> Iterator[Update]:
-    """Yield the updates of the job. A user's loop continues in a new job if its server was restarted."""
-    last, deadline = Status(), 0.0
-    while True:
-        try:
-            for update in client.watch():
-                last, deadline = update.status, 0.0
-                yield update
-            return
-        except (JobLost, NotReady):
-            deadline = deadline or time.monotonic() + client.absent_s
-            if not View(last).is_script or time.monotonic() > deadline:
-                raise
-            time.sleep(0.2)
-            client.follow("")
 
 
 def export(

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from paramserver.system import parent_death
 
@@ -75,15 +75,11 @@ def pipe_selector() -> selectors.BaseSelector:
     return selectors.DefaultSelector()
 
 
-def start_again(is_supervised: bool) -> None:
-    """Replace this process with a new start of the same command. This returns only if that is impossible.
-
-    Windows cannot replace a process. There, the process kills itself if a supervisor will then restart it.
-    """
-    if sys.platform != "win32":
-        os.execv(sys.executable, sys.orig_argv)
-    if is_supervised:
-        kill(os.getpid())
+def replace_process(command: Sequence[str]) -> NoReturn:
+    """Run a command in place of this program. Windows cannot do that, so there this process waits for it."""
+    if sys.platform == "win32":
+        os._exit(subprocess.call(command))
+    os.execv(command[0], list(command))
 
 
 @cache

@@ -13,8 +13,8 @@ import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-# The script may change its working directory before it uses `join`.
-from paramserver.torch.loop.replica import start_folder  # noqa: F401
+# It observes the script from now on.
+from paramserver.torch.loop.replica import process  # noqa: F401
 from paramserver.wire.errors import RequestError
 
 if TYPE_CHECKING:

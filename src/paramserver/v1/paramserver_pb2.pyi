@@ -288,8 +288,15 @@ class JobStarted(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ...) -> None: ...
 
 class Loop(_message.Message):
-    __slots__ = ("job_id", "number", "round", "identity", "tensors", "dtype", "shards", "codec", "save_every_s")
+    __slots__ = ("job_id", "number", "round", "identity", "tensors", "dtype", "shards", "codec", "save_every_s", "origin", "is_longer")
     class IdentityEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class OriginEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -305,6 +312,8 @@ class Loop(_message.Message):
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     CODEC_FIELD_NUMBER: _ClassVar[int]
     SAVE_EVERY_S_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    IS_LONGER_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     number: int
     round: int
@@ -314,21 +323,29 @@ class Loop(_message.Message):
     shards: int
     codec: str
     save_every_s: float
-    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., dtype: _Optional[str] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ...) -> None: ...
+    origin: _containers.ScalarMap[str, str]
+    is_longer: bool
+    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., dtype: _Optional[str] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ..., origin: _Optional[_Mapping[str, str]] = ..., is_longer: bool = ...) -> None: ...
 
 class Admission(_message.Message):
-    __slots__ = ("round", "loads", "is_main", "is_finished", "verifies")
+    __slots__ = ("round", "loads", "is_main", "is_finished", "is_earlier", "takes_over", "is_behind", "notice")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LOADS_FIELD_NUMBER: _ClassVar[int]
     IS_MAIN_FIELD_NUMBER: _ClassVar[int]
     IS_FINISHED_FIELD_NUMBER: _ClassVar[int]
-    VERIFIES_FIELD_NUMBER: _ClassVar[int]
+    IS_EARLIER_FIELD_NUMBER: _ClassVar[int]
+    TAKES_OVER_FIELD_NUMBER: _ClassVar[int]
+    IS_BEHIND_FIELD_NUMBER: _ClassVar[int]
+    NOTICE_FIELD_NUMBER: _ClassVar[int]
     round: int
     loads: bool
     is_main: bool
     is_finished: bool
-    verifies: bool
-    def __init__(self, round: _Optional[int] = ..., loads: bool = ..., is_main: bool = ..., is_finished: bool = ..., verifies: bool = ...) -> None: ...
+    is_earlier: bool
+    takes_over: bool
+    is_behind: bool
+    notice: str
+    def __init__(self, round: _Optional[int] = ..., loads: bool = ..., is_main: bool = ..., is_finished: bool = ..., is_earlier: bool = ..., takes_over: bool = ..., is_behind: bool = ..., notice: _Optional[str] = ...) -> None: ...
 
 class Round(_message.Message):
     __slots__ = ("number", "has_sum", "loss", "weight", "samples", "saves", "is_main")
@@ -359,20 +376,29 @@ class Caller(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., process: _Optional[str] = ..., loop: _Optional[int] = ...) -> None: ...
 
 class SaveStateRequest(_message.Message):
-    __slots__ = ("caller", "round", "is_last", "digest", "last", "payload")
+    __slots__ = ("caller", "round", "is_last", "digest", "origin", "last", "payload")
+    class OriginEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     CALLER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     IS_LAST_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     caller: Caller
     round: int
     is_last: bool
     digest: bytes
+    origin: _containers.ScalarMap[str, str]
     last: bool
     payload: bytes
-    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ..., round: _Optional[int] = ..., is_last: bool = ..., digest: _Optional[bytes] = ..., last: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ..., round: _Optional[int] = ..., is_last: bool = ..., digest: _Optional[bytes] = ..., origin: _Optional[_Mapping[str, str]] = ..., last: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class SaveStateResponse(_message.Message):
     __slots__ = ("send", "differs", "is_main", "is_behind")
@@ -387,24 +413,10 @@ class SaveStateResponse(_message.Message):
     def __init__(self, send: bool = ..., differs: bool = ..., is_main: bool = ..., is_behind: bool = ...) -> None: ...
 
 class LoadStateRequest(_message.Message):
-    __slots__ = ("caller", "round")
+    __slots__ = ("caller",)
     CALLER_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
     caller: Caller
-    round: int
-    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ..., round: _Optional[int] = ...) -> None: ...
-
-class VerifyStateRequest(_message.Message):
-    __slots__ = ("caller", "difference")
-    CALLER_FIELD_NUMBER: _ClassVar[int]
-    DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
-    caller: Caller
-    difference: str
-    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ..., difference: _Optional[str] = ...) -> None: ...
-
-class VerifyStateResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
     __slots__ = ("worker", "host", "job_id", "attempt", "processes", "refusal", "output")

@@ -829,11 +829,6 @@ class ScriptServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.FromString,
                 _registered_method=True)
-        self.VerifyState = channel.unary_unary(
-                '/paramserver.v1.ScriptService/VerifyState',
-                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.VerifyStateRequest.SerializeToString,
-                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.VerifyStateResponse.FromString,
-                _registered_method=True)
 
 
 class ScriptServiceServicer(object):
@@ -850,14 +845,7 @@ class ScriptServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def LoadState(self, request, context):
-        """Streams the saved state of a loop. NOT_FOUND: there is none of this round.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def VerifyState(self, request, context):
-        """The main process says whether the saved state is one of this script's data, see Admission.verifies.
+        """Streams the state that the process was last told to load. NOT_FOUND: it is gone or damaged.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -875,11 +863,6 @@ def add_ScriptServiceServicer_to_server(servicer, server):
                     servicer.LoadState,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.SerializeToString,
-            ),
-            'VerifyState': grpc.unary_unary_rpc_method_handler(
-                    servicer.VerifyState,
-                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.VerifyStateRequest.FromString,
-                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.VerifyStateResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -938,33 +921,6 @@ class ScriptService(object):
             '/paramserver.v1.ScriptService/LoadState',
             paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def VerifyState(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/paramserver.v1.ScriptService/VerifyState',
-            paramserver_dot_v1_dot_paramserver__pb2.VerifyStateRequest.SerializeToString,
-            paramserver_dot_v1_dot_paramserver__pb2.VerifyStateResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -136,14 +136,15 @@ class Batches:
     def fingerprint(self) -> dict[str, Any]:
         """Return what must be equal in all processes, by the names that an error would use.
 
-        The first examples are None if they differ each time they are loaded.
+        The examples are None if they differ each time they are loaded.
         """
-        first, again = (digest(self._dataset[self._key(0, 0)]).hex()[:12] for _ in range(2))
+        keys = self._key(0, 0), self._key(len(self) - 1, 0)
+        first, again = (digest([self._dataset[key] for key in keys]).hex()[:12] for _ in range(2))
         return {
             "number of batches": len(self),
             "rows in a batch": self._full,
             "order of the rows": digest(repr(self._batches)).hex()[:12],
-            "first examples": first if first == again else None,
+            "first and last examples": first if first == again else None,
         }
 
 

@@ -1,8 +1,9 @@
-"""A hash of nested values. The bytes of `torch.save` would differ between equal states."""
+"""A hash of nested values. It is cheaper than the bytes of a state, and ignores the order of keys."""
 
 from __future__ import annotations
 
 import hashlib
+from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
@@ -31,7 +32,9 @@ def _update(hasher: Any, value: object, depth: int) -> None:
         hasher.update(f"{value!r},".encode())
     elif isinstance(value, Mapping):
         _update(hasher, sorted(value.items(), key=lambda item: repr(item[0])), depth)
-    elif isinstance(value, list | tuple | np.ndarray):
+    elif isinstance(value, set):
+        _update(hasher, sorted(value, key=repr), depth)
+    elif isinstance(value, list | tuple | deque | np.ndarray):
         hasher.update(f"[{len(value)}".encode())
         for each in value:
             _update(hasher, each, depth)

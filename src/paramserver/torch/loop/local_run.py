@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import io
 import logging
 import math
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import asdict
 from functools import cache, partial
 from itertools import pairwise
-from typing import Any, NoReturn
+from typing import Any
 
-import torch
 from torch.utils.data import DataLoader
 
 from paramserver.torch.loop.batches import Batches
 from paramserver.torch.loop.digest import digest
-from paramserver.torch.loop.objects import Objects, read
+from paramserver.torch.loop.objects import Objects
 from paramserver.torch.loop.outer_step import OuterStep
 from paramserver.torch.loop.replica.peers import Peers, Totals
 from paramserver.torch.loop.run import Run
+from paramserver.torch.loop.state_file import dumps, loads
 from paramserver.torch.loop.step import Step
 from paramserver.torch.loop.vector import GradientVector
 from paramserver.wire.errors import RequestError
@@ -48,13 +47,11 @@ class LocalRun(Run):
     has left them. They differ between processes, which is why `digest` leaves them out.
     """
 
-    def __init__(
-        self, objects: Objects, outer: OuterStep, peers: Peers, shards: int, restart: Callable[[str], NoReturn]
-    ) -> None:
+    def __init__(self, objects: Objects, outer: OuterStep, peers: Peers, shards: int, number: int | None) -> None:
         self._outer = outer
         #: Whether the loop has seen the current step before, for another shard.
         self._repeats = False
-        super().__init__(objects, GradientVector(objects), peers, shards, restart)
+        super().__init__(objects, GradientVector(objects), peers, shards, number)
 
     @property
     def is_main(self) -> bool:
@@ -66,8 +63,8 @@ class LocalRun(Run):
         try:
             for indices in rounds_of(len(batches), self._outer.settings.steps):
                 if indices.start >= self._position.index:
+                    self._checkpoint()
                     with self._restarting():
-                        self._peers.checkpoint(self)
                         yield from self._round(batches, indices)
         finally:
             batches.close()
@@ -75,14 +72,13 @@ class LocalRun(Run):
     def _round(self, batches: Batches, indices: range) -> Iterator[Step]:
         first = self._position.number
         # In the computer's memory, because that of a GPU is scarce.
-        torch.save(self._objects.state(), start := io.BytesIO())
+        start = dumps(self._objects.state())
         self._outer.begin_round()
         try:
             while (assigned := self._peers.next_shard()) is not None:
                 shard, out = assigned
                 if self._position.number > first:
-                    start.seek(0)
-                    self._objects.restore(read(start))
+                    self._objects.restore(loads(start))
                     self._repeats = True
                 totals = yield from self._local_steps(batches, indices, first, shard)
                 self._objects.check_frozen()

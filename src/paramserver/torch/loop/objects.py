@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import io
 import logging
 from collections.abc import Sequence
-from typing import Any, BinaryIO
+from typing import Any
 
-import numpy as np
 import torch
 
-from paramserver.torch.loop.digest import digest
+from paramserver.torch.loop.state_file import dumps
 from paramserver.wire.errors import RequestError
 
 log = logging.getLogger(__name__)
@@ -127,15 +125,12 @@ class Objects:
         for each in self.all:
             if not isinstance(each, torch.nn.Module) and each not in self.optimizers:
                 try:
-                    torch.save(each.state_dict(), file := io.BytesIO())
-                    file.seek(0)
-                    read(file)
-                except Exception as error:
+                    dumps(each.state_dict())
+                except TypeError as error:
                     raise RequestError(
-                        f"the state_dict of the {type(each).__name__} holds more than tensors, numbers, text, lists "
-                        "and dicts. Other objects could run code when they are loaded. If yours are safe, allow their "
-                        "classes with torch.serialization.add_safe_globals"
-                    ) from error
+                        f"the state_dict of the {type(each).__name__} holds a {error}. Only tensors, arrays, numbers, "
+                        "text, lists and dicts can be saved, because other objects could run code when they are loaded"
+                    ) from None
 
     def check_frozen(self) -> None:
         """Check that no frozen parameter is being trained.
@@ -149,16 +144,6 @@ class Objects:
                     f"parameter {name.partition('.')[2]!r} was frozen when join was called, so its gradient is not "
                     "exchanged. To unfreeze it later, call join first and freeze it afterwards"
                 )
-
-    def fingerprint(self) -> dict[str, str]:
-        """Return what must be equal in all processes of a run, by the names that an error would use."""
-        shapes = [(name, str(p.dtype), tuple(p.shape)) for name, p in self.trained.items()]
-        count = sum(p.numel() for p in self.trained.values())
-        return {
-            "model": f"{count:,} parameters ({digest(shapes).hex()[:8]})",
-            "frozen parameters": digest(self.frozen).hex()[:12],
-            "arguments of join": ", ".join(type(each).__name__ for each in self.all),
-        }
 
     def state(self) -> dict[str, Any]:
         """Return the state, without copying tensors."""
@@ -193,13 +178,3 @@ class Objects:
         parts = [part for module in self.modules for part in module.modules()]
         for part, flag in zip(parts, state["training"], strict=True):
             part.training = flag
-
-
-def read(file: BinaryIO) -> Any:
-    """Return what `torch.save` has written, without running any code that it names."""
-    # Scores are often numpy's numbers, and a scheduler may keep them.
-    scalars = [type(np.dtype(each)) for each in (np.float64, np.float32, np.int64, np.int32, np.bool_)]
-    allowed = set(torch.serialization.get_safe_globals())
-    extra = [each for each in (np.float64(0).__reduce__()[0], np.dtype, *scalars) if each not in allowed]
-    with torch.serialization.safe_globals(extra):
-        return torch.load(file, map_location="cpu", weights_only=True)

@@ -405,6 +405,10 @@ class ScriptSection(Section):
     threads: int = Field(default=1, ge=1, le=1024)
     #: The id of an earlier run. The script continues from its state, although it differs from that run.
     continue_from: str = Field(default="", max_length=64)
+    #: The name that the user has given the job. Jobs with different names share no state.
+    name: str = ""
+    #: A process is restarted after this many seconds without progress. 0: half an hour, and only inside a loop.
+    hang_s: float = Field(default=0.0, ge=0)
     #: Workers start no processes: programs that are already running take part with `join(server=…)`.
     is_running: bool = False
 

@@ -19,9 +19,6 @@ PROTOCOL = 4
 #: Needed if the model declares embedding tables. There is no job key for it.
 TABLES = "tables"
 
-#: Needed for the training loop of a user. Ordinary workers do not have it.
-LOOP = "loop"
-
 #: The keys that every worker must implement.
 CORE_KEYS = (
     "task.use",
@@ -90,4 +87,4 @@ def required_features(job: Job, has_tables: bool = False) -> list[str]:
         for section, name in _OPTIONAL
         if name in given.get(section, ())
     ]
-    return features + ["privacy"] * (job.privacy is not None) + [TABLES] * has_tables + [LOOP] * job.is_script
+    return features + ["privacy"] * (job.privacy is not None) + [TABLES] * has_tables

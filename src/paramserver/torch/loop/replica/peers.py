@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import BinaryIO, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -29,17 +29,31 @@ class Totals(NamedTuple):
     rows: int
 
 
+class Start(NamedTuple):
+    """How a process begins a loop; see `Admission` in the protocol."""
+
+    #: None if the process keeps its own.
+    state: bytes | None = None
+    is_finished: bool = False
+    is_earlier: bool = False
+    takes_over: bool = False
+
+
 class State(Protocol):
     """Everything that a process needs to continue the loop."""
+
+    @property
+    def origin(self) -> dict[str, str]:
+        """What a later start must have in common with this one, as far as it is known only inside the loop."""
 
     def digest(self) -> bytes:
         """Return a hash of the values."""
 
-    def save(self, file: BinaryIO) -> None:
-        """Write the state."""
+    def save(self) -> bytes:
+        """Return the state."""
 
-    def load(self, file: BinaryIO) -> None:
-        """Replace the state with one that `save` has written."""
+    def load(self, data: bytes) -> None:
+        """Replace the state with one that `save` has returned."""
 
 
 class Peers(Protocol):
@@ -48,8 +62,8 @@ class Peers(Protocol):
     #: Whether this is the one process that should log and save. Another takes over if it dies.
     is_main: bool
 
-    def enter(self) -> BinaryIO | None:
-        """Wait until this process may take part. Return the state to begin from; None if it is the process's own."""
+    def enter(self) -> Start:
+        """Wait until this process may take part."""
 
     def next_shard(self) -> tuple[int, dict[str, Array]] | None:
         """Return a shard to compute in this round and the tensors of its vector; None once the sum is known."""
@@ -60,8 +74,11 @@ class Peers(Protocol):
     def take_sum(self, use: Callable[[dict[str, Array], Totals], None]) -> None:
         """End the round: call `use` with the sum, which is valid only during the call."""
 
-    def checkpoint(self, state: State, is_last: bool = False) -> None:
+    def checkpoint(self, state: State, is_urgent: bool = False) -> None:
         """If it is time, save the state, or replace it if it differs from the saved one. Call this between rounds."""
+
+    def finish(self, state: State) -> None:
+        """End the loop: wait until the last state of the main process is saved, and continue with that state."""
 
     def leave(self) -> None:
         """Stop taking part. It may be called again."""
@@ -81,9 +98,9 @@ class Alone:
         self._totals: list[Totals] = []
         self._partial = PartialSums[tuple[Array, dict[str, Array]]](sum_tree(self._shards), range(self._shards))
 
-    def enter(self) -> BinaryIO | None:
+    def enter(self) -> Start:
         """See `Peers`."""
-        return None
+        return Start()
 
     def next_shard(self) -> tuple[int, dict[str, Array]] | None:
         """See `Peers`."""
@@ -115,8 +132,11 @@ class Alone:
         use(self._free[-1][1], Totals(loss / (weight or 1.0), weight, sum(each.rows for each in self._totals)))
         self._begin_round()
 
-    def checkpoint(self, state: State, is_last: bool = False) -> None:
+    def checkpoint(self, state: State, is_urgent: bool = False) -> None:
         """Do nothing: a plain loop saves what it wants by itself."""
+
+    def finish(self, state: State) -> None:
+        """Do nothing."""
 
     def leave(self) -> None:
         """Free the buffers."""

@@ -10,24 +10,16 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple
 
-import numpy as np
-
 from paramserver.models.loading.access import Access
 from paramserver.system.sockets import new_event_loop
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
-from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.tensors.layout import Array, Layout
-from paramserver.wire.transport.features import FEATURES, LOOP
+from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 from paramserver.worker.runner import Runner
 from paramserver.worker.session import WorkerSession
-
-#: The size that every shard reports. The server only uses it as a bound for the rows of a step.
-ROWS = 2**40
 
 
 class Assigned(NamedTuple):
@@ -44,22 +36,20 @@ class Assigned(NamedTuple):
 
 
 #: What the loop hears from the session. An error is the last event.
-Event = pb.JobStarted | Assigned | pb.JobEnded | BaseException
+Event = pb.Admission | Assigned | pb.JobEnded | BaseException
 
 
 class ReplicaSession(WorkerSession):
-    """Takes part in the jobs of one run, over any number of connections.
+    """Takes part in one loop, over any number of connections.
 
     Args:
-        job: the job that this process would submit. It takes part in no other.
-        layout: the tensors of the vector.
         platform: how the loop computes.
     """
 
-    def __init__(self, name: str, job: Job, layout: Layout, platform: pb.Platform, transport: str) -> None:
+    def __init__(self, identity: Identity, loop: pb.Loop, platform: pb.Platform) -> None:
         self.events: queue.SimpleQueue[Event] = queue.SimpleQueue()
-        identity, runner = Identity(name, features=(*FEATURES, LOOP)), _Runner(job, layout, platform)
-        super().__init__(identity, compute=self._hand_over, on_end=self.events.put, transport=transport, runner=runner)
+        self._loop = loop
+        super().__init__(identity, compute=self._hand_over, on_end=self.events.put, runner=_Runner(platform))
         #: The round in which the loop is; None until it has a state. Only the loop's thread writes it.
         self.round: int | None = None
         self._task: asyncio.Task[None] | None = None
@@ -93,16 +83,16 @@ class ReplicaSession(WorkerSession):
 
     def _join_message(self) -> pb.Join:
         join = super()._join_message()
-        # A run outlives its jobs, so it is no failure if the server has forgotten the last one.
+        # The worker of this process learns of the end of the job, and the client submits a lost one again.
         join.ClearField("job_id")
+        join.loop.CopyFrom(self._loop)
         if self.round is not None:
-            join.round = self.round
+            join.loop.round = self.round
         return join
 
     async def _take_job(self, started: pb.JobStarted) -> None:
         await super()._take_job(started)
-        if self._fault is None:
-            self.events.put(started)
+        self.events.put(self._fault or started.admission)
 
     async def _hand_over(
         self, _computation: GradientComputation, theta: dict[str, Array], shard: int, _step: int, out: dict[str, Array]
@@ -114,31 +104,13 @@ class ReplicaSession(WorkerSession):
 
 
 class _Runner(Runner):
-    def __init__(self, job: Job, layout: Layout, platform: pb.Platform) -> None:
+    """Loads nothing, because the model and the data belong to the loop."""
+
+    def __init__(self, platform: pb.Platform) -> None:
         super().__init__()
-        self._job, self._layout, self._platform = job, layout, platform
+        self._platform = platform
 
     def begin_job(self, job: Job, _access: Access) -> GradientComputation:
-        if not job.is_loop or job.loop_name != self._job.loop_name:
-            raise JobError("this process runs the training loop of another script")
-        return _NoComputation(job, self._layout, self._platform)
-
-
-class _NoComputation(GradientComputation):
-    """Answers the questions at the start of a job. The model and the data belong to the loop."""
-
-    def __init__(self, job: Job, layout: Layout, platform: pb.Platform) -> None:
-        super().__init__(job)
-        self._layout, self.tables, self.platform = layout, {}, platform
-
-    def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
-        return pb.ShardStats(shard=shard, rows=ROWS, features=1), None
-
-    def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
-        pass
-
-    def initial(self, _shard: int) -> dict[str, Array]:
-        return self._layout.views(np.zeros(self._layout.size, self._layout.dtype))
-
-    def forget(self, shard: int) -> None:
-        pass
+        computation = GradientComputation(job)
+        computation.tables, computation.platform = {}, self._platform
+        return computation

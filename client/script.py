@@ -1,0 +1,146 @@
+"""Submits a script as a job, shows its output, and ends as it does."""
+
+from __future__ import annotations
+
+import hmac
+import json
+import logging
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from paramserver.client.connection.client import ENDED, Client
+from paramserver.client.project import fetch_results
+from paramserver.models.loading.access import Access
+from paramserver.models.loading.file_versions import with_versions
+from paramserver.system.signals import Terminated
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobFailed, JobLost, ParamserverError, RequestError, ScriptFailed
+from paramserver.wire.job.identity import identity_of
+from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.states import to_word
+from paramserver.wire.security.keys import own_key
+from paramserver.wire.security.printable import printable
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.1
+
+
+def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = False, **settings: object) -> Job:
+    """Return the job of a script or a module, with the versions of its files. For `settings`, see `ScriptSection`.
+
+    Raises:
+        RequestError: if there is no such script.
+    """
+    folder, file = Path.cwd(), (_module_file(script) if module else Path(script).absolute())
+    if not file.is_file():
+        hint = "; leave out the name of the interpreter" if file.name.startswith("python") else ""
+        raise RequestError(f"there is no script {script!r}{hint}")
+    folder = folder if file.is_relative_to(folder) and ".." not in file.parts else file.parent.resolve()
+    name = file.relative_to(folder).as_posix() if file.is_relative_to(folder) else file.name
+    job = job_of(name, arguments=arguments, module=script if module else "", **settings).in_folder(folder)
+    return with_versions(job, Access.unrestricted(folder))
+
+
+def job_of(file: str, **settings: object) -> Job:
+    """Return the job of a script without looking at its file."""
+    # The script chooses its shards, and how many steps it takes. A process without shards would miss the sums.
+    train, server = {"steps": MAX_STEPS, "reduce": "sum"}, {"balance": "processes"}
+    server |= {"absent_s": 60} if settings.get("is_running") else {}
+    sections = {"task": {"use": file}, "data": {"source": file, "shards": 1}, "script": settings}
+    return Job.from_dict({**sections, "train": train, "server": server}).with_all_set()
+
+
+def _module_file(module: str) -> Path:
+    """Return the file that `python -m` runs, without running any of the user's code."""
+    path = Path.cwd().joinpath(*module.split("."))
+    for file in (path.with_suffix(".py"), path / "__main__.py"):
+        if file.is_file():
+            return file
+    raise RequestError(f"there is no module {module!r} in {Path.cwd()}: start in the folder of the project")
+
+
+def script_job_id(job: Job, address: str) -> str:
+    """Return an id that is the same for the same command with the same key, on any machine."""
+    assert job.script is not None
+    text = json.dumps([identity_of(job), job.script.name], sort_keys=True)
+    return hmac.new(own_key(address) or b"", text.encode(), "sha256").hexdigest()[:12]
+
+
+def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker: bool = False) -> None:
+    """Submit a script unless it is waiting or running, show its output until it ends, and fetch its files.
+
+    Ctrl-C stops the job once it has saved its state. With `has_own_worker`, so does SIGTERM, and a command that has
+    only added its machine to a running job leaves the job as it is.
+
+    Raises:
+        ScriptFailed: with the exit status of the script.
+        JobFailed: if the job was stopped, or has failed for another reason.
+    """
+    assert job.script is not None
+    job_id, name, after, is_added = script_job_id(job, client.address), job.script.name, 0, False
+    with suppress(JobLost):
+        earlier = client.output(job_id)
+        after, is_added = earlier.newest, has_own_worker and to_word(pb.JobState, earlier.job.state) not in ENDED
+    try:
+        client.submit(job, job_id, name=name)
+        if detach:
+            log.warning("job %s is submitted; `paramserver logs` shows its output", client.output(job_id).job.name)
+            return
+        reply = _follow(client, job, job_id, after)
+    except KeyboardInterrupt as error:
+        is_stopped = not is_added and (has_own_worker or not isinstance(error, Terminated))
+        if is_stopped:
+            with suppress(ParamserverError):
+                client.stop("interrupted", interrupt=True)
+        error.add_note("the same command continues from the saved state" if is_stopped else "the job continues")
+        raise
+    state, reason = to_word(pb.JobState, reply.job.state), printable(reply.job.reason)
+    if reply.exit_status:
+        raise ScriptFailed(reason, reply.exit_status)
+    if state != "done":
+        raise JobFailed(f"the job was stopped: {reason}" if state == "stopped" else reason)
+    if "join" in reason:
+        log.warning("%s", reason)
+    if job.project and (files := fetch_results(client, job_id, job.folder)):
+        log.warning("the script has written %s", ", ".join(map(str, files)))
+
+
+def _follow(client: Client, job: Job, job_id: str, after: int) -> pb.ReadOutputResponse:
+    """Show the output of a job, and return the reply that says how it has ended."""
+    assert job.script is not None
+    has_waited = False
+    while True:
+        try:
+            reply = client.output(job_id, after)
+        except JobLost:
+            log.warning("the server has lost the job, and gets it again")
+            client.submit(job, job_id, name=job.script.name)
+            after = 0
+            continue
+        for piece in reply.output:
+            after = piece.number
+            _show(piece)
+        if reply.job.state == pb.JOB_STATE_WAITING and not has_waited:
+            has_waited = True
+            log.warning("job %s waits for its turn: %s", reply.job.name, printable(reply.job.reason))
+        if not reply.output:
+            if to_word(pb.JobState, reply.job.state) in ENDED:
+                return reply
+            time.sleep(_POLL_S)
+
+
+def _show(piece: pb.Output) -> None:
+    stream = sys.stdout if piece.stream == pb.Output.STREAM_STDOUT else sys.stderr
+    data = b"paramserver: %s\n" % piece.data if piece.stream == pb.Output.STREAM_NOTICE else piece.data
+    # Training continues if the reader has gone, as with `| head`.
+    with suppress(OSError, ValueError):
+        stream.flush()
+        if hasattr(stream, "buffer"):
+            stream.buffer.write(data)
+        else:
+            stream.write(data.decode(errors="replace"))
+        stream.flush()

@@ -1,0 +1,340 @@
+"""The controller of a script: carries out the decisions of `server.script`, and adds up the vectors of each round."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.history import History
+from paramserver.server.controller.script_watch import ScriptWatch
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.engine import Engine
+from paramserver.server.partition import delivery
+from paramserver.server.partition.partition import Partition
+from paramserver.server.partition.store import Store
+from paramserver.server.partition.update import mean_loss
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.script.loops import Admit, Begin, Effect, Loops, Refuse, Request
+from paramserver.server.script.processes import Process, Processes
+from paramserver.server.script.saved_state import Run, SavedState
+from paramserver.server.storage.job_records import JobRecord
+from paramserver.server.storage.loop_states import LoopStates
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady, ParamserverError, RequestError
+from paramserver.wire.job.methods import BUILT_IN, load_nothing
+from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.states import Ending
+from paramserver.wire.tensors.layout import Layout
+from paramserver.wire.transport.framing import encode
+
+log = logging.getLogger(__name__)
+
+#: Between two saved states, at least this many times the duration of the last saving passes.
+PAUSE_FACTOR = 30
+
+
+class ScriptController(Controller):
+    """A job whose processes run the user's script, each with its own model and optimizer.
+
+    The leases, the sums and the transports are those of every job. The vector on the server is the sum of the last
+    round, not θ. The engine hears of a process only once `Loops` has admitted it, and each loop of the script gets a
+    new engine, whose version is the number of the open round.
+
+    Args:
+        record: names the owner of the job.
+        states: keeps the states of all scripts.
+        is_restored: whether an earlier server has run the job. The other arguments are those of `Controller`.
+    """
+
+    def __init__(
+        self,
+        start: Snapshot,
+        sessions: Mapping[str, Session],
+        clock: Callable[[], float],
+        term: int,
+        record: JobRecord,
+        states: LoopStates,
+        is_restored: bool,
+    ) -> None:
+        super().__init__(replace(start, engine=None), sessions, clock, term, load_nothing)
+        script = start.job.script
+        assert script is not None
+        self._run = Run(
+            key=record.key,
+            series=repr((start.job.task.use, script.name)),
+            job_id=self.job_id,
+            attempt=record.submitted_at,
+            continue_from=script.continue_from,
+        )
+        self._home = record.submitted_by.rpartition("@")[2]
+        self._states = states
+        self.processes = Processes(is_restored)
+        self.loops = Loops(self.processes, states.find, self._is_alive)
+        self.watch = ScriptWatch(self.loops, start.job, lambda text: self.notify(text), clock())
+        #: For each process, the key with which it has joined, and the state that it may load.
+        self._keys: dict[str, str] = {}
+        self._loadable: dict[str, SavedState] = {}
+        #: The workers that have reported before they had this job.
+        self._newcomers: set[str] = set()
+        #: What the processes learn about the current version. It is the same for all of them.
+        self._round = pb.Round()
+        #: When the newest state was saved, and when the next is due. Before the first, when the job began.
+        self.saved_at = self.save_at = clock()
+        self._save_every_s = math.inf
+        #: When bytes of a state last arrived.
+        self.received_at = -math.inf
+        #: Why the last state could not be written; empty if it was.
+        self.disk_error = ""
+        self._begin_engine(self.job, 0 if start.engine is None else start.engine.shards[0].clock)
+        if (state := start.engine) is not None:
+            ending = Ending(state.cause, state.reason)
+            self.feed(ev.Finished(ending) if state.phase == "done" else ev.StopRequested(state.reason, state.cause))
+
+    def _begin_engine(self, job: Job, round: int) -> None:
+        # The script may be outside its loops for any time, so `ScriptWatch` decides when the job has waited too long.
+        server = job.server.model_copy(update={"absent_s": 0.0, "stuck_s": self.watch.hang_s})
+        self.engine = Engine.of_script(job.model_copy(update={"server": server}), self.engine.term, round, self.clock())
+        self.partition, self.history = Partition(0, job, BUILT_IN, self.sessions), History()
+        self._round = pb.Round(number=round)
+        self.add_to(self._totals)
+
+    def _is_alive(self, name: str) -> bool:
+        # The engine hears of a process only after the decision to admit it.
+        return (worker := self.engine.workers.get(name)) is None or worker.alive
+
+    def takes_part(self, session: Session) -> bool:
+        """See `Controller.takes_part`."""
+        return session.join.loop.job_id == self.job_id
+
+    def _start(self, session: Session, admission: pb.Admission | None = None) -> None:
+        """Let a process wait for its admission."""
+        if admission is not None:
+            super()._start(session, admission)
+            return
+        loop = session.join.loop
+        try:
+            self._loop_job(loop)
+        except ParamserverError as error:
+            self._refuse_worker(session, str(error))
+            return
+        fields = {"loop": loop.number, "identity": dict(loop.identity), "origin": dict(loop.origin)}
+        round = loop.round if loop.HasField("round") else None
+        self._keys[session.name] = session.key
+        super().feed(ev.Left(session.name, "it has joined again", died=False))
+        self.loops.request(
+            session.name, Request(self._run.model_copy(update=fields), loop.shards, round, loop.is_longer)
+        )
+        self._carry_out_all()
+
+    def _loop_job(self, loop: pb.Loop) -> tuple[Job, Layout]:
+        """Return the job with the settings of a loop, and the loop's vector.
+
+        Raises:
+            ParamserverError: if they are invalid.
+        """
+        if loop.round >= MAX_STEPS or not loop.save_every_s > 0:
+            raise RequestError(f"round {loop.round} or save_every_s = {loop.save_every_s:g} is out of range")
+        sections = self.submitted.model_dump()
+        sections["data"]["shards"], sections["train"]["dtype"] = loop.shards, loop.dtype
+        sections["wire"] |= {"push": loop.codec, "pull": loop.codec}
+        return Job.from_dict(sections), Layout.from_proto(loop.tensors, loop.dtype)
+
+    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        """See `Controller.take`. A process that is not in the open loop may still send what it has computed."""
+        if self.loops.open is not None and session.name in self.loops.open.admitted:
+            super().take(session, message, payload)
+
+    def feed(self, event: ev.Event) -> None:
+        """See `Controller.feed`."""
+        super().feed(event)
+        if isinstance(event, ev.Left):
+            self.loops.left(event.worker)
+        if isinstance(event, ev.Left | ev.Tick):
+            self._carry_out_all()
+        if isinstance(event, ev.Tick) and (reason := self.watch.check(self.engine, self.clock())):
+            super().feed(ev.Broken(reason))
+
+    def instruct(self, report: pb.ReportRequest, answer: pb.ReportResponse) -> None:
+        """See `Controller.instruct`. The job ends when a worker reports the end of the main process."""
+        if report.job_id != self.job_id:
+            self._newcomers.add(report.worker)
+        elif report.worker not in self._newcomers:
+            # The server has lost its state.
+            self.processes.is_restored = True
+        is_current = (report.job_id, report.attempt) == (self.job_id, self._run.attempt)
+        processes = [
+            Process(each.name, each.exit_status if each.HasField("exit_status") else None, each.is_main, each.error)
+            for each in (report.processes if is_current else ())
+        ]
+        refusal = report.refusal if is_current else ""
+        self.processes.report(report.worker, processes, refusal, report.host == self._home, self.clock())
+        self._carry_out_all()
+        if (outcome := self.processes.outcome([*self.loops.waiting, *self.loops.present])) is not None:
+            self.watch.name_failures(outcome)
+            self.exit_status = outcome.exit_status
+            self.feed(ev.Finished(Ending("steps", outcome.reason)) if outcome.is_done else ev.Broken(outcome.reason))
+        answer.main, answer.shards = (
+            self.processes.main,
+            max((each.shards for each in self.loops.all.values()), default=0),
+        )
+        answer.restart.update({each.name: why for each in processes if (why := self.processes.restart.get(each.name))})
+
+    def shows(self, process: str) -> bool:
+        """See `Controller.shows`."""
+        return process == self.processes.shown
+
+    def _carry_out_all(self, effects: Sequence[Effect] = ()) -> None:
+        for effect in () if self.engine.ended else (*effects, *self.loops.decide()):
+            session = self.sessions[effect.process]
+            match effect:
+                case Refuse():
+                    self._refuse_worker(session, effect.reason)
+                case Begin():
+                    self._begin_loop(session.join.loop, effect)
+                case Admit():
+                    self._admit(session, effect)
+
+    def _begin_loop(self, loop: pb.Loop, begin: Begin) -> None:
+        log.info("job %s continues at round %d of loop %d", self.job_id, begin.round, loop.number)
+        for name in begin.dropped:
+            self.sessions[name].close()
+        job, layout = self._loop_job(loop)
+        self._begin_engine(job, begin.round)
+        self.partition.store = Store(job, BUILT_IN, layout, [np.zeros(layout.size, layout.dtype)], MAX_STEPS)
+        self.partition.store.restore(begin.round, {})
+        self._save_every_s = loop.save_every_s
+        # The processes may have the only copy of this round's state.
+        self.save_at = -math.inf if loop.HasField("round") else self.clock() + loop.save_every_s
+
+    def _admit(self, session: Session, admit: Admit) -> None:
+        admission = pb.Admission(is_behind=admit.round < 0, round=max(admit.round, 0), notice=admit.notice)
+        admission.is_main, admission.takes_over = self.processes.tell(session.name), admit.takes_over
+        if admit.state is not None:
+            self._loadable[session.name] = admit.state
+            admission.loads, admission.is_earlier = True, not admit.state.run.shares_attempt(self._run)
+        if not admit.is_finished:
+            self._start(session, admission)
+            return
+        admission.is_finished = True
+        started = pb.JobStarted(job_id=self.job_id, job_json=self.job.to_json(), admission=admission)
+        started.heartbeat_s = self.engine.longest_heartbeat_s
+        session.send(encode(pb.TrainResponse(job=started)))
+
+    def _apply(self, update: ev.Apply) -> ev.Event | None:
+        self.loops.close_round()
+        self.watch.close_round(self._now)
+        parts = ev.addends(update.gradients)
+        self._round = pb.Round(
+            number=update.version,
+            has_sum=True,
+            loss=mean_loss(parts),
+            weight=math.fsum(c.weight for c in parts),
+            samples=sum(c.samples for c in parts),
+            saves=self.loops.needs_state or self._now >= self.save_at,
+        )
+        return super()._apply(update)
+
+    def _work_message(self, grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
+        message = delivery.work_message(grant, in_step)
+        message.work.round.CopyFrom(self._round)
+        message.work.round.is_main = self.processes.tell(grant.worker)
+        return message
+
+    def check_caller(self, process: str, key: str) -> None:
+        """Check that a process has joined with this key.
+
+        Raises:
+            NotReady: if it has not, for example because the server was restarted.
+        """
+        if self.engine.ended or self._keys.get(process) != key:
+            raise NotReady(f"process {process!r} takes no part in job {self.job_id}")
+
+    def loadable(self, process: str) -> SavedState:
+        """Return the state that a process was told to load.
+
+        Raises:
+            NotReady: if there is none.
+        """
+        if process not in self._loadable:
+            raise NotReady(f"there is no state for process {process!r}")
+        return self._loadable[process]
+
+    def answer_offer(self, offer: pb.SaveStateRequest) -> pb.SaveStateResponse | None:
+        """Answer a process that offers its state; None if it has to wait for the main process, see `Loops.offer`."""
+        name = offer.caller.process
+        self.watch.note_waiting(name, self.clock())
+        was_admitted = name in self.engine.workers
+        answer = self.loops.offer(name, offer.caller.loop, offer.round, offer.is_last)
+        if was_admitted and self.loops.open is not None and name in self.loops.open.leaving:
+            super().feed(ev.Left(name, "it has reached the end of the loop", died=False))
+        if answer is None:
+            return None
+        reply = pb.SaveStateResponse(send=answer.send, is_behind=answer.is_behind, is_main=answer.is_main)
+        if answer.state is not None and answer.state.digest != offer.digest[:64].hex():
+            self._loadable[name], reply.differs = answer.state, True
+        return reply
+
+    def save(self, offer: pb.SaveStateRequest, chunks: Sequence[bytes], checksum: str, took_s: float) -> None:
+        """Keep the state that the server has asked for.
+
+        Raises:
+            NotReady: if the job has continued without this process meanwhile.
+        """
+        loop, answer = self.loops.open, self.answer_offer(offer)
+        if loop is None or answer is None or not answer.send:
+            raise NotReady("the job has continued without this process")
+        run = loop.run.model_copy(update={"origin": loop.run.origin | dict(offer.origin)})
+        state = SavedState(run=run, round=offer.round, is_last=offer.is_last, digest=offer.digest[:64].hex())
+        state, began = state.model_copy(update={"checksum": checksum}), self.clock() - took_s
+        self.save_at = math.inf
+        self._states.add(state, chunks).add_done_callback(lambda done: self._note_written(done.result(), began))
+        self._carry_out_all(self.loops.save(state))
+
+    def _note_written(self, error: str, began: float) -> None:
+        now = self.clock()
+        if error and error != self.disk_error:
+            log.error("job %s: %s", self.job_id, error)
+            self.notify(f"{error}. Training continues, and the server keeps the newest state in memory")
+        self.disk_error, self.saved_at = error, self.saved_at if error else now
+        if self.save_at == math.inf:
+            self.save_at = now + max(self._save_every_s, PAUSE_FACTOR * (now - began))
+
+    @property
+    def durability(self) -> str:
+        """A description of what is saved."""
+        saved = max(self.loops.all.items(), key=lambda each: each[0])[1].saved if self.loops.all else None
+        return self.disk_error or ("no state is saved yet" if saved is None else f"step {saved.round} is saved")
+
+    @property
+    def total_steps(self) -> int:
+        """0, because only the script knows the number."""
+        return 0
+
+    def waits(self, now: float) -> list[pb.Wait]:
+        """See `Controller.waits`. Outside its loops, the script waits for no shard."""
+        return [] if self.loops.open is None and any(self.processes.running()) else super().waits(now)
+
+    def set_policy(self, _changes: Any) -> None:
+        """Refuse every change: all processes need the same sums."""
+        raise RequestError(f"job {self.job_id} is a script, which always runs in plain sync")
+
+    def announce_end(self, session: Session) -> None:
+        """See `Controller.announce_end`. The idle processes of workers have not heard of this job."""
+        if self.takes_part(session):
+            super().announce_end(session)
+
+    def snapshot(self, is_brief: bool = False) -> Snapshot:  # noqa: ARG002
+        """Return the job, and how it has ended if it has. `LoopStates` has the rest."""
+        state = self.engine.state(self.clock()) if self.engine.ended else None
+        state = state and state.model_copy(update={"version": 0})
+        return Snapshot(self.job_id, self.submitted, state, submitted_by=self.submitted_by)
+
+    def confirm_end(self) -> None:
+        """Do nothing: there are no parameters to check."""

@@ -1,0 +1,111 @@
+"""Tells the owner of a script about processes that hang, fail or stand idle, and restarts those that hang too long."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from paramserver.server.engine.engine import Engine
+from paramserver.server.script.loops import Loops
+from paramserver.server.script.processes import SETTLE_S, Outcome
+from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import duration
+
+#: A process is named if it takes longer than this, and than `NOTABLE_STEPS` times the longest round so far.
+NOTABLE_S, NOTABLE_STEPS = 45.0, 3
+
+#: The default limit for a step, including the code between two steps, such as a validation.
+HANG_S = 1800.0
+
+
+class ScriptWatch:
+    """Checks the processes of a script once a second.
+
+    Args:
+        notify: shows the owner a message.
+    """
+
+    def __init__(self, loops: Loops, job: Job, notify: Callable[[str], None], now: float) -> None:
+        assert job.script is not None
+        self._loops, self._processes, self._notify = loops, loops.processes, notify
+        self._absent_s = job.server.absent_s
+        self.hang_s = job.script.hang_s or HANG_S
+        #: Preparing data or evaluating a model may take hours, so outside the loops only the user's limit applies.
+        self._outside_s = job.script.hang_s or math.inf
+        #: The duration of the longest round, and when the open one began.
+        self.longest_round_s = 0.0
+        self._round_began_at = self._running_at = now
+        #: When each process last waited for the server, and when each failed one was first seen.
+        self._waited_at: dict[str, float] = {}
+        self._failed_at: dict[str, float] = {}
+        self._said: set[object] = set()
+
+    def close_round(self, now: float) -> None:
+        """Measure the round that has ended."""
+        self.longest_round_s, self._round_began_at = max(self.longest_round_s, now - self._round_began_at), now
+
+    def note_waiting(self, process: str, now: float) -> None:
+        """Note that a process is held up by others."""
+        self._waited_at[process] = now
+
+    def check(self, engine: Engine, now: float) -> str:
+        """Look at all processes. Return why the job fails; usually empty."""
+        running, loop = [*self._processes.running()], self._loops.open
+        if not self._loops.present:
+            self._round_began_at = now
+        for name in running:
+            worker = engine.workers.get(name) if loop is not None and name in loop.admitted else None
+            if name in self._loops.waiting or (worker is not None and worker.parked and worker.alive):
+                self.note_waiting(name, now)
+            since = max(self._waited_at.setdefault(name, now), -math.inf if worker is None else worker.assigned_at)
+            self._waited_at[name] = since
+            where = "after its loop" if name in self._processes.joined else "before join"
+            if worker is None:
+                self._check_hang(name, where, since, self._outside_s, now)
+            else:
+                self._check_hang(name, f"at step {engine.version}", since, self.hang_s, now)
+        for each in self._processes:
+            # An error of the script soon ends the main process too, and one traceback is enough.
+            if (each.exit_status or 0) > 0 and now > self._failed_at.setdefault(each.name, now) + SETTLE_S:
+                self._name_failure(each.name, each.error)
+        for worker_name, refusal in self._processes.refusals.items() if running else ():
+            self._say(worker_name, f"worker {worker_name} takes no part: {refusal}")
+        if loop is not None and len(self._loops.present) >= loop.shards and self._loops.waiting:
+            advice = f"call join(…, shards={len(running)}) to use all {len(running)}"
+            self._say("idle", f"processes are idle, because a batch has only {loop.shards} parts; {advice}")
+        if running and now - self._processes.reported_at < SETTLE_S:
+            self._running_at = now
+        elif now - self._running_at > NOTABLE_S / 3:
+            self._say(self._running_at, "no worker runs the script; start one with `paramserver work --accept-code`")
+        if 0 < self._absent_s < now - self._running_at:
+            return f"no worker has run the script for {duration(self._absent_s)}"
+        return ""
+
+    def _check_hang(self, name: str, where: str, since: float, limit_s: float, now: float) -> None:
+        if now - since > limit_s:
+            self._processes.restart[name] = f"it has made no progress {where} for {duration(limit_s)} (--hang-limit)"
+            if name == self._processes.main:
+                self._processes.replace_main("")
+        elif now - since > max(NOTABLE_S, NOTABLE_STEPS * self.longest_round_s):
+            then = (
+                "--hang-limit would restart it" if limit_s == math.inf else f"it is restarted after {duration(limit_s)}"
+            )
+            self._say(
+                (name, since), f"process {name} has been busy {where} for {duration(now - since)}; if it hangs, {then}"
+            )
+
+    def name_failures(self, outcome: Outcome) -> None:
+        """At the end of the job, show the errors that the owner has not seen."""
+        shown = self._processes.get(self._processes.shown)
+        for each in self._processes if outcome.is_done or shown is None or not shown.exit_status else ():
+            if (each.exit_status or 0) > 0:
+                self._name_failure(each.name, each.error)
+
+    def _name_failure(self, name: str, error: str) -> None:
+        error = "" if name == self._processes.shown else f":\n{error.strip()}"
+        self._say(error.rpartition("\n")[2] or name, f"process {name} has failed, and takes no further part{error}")
+
+    def _say(self, key: object, text: str) -> None:
+        if key not in self._said:
+            self._said.add(key)
+            self._notify(text)

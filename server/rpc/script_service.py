@@ -1,0 +1,87 @@
+"""The service with which the processes of a script save, compare and load their state."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import AsyncIterator
+
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.controller.script_controller import ScriptController
+from paramserver.server.rpc.caller import AbortOnError, Context
+from paramserver.server.rpc.permissions import identity_of
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.errors import NotReady, Unreachable
+
+SERVICE = pb.DESCRIPTOR.services_by_name["ScriptService"].full_name
+
+#: An upload is aborted if the process sends nothing for this long.
+SILENCE_S = 120.0
+
+#: During a loop, a process waits this long to compare its state with that of the main process.
+COMPARE_S = 10.0
+
+_POLL_S = 0.005
+
+
+class ScriptService(rpc.ScriptServiceServicer):
+    """Answers the processes of the running script."""
+
+    def __init__(self, jobs: JobManager) -> None:
+        self._jobs = jobs
+
+    def _run(self, caller: pb.Caller, context: Context) -> ScriptController:
+        """Return the job of a process. Call this again after every wait, because another job may have begun."""
+        run = self._jobs.run
+        if not isinstance(run, ScriptController) or run.job_id != caller.job_id:
+            raise NotReady(f"the script {caller.job_id!r} is not running")
+        run.check_caller(caller.process, identity_of(context).name)
+        return run
+
+    async def SaveState(
+        self, requests: AsyncIterator[pb.SaveStateRequest], context: Context
+    ) -> AsyncIterator[pb.SaveStateResponse]:
+        """Take the state of the main process, or compare that of another process with it."""
+        async with AbortOnError(context):
+            messages, began = aiter(requests), time.monotonic()
+            offer = await _next(messages)
+            while (answer := self._run(offer.caller, context).answer_offer(offer)) is None:
+                if not offer.is_last and time.monotonic() > began + COMPARE_S:
+                    answer = pb.SaveStateResponse()
+                    break
+                await asyncio.sleep(_POLL_S + min(time.monotonic() - began, 10) / 100)
+            yield answer
+            chunks, hasher, began = list[bytes](), hashlib.sha256(), time.monotonic()
+            while answer.send:
+                message = await _next(messages)
+                chunks.append(message.payload)
+                hasher.update(chunks[-1])
+                run = self._run(offer.caller, context)
+                run.received_at = time.monotonic()
+                run.watch.note_waiting(offer.caller.process, run.received_at)
+                if message.last:
+                    run.save(offer, chunks, hasher.hexdigest(), time.monotonic() - began)
+                    return
+
+    async def LoadState(self, request: pb.LoadStateRequest, context: Context) -> AsyncIterator[pb.LoadStateResponse]:
+        """Stream the state that the process was told to load."""
+        async with AbortOnError(context):
+            run = self._run(request.caller, context)
+            state = run.loadable(request.caller.process)
+            try:
+                chunks = await self._jobs.loop_states.read(state)
+            except NotReady:
+                run.loops.forget(state)
+                raise
+            for chunk in chunks:
+                yield pb.LoadStateResponse(payload=chunk)
+
+
+async def _next(messages: AsyncIterator[pb.SaveStateRequest]) -> pb.SaveStateRequest:
+    try:
+        async with asyncio.timeout(SILENCE_S):
+            return await anext(messages)
+    except (TimeoutError, StopAsyncIteration):
+        raise Unreachable("the state did not arrive completely") from None

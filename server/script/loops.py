@@ -1,0 +1,322 @@
+"""Admission: when a process may take part in a loop of a script, and from which state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from paramserver.server.script.processes import Processes
+from paramserver.server.script.saved_state import Choice, Run, SavedState
+from paramserver.wire.job.identity import differences
+
+#: How long the other processes wait for the one that should be the main process, at a start and after a restart.
+HEAD_START_S = 5.0
+
+
+class Request(NamedTuple):
+    """A process wants to take part in a loop; see `Loop` in the protocol."""
+
+    run: Run
+    shards: int
+    #: None if the process has no state yet.
+    round: int | None = None
+    is_longer: bool = False
+
+
+class Admit(NamedTuple):
+    """Answer a process. It gets work unless the loop is finished; see `Admission` in the protocol."""
+
+    process: str
+    #: -1: the process has to start again.
+    round: int
+    #: The state to load; None if the process keeps its own.
+    state: SavedState | None = None
+    is_finished: bool = False
+    takes_over: bool = False
+    notice: str = ""
+
+
+class Refuse(NamedTuple):
+    """Tell a process why it cannot take part."""
+
+    process: str
+    reason: str
+
+
+class Begin(NamedTuple):
+    """Continue at a round of the loop of this process. The processes that took part have to join again."""
+
+    process: str
+    round: int
+    dropped: tuple[str, ...]
+
+
+Effect = Admit | Refuse | Begin
+
+
+class Answer(NamedTuple):
+    """See `SaveStateResponse` in the protocol."""
+
+    send: bool = False
+    is_main: bool = False
+    is_behind: bool = False
+    #: The state of the main process, with which to compare that of this one.
+    state: SavedState | None = None
+
+
+@dataclass(slots=True)
+class Loop:
+    """A loop that this start of the job has trained in."""
+
+    run: Run
+    shards: int
+    saved: SavedState | None
+    #: The open round; -1 before the first process is admitted.
+    round: int = -1
+    is_finished: bool = False
+    #: The processes that get work, the earliest first, and those that wait at the end for the main process.
+    admitted: list[str] = field(default_factory=list)
+    leaving: list[str] = field(default_factory=list)
+    #: For the first process that is admitted.
+    choice: Choice = field(default_factory=lambda: Choice([]))
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether a state was saved in this start of the job. The main process has yet to check an earlier one."""
+        return self.saved is not None and self.saved.run.shares_attempt(self.run)
+
+
+class Loops:
+    """Takes the processes of a script through its loops, one for each call of `join`.
+
+    A process can only take part in a round if it has the state of that round:
+
+    - The main process opens a loop, from its saved state if there is one.
+    - A new process waits until the main process has saved the state of the open round.
+    - A process that has a state says in which round it is. If it is ahead, because the server was restarted, the loop
+      moves forward to its round. If no such process is left, the loop moves back to its saved state.
+    - A loop is finished when the main process has saved its last state. Every process then continues with that state.
+
+    Call `decide` after every other method that changes something.
+
+    Invariants:
+        - At most one loop is open, and it has at most one process for each shard.
+        - The code after a loop is run by a main process before the next loop opens. A process that has skipped it
+          cannot become the main one.
+
+    Args:
+        find: returns the states of a run that can be loaded.
+        is_alive: returns whether an admitted process is answering.
+    """
+
+    def __init__(self, processes: Processes, find: Callable[[Run], Choice], is_alive: Callable[[str], bool]) -> None:
+        self.processes, self._find, self._is_alive = processes, find, is_alive
+        self.waiting: dict[str, Request] = {}
+        self._asked_at: dict[str, float] = {}
+        #: By their numbers.
+        self.all: dict[int, Loop] = {}
+        self.open: Loop | None = None
+        #: What `find` has returned for the waiting processes.
+        self._found: dict[str, Choice] = {}
+
+    def request(self, name: str, request: Request) -> None:
+        """Let a process wait for its admission."""
+        self.left(name)
+        for loop in self.all.values():
+            loop.leaving = [each for each in loop.leaving if each != name]
+        self.waiting[name], self._asked_at[name] = request, self.processes.clock
+
+    def left(self, name: str) -> None:
+        """Forget a process whose stream has ended."""
+        self.waiting.pop(name, None)
+        self._found.pop(name, None)
+        if self.open is not None and name in self.open.admitted:
+            self.open.admitted.remove(name)
+
+    @property
+    def present(self) -> list[str]:
+        """The admitted processes that are answering."""
+        return [] if self.open is None else [*filter(self._is_alive, self.open.admitted)]
+
+    @property
+    def needs_state(self) -> bool:
+        """Whether a process waits for a state of the open loop, and there is room for it."""
+        loop = self.open
+        is_wanted = loop is not None and any(each.run.loop == loop.run.loop for each in self.waiting.values())
+        return is_wanted and loop is not None and len(self.present) < loop.shards
+
+    def close_round(self) -> None:
+        """Open the next round. A main process that has missed this one is replaced."""
+        assert self.open is not None
+        self.open.round += 1
+        # They have left the loop earlier than the main process.
+        self.open.leaving.clear()
+        if self.processes.main not in self.present:
+            self.processes.replace_main("has missed a step")
+            self._name_main()
+
+    def offer(self, name: str, number: int, round: int, is_last: bool) -> Answer | None:
+        """Answer a process that offers the state of a round; None if it has to wait and ask again.
+
+        Only the main process sends states. At the end of a loop, the others wait for it, so that one can take over.
+        """
+        loop = self.all.get(number)
+        if loop is None or name in self.processes.restart:
+            return Answer(is_behind=True)
+        if loop.saved is not None and loop.saved.round == round and loop.saved.is_last == is_last and loop.is_shared:
+            return Answer(is_main=is_last and self.processes.tell(name), state=loop.saved)
+        if loop is not self.open or round != loop.round or name not in (*loop.admitted, *loop.leaving):
+            return Answer(is_behind=is_last)
+        if name == self.processes.main:
+            # A restarted server must know that this process runs the code after the loop.
+            if is_last and not self.processes.is_confirmed:
+                return None
+            return Answer(send=True, is_main=is_last and self.processes.tell(name))
+        if is_last and name in loop.admitted:
+            loop.admitted.remove(name)
+            loop.leaving.append(name)
+        return None if is_last or self.processes.main in self.present else Answer()
+
+    def forget(self, state: SavedState) -> None:
+        """Stop using a state that cannot be read. The loop is then opened again, from an earlier one."""
+        if (loop := self.all.get(state.run.loop)) is not None and loop.saved is state:
+            loop.saved = None
+            if loop.is_finished:
+                del self.all[state.run.loop]
+
+    def save(self, state: SavedState) -> list[Effect]:
+        """Take a state of the open loop from the main process."""
+        loop = self.open
+        assert loop is not None
+        loop.saved = state
+        if not state.is_last:
+            return []
+        others = [name for name in loop.admitted if name != self.processes.main]
+        self.processes.passed.update(others, set(loop.leaving) - {self.processes.main})
+        loop.is_finished, loop.round, loop.admitted, self.open = True, state.round, [], None
+        return [Admit(name, state.round, state, is_finished=True) for name in others]
+
+    def decide(self) -> list[Effect]:
+        """Choose a main process if there is none, and answer the processes that need not wait any longer."""
+        self._name_main()
+        effects: list[Effect] = []
+        main, running = self.processes.main, {*self.processes.running()}
+        # The process that is furthest decides where the loop continues.
+        order = sorted(self.waiting.items(), key=lambda each: (-(each[1].round or 0), each[0] != main))
+        for name, request in order if main else ():
+            if name in running and (answer := self._answer(name, request, effects)) is not None:
+                del self.waiting[name]
+                self._found.pop(name, None)
+                effects.append(answer)
+                if isinstance(answer, Admit):
+                    self.processes.joined.add(name)
+                    is_skipping = answer.is_finished and name != main
+                    (self.processes.passed.add if is_skipping else self.processes.passed.discard)(name)
+        return effects
+
+    def _name_main(self) -> None:
+        processes, last = self.processes, max(self.all, default=0)
+        # These have skipped code that no main process has finished.
+        processes.passed.update(
+            name for name, each in self.waiting.items() if each.run.loop > last and each.round is None
+        )
+        if not processes.may_name_main:
+            return
+        running = [*processes.running()]
+        asking = {name: self.waiting[name] for name in running if name in self.waiting}
+        new = [name for name, each in asking.items() if each.round is None and each.run.loop <= last]
+        if new and new[0] != processes.shown and processes.shown in running and not processes.joined:
+            new = [name for name in new if processes.clock >= self._asked_at[name] + HEAD_START_S]
+        ahead = sorted(
+            (name for name in asking if asking[name].round is not None), key=lambda n: -(asking[n].round or 0)
+        )
+        leaving = [] if self.open is None else self.open.leaving
+        for name in (*self.present, *leaving, *ahead, *new):
+            if name in running:
+                processes.name_main(name)
+                processes.passed.discard(name)
+                return
+
+    def _answer(self, name: str, request: Request, effects: list[Effect]) -> Admit | Refuse | None:
+        """Return the answer to a process; None if it has to wait."""
+        is_main, number = name == self.processes.main, request.run.loop
+        loop = self.all.get(number)
+        if is_main and request.round is None and loop is not None and not loop.is_shared and not self.present:
+            # It has started again, perhaps because the state of an earlier start does not fit its data.
+            del self.all[number]
+            loop, self.open = None, None if self.open is loop else self.open
+        if loop is None:
+            return self._open(name, request, effects)
+        if differing := differences(loop.run.identity, request.run.identity):
+            return Refuse(name, f"this process differs from the running job: {'; '.join(differing)}")
+        if loop.is_finished:
+            return self._finished(name, Choice([loop.saved] if loop.saved else []))
+        if loop is not self.open:
+            return self._reopen(name, request, loop, effects)
+        return self._admit(name, request, loop, effects)
+
+    def _open(self, name: str, request: Request, effects: list[Effect]) -> Admit | Refuse | None:
+        """Answer the first process that asks for a loop."""
+        run, is_main = request.run, name == self.processes.main
+        choice = self._found[name] = self._found.get(name) or self._find(run)
+        saved = next(iter(choice.states), None)
+        is_earlier = saved is not None and not saved.run.shares_attempt(run)
+        if request.round is not None and (saved is None or is_earlier):
+            choice, saved = Choice([]), None
+        if saved is not None and saved.is_last and not (is_earlier and request.is_longer):
+            if not is_earlier:
+                self.all[run.loop] = Loop(saved.run, request.shards, saved, saved.round, is_finished=True)
+            return self._finished(name, choice)
+        if not is_main and request.round is None:
+            return None
+        if run.continue_from and saved is None and request.round is None and not run.loop:
+            return Refuse(name, f"--continue-from {run.continue_from}: the server has no saved state of such a run")
+        return self._reopen(name, request, Loop(run, request.shards, saved, choice=choice), effects)
+
+    def _reopen(self, name: str, request: Request, loop: Loop, effects: list[Effect]) -> Admit | None:
+        """Make a loop the open one, unless processes are training in another."""
+        if self.present or (name != self.processes.main and (self.open is not None or request.round is None)):
+            return None if request.round is None else Admit(name, -1, is_finished=True)
+        # The first admission closes the streams of silent processes.
+        loop.admitted = [] if self.open is None else self.open.admitted
+        self.open = self.all[request.run.loop] = loop
+        loop.round = -1
+        return self._admit(name, request, loop, effects)
+
+    def _finished(self, name: str, choice: Choice) -> Admit | None:
+        if name == self.processes.main and not self.processes.is_confirmed:
+            # A restarted server would not know that this process runs the code after the loop.
+            return None
+        saved = choice.states[0]
+        return Admit(name, saved.round, saved, True, choice.takes_over, choice.notice)
+
+    def _admit(self, name: str, request: Request, loop: Loop, effects: list[Effect]) -> Admit | None:
+        main, saved_round = self.processes.main, 0 if loop.saved is None else loop.saved.round
+        if request.round is not None:
+            if (
+                name != main
+                and main not in loop.admitted
+                and self.processes.clock < self._asked_at[name] + HEAD_START_S
+            ):
+                # It would finish the round alone, and the main process would lose its role.
+                return None
+            if (furthest := max(request.round, saved_round)) > loop.round:
+                self._begin(name, loop, furthest, effects)
+            answer = Admit(name, loop.round)
+        elif name == main and not self.present:
+            self._begin(name, loop, saved_round, effects)
+            answer = Admit(name, saved_round, loop.saved, False, loop.choice.takes_over, loop.choice.notice)
+        elif loop.is_shared and saved_round == loop.round and (name == main or main in loop.admitted):
+            answer = Admit(name, loop.round, loop.saved)
+        else:
+            return None
+        if len(self.present) >= loop.shards and name != main:
+            # It waits in reserve, as a new process.
+            return None if request.round is None else Admit(name, -1, is_finished=True)
+        loop.admitted.append(name)
+        return answer
+
+    def _begin(self, name: str, loop: Loop, round: int, effects: list[Effect]) -> None:
+        effects.append(Begin(name, round, tuple(loop.admitted)))
+        loop.round, loop.admitted, loop.leaving = round, [], []

@@ -1,0 +1,88 @@
+"""Describes the saved state of a loop, and chooses the one from which a loop continues."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from pydantic import BaseModel
+
+from paramserver.wire.job.identity import differences
+
+
+class Run(BaseModel, frozen=True):
+    """One loop of one job, as it was started."""
+
+    #: The name of the key that owns the job.
+    key: str
+    #: The script and the name that the user gave the job. States of other series are never compared.
+    series: str
+    job_id: str
+    #: See `ReportResponse.attempt`.
+    attempt: float
+    #: See `ScriptSection.continue_from`.
+    continue_from: str = ""
+    #: See `Loop` in the protocol.
+    loop: int = 0
+    identity: dict[str, str] = {}
+    origin: dict[str, str] = {}
+
+    def differences(self, before: Run) -> list[str]:
+        """Describe how this run differs from an earlier one."""
+        found = differences(before.identity, self.identity)
+        if not self.shares_attempt(before):
+            found += differences(_common(before.origin, self.origin), _common(self.origin, before.origin))
+        return found
+
+    def shares_attempt(self, other: Run) -> bool:
+        """Return whether both belong to the same start of the same job."""
+        return (self.job_id, self.attempt) == (other.job_id, other.attempt)
+
+
+class SavedState(BaseModel, frozen=True):
+    """Describes a state, whose bytes only the processes understand."""
+
+    run: Run
+    #: The number of rounds that it includes.
+    round: int
+    #: The loop had ended.
+    is_last: bool
+    #: A hash of its values, in hexadecimal. Only processes compute it.
+    digest: str
+    #: The SHA-256 of its bytes.
+    checksum: str = ""
+
+
+class Choice(NamedTuple):
+    """The states from which a loop may continue, the best first, and what to tell the user."""
+
+    states: list[SavedState]
+    notice: str = ""
+    #: The states belong to another run, which the user has named.
+    takes_over: bool = False
+
+
+def choose(run: Run, saved: Sequence[SavedState]) -> Choice:
+    """Choose among all states of a server, which are ordered from the newest to the oldest."""
+    own = [each for each in saved if (each.run.key, each.run.loop) == (run.key, run.loop)]
+    earlier = [each for each in own if each.run.series == run.series]
+    same = [each for each in earlier if run.continue_from in ("", each.run.continue_from)]
+    if same := [each for each in same if not run.differences(each.run)]:
+        return Choice([each for each in same if not same[0].run.differences(each.run)])
+    if named := [each for each in own if each.run.job_id == run.continue_from]:
+        # The same command may have begun again since, under the same id. The user means the run before that.
+        first = next((each for each in named if run.differences(each.run)), named[0])
+        notice = f"continuing from the state of run {run.continue_from}, with the settings that its objects had"
+        return Choice([each for each in named if not first.run.differences(each.run)], notice, takes_over=True)
+    if not earlier:
+        return Choice([])
+    before = earlier[0].run
+    return Choice(
+        [],
+        f"a new run begins, because {'; '.join(run.differences(before)) or '--continue-from names another run'}. To "
+        f"continue from the saved state of the earlier run instead, launch with --continue-from {before.job_id}",
+    )
+
+
+def _common(values: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in values.items() if name in other}

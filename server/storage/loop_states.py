@@ -1,0 +1,182 @@
+"""The saved states of scripts, in the folder `loops` of the state directory.
+
+    <serial>.safetensors     a state, which the server never interprets
+    <serial>-<sha256>.json   its `SavedState`; written second, and named after the hash of its own bytes
+
+They follow the rules of snapshots: a damaged one is passed over for the one before it, each key keeps those of its last
+jobs, and a full disk does not end training. A state that cannot be written stays in memory until the next one arrives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+from paramserver.server.script.saved_state import Choice, Run, SavedState, choose
+from paramserver.server.storage.state_directory import KEPT
+from paramserver.system.disk import sync_folder
+from paramserver.system.new_files import PRIVATE, atomically
+from paramserver.system.temporary import TemporaryFolder
+from paramserver.wire.errors import NotReady
+
+log = logging.getLogger(__name__)
+
+#: The name of the folder.
+LOOPS = "loops"
+
+CHUNK_BYTES = 1 << 20
+
+
+class LoopStates:
+    """The last two states of each loop. Belongs to the event loop; one thread writes the files.
+
+    Args:
+        state: the server's state directory; None: states are kept in a temporary folder until `close`.
+        kept_jobs: the number of jobs of each key whose states are kept.
+    """
+
+    def __init__(self, state: Path | None, kept_jobs: int) -> None:
+        self._folder = None if state is None else state / LOOPS
+        self._temporary: TemporaryFolder | None = None
+        self._kept_jobs = kept_jobs
+        #: By their serial numbers, the oldest first.
+        self._states: dict[int, SavedState] = {}
+        #: The bytes of the states that are not on disk.
+        self._unwritten: dict[int, Sequence[bytes]] = {}
+        self._writing: set[asyncio.Task[str]] = set()
+        self._thread = ThreadPoolExecutor(1, "states")
+        self._serial = 0
+        for file in sorted(self._folder.glob("*-*.json")) if self._folder is not None else ():
+            with suppress(OSError, ValueError):
+                serial, checksum = file.stem.split("-")
+                self._serial = int(serial)
+                if hashlib.sha256(text := file.read_bytes()).hexdigest() == checksum:
+                    self._states[self._serial] = SavedState.model_validate_json(text)
+                    continue
+            log.error("%s is damaged, so its state is passed over", file)
+
+    def find(self, run: Run) -> Choice:
+        """Return the newest undamaged state from which a loop may continue, see `choose`."""
+        choice, damaged = choose(run, [*reversed(self._states.values())]), 0
+        for state in choice.states:
+            if self._is_intact(state):
+                notice = f"the newest saved state is damaged, so the run continues from step {state.round}"
+                return choice._replace(states=[state], notice=notice if damaged else choice.notice)
+            damaged += 1
+        return Choice([], "all saved states of this run are damaged, so it begins again") if damaged else choice
+
+    def _is_intact(self, state: SavedState) -> bool:
+        if (serial := self._serial_of(state)) in self._unwritten:
+            return True
+        with suppress(OSError), self._file(serial).open("rb") as file:
+            if hashlib.file_digest(file, "sha256").hexdigest() == state.checksum:
+                return True
+        log.error("%s is damaged or missing, so it is passed over", self._file(serial))
+        del self._states[serial]
+        return False
+
+    async def read(self, state: SavedState) -> Sequence[bytes]:
+        """Return the bytes of a state.
+
+        Raises:
+            NotReady: if it is gone or damaged.
+        """
+        if (serial := self._serial_of(state)) in self._unwritten:
+            return self._unwritten[serial]
+
+        def read() -> list[bytes]:
+            with suppress(OSError), self._file(serial).open("rb") as file:
+                if checksum_of(chunks := [*iter(lambda: file.read(CHUNK_BYTES), b"")]) == state.checksum:
+                    return chunks
+            raise NotReady(f"the state of step {state.round} is damaged or missing")
+
+        return await asyncio.to_thread(read)
+
+    def add(self, state: SavedState, chunks: Sequence[bytes]) -> asyncio.Task[str]:
+        """Keep a state, which can be read at once. The task writes it, and returns why that has failed, if it has."""
+        self._serial += 1
+        self._states[self._serial], self._unwritten[self._serial] = state, chunks
+        self._writing.add(task := asyncio.create_task(self._write(self._serial, state, chunks)))
+        task.add_done_callback(self._writing.discard)
+        return task
+
+    async def _write(self, serial: int, state: SavedState, chunks: Sequence[bytes]) -> str:
+        error, in_thread = "", asyncio.get_running_loop().run_in_executor
+        try:
+            await in_thread(self._thread, _write_files, self._file(serial), state, chunks)
+            self._unwritten.pop(serial, None)
+        except OSError as failure:
+            error = f"the server cannot write the state: {failure.strerror or failure}"
+        obsolete = self._obsolete(serial, state.run)
+        for each in obsolete:
+            del self._states[each]
+            self._unwritten.pop(each, None)
+        await in_thread(self._thread, _remove_files, [*map(self._file, obsolete)])
+        return error
+
+    def _obsolete(self, serial: int, run: Run) -> list[int]:
+        """Return the states that a new one makes needless. One that is only in memory replaces none on disk."""
+        earlier = {each: state.run for each, state in self._states.items() if each < serial}
+        own = {each: other for each, other in earlier.items() if other.key == run.key}
+        same = [each for each, other in own.items() if (other.job_id, other.loop) == (run.job_id, run.loop)]
+        same = [each for each in same if not run.differences(own[each])]
+        obsolete = {each for each in self._unwritten if each in same or earlier.get(each, run).job_id != run.job_id}
+        if serial not in self._unwritten:
+            jobs = [*dict.fromkeys([run.job_id, *(other.job_id for other in reversed(own.values()))])]
+            obsolete.update(each for each, other in own.items() if other.job_id in jobs[self._kept_jobs :])
+            obsolete.update([each for each in same if each not in obsolete][: 1 - KEPT])
+        return sorted(obsolete)
+
+    async def until_written(self) -> None:
+        """Wait until no state is being written."""
+        while self._writing:
+            await asyncio.wait(self._writing)
+
+    async def close(self) -> None:
+        """Finish writing, and remove the temporary folder if there is one."""
+        await self.until_written()
+        self._thread.shutdown()
+        if self._temporary is not None:
+            self._temporary.remove()
+
+    def _serial_of(self, state: SavedState) -> int:
+        return next((serial for serial, each in self._states.items() if each is state), 0)
+
+    def _file(self, serial: int) -> Path:
+        if self._folder is None:
+            self._temporary = TemporaryFolder()
+            self._folder = self._temporary.path
+        return self._folder / f"{serial:010d}.safetensors"
+
+
+def checksum_of(chunks: Sequence[bytes]) -> str:
+    """Return the SHA-256 of a state's bytes."""
+    hasher = hashlib.sha256()
+    for chunk in chunks:
+        hasher.update(chunk)
+    return hasher.hexdigest()
+
+
+def _write_files(file: Path, state: SavedState, chunks: Sequence[bytes]) -> None:
+    file.parent.mkdir(mode=0o700, exist_ok=True)
+    # A killed server may have left a partial file.
+    for partial in file.parent.glob(".*"):
+        partial.unlink()
+    text = state.model_dump_json(indent=1).encode()
+    with atomically(file, PRIVATE) as opened:
+        opened.writelines(chunks)
+    with atomically(file.with_name(f"{file.stem}-{checksum_of([text])}.json"), PRIVATE) as opened:
+        opened.write(text)
+    sync_folder(file.parent)
+
+
+def _remove_files(files: Sequence[Path]) -> None:
+    for file in files:
+        with suppress(OSError):
+            for each in (*file.parent.glob(f"{file.stem}-*.json"), file):
+                each.unlink()

@@ -1,0 +1,91 @@
+"""What makes a loop the same run in another process, or after another start; see `wire.job.identity`."""
+
+from __future__ import annotations
+
+import re
+import sys
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+
+import torch
+
+from paramserver.models.loading.import_path import is_installed
+from paramserver.models.loading.imported_files import sources_of
+from paramserver.torch.loop.digest import digest
+from paramserver.torch.loop.objects import Objects
+from paramserver.torch.loop.replica import process
+from paramserver.wire.job.identity import DIGEST, FILE
+
+#: Names in `Loop.origin` that are known only inside the loop.
+DATA, EPOCHS = "the data", "the number of epochs"
+
+_PLAIN = bool | int | float | str
+
+
+def hashed(value: object) -> str:
+    """Return a value of an identity that messages do not show."""
+    return DIGEST + digest(value).hex()[:16]
+
+
+def of_script() -> dict[str, str]:
+    """Return the arguments, and the versions of the project's files that the script imports or has read settings from."""
+    if (script := process.script_file()) is None or not script.is_file():
+        return {}
+    files = {each.file for each in sources_of(script.name, script.parent).values()}
+    files.update(Path(name) for name, is_read in process.opened.items() if is_read)
+    # `getattr` would load the lazy modules of some libraries.
+    names = (vars(each).get("__file__") for each in [*sys.modules.values()] if isinstance(each, type(sys)))
+    files.update(Path(name) for name in names if isinstance(name, str) and "site-packages" not in name)
+    identity = {"the command line": hashed(process.arguments())}
+    for file in files:
+        # Other machines have the project in another folder.
+        folder = next((each for each in (process.STARTED_IN, script.parent) if file.is_relative_to(each)), None)
+        if folder is not None and not is_installed(file):
+            name = file.relative_to(folder).as_posix()
+            with suppress(OSError):
+                if file == script or not re.search(r"(^|/)\.", name):
+                    identity[FILE + name] = DIGEST + sha256(file.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
+    return identity
+
+
+def of_objects(objects: Objects) -> dict[str, str]:
+    """Return the structure of the modules and the settings of the optimizers. Weights that train do not count."""
+    shapes = [(name, str(p.dtype), tuple(p.shape)) for name, p in objects.trained.items()]
+    count = sum(p.numel() for p in objects.trained.values())
+    identity = {
+        "the model": f"{count:,} parameters ({digest(shapes).hex()[:8]})",
+        "a layer of the model": hashed([re.sub("0x[0-9a-fA-F]+", "", repr(each)) for each in objects.modules]),
+        "a frozen parameter": hashed(objects.frozen),
+        "the list of objects": ", ".join(type(each).__name__ for each in objects.all),
+    }
+    for number, each in enumerate(objects.all):
+        owner = f"{type(each).__name__} (argument {number + 1} of join)"
+        for place, group in enumerate(getattr(each, "param_groups", ())):
+            where = f"group {place} of {owner}" if place else owner
+            identity |= {f"{key} of {where}": _text(value) for key, value in group.items() if key != "params"}
+        if isinstance(each, torch.optim.lr_scheduler.LRScheduler):
+            identity[f"a setting of {owner}"] = hashed(each.state_dict())
+    return identity
+
+
+def origin_of(objects: Objects) -> dict[str, str]:
+    """Return the seed and the first plain values of the other objects. Processes get those of the main process."""
+    # PyTorch chooses a seed of 64 bits by itself.
+    origin = {"the seed": str(seed) if (seed := torch.initial_seed()) < 2**32 else "random"}
+    for each in objects.all:
+        if (
+            each not in objects.modules
+            and each not in objects.optimizers
+            and isinstance(state := each.state_dict(), dict)
+        ):
+            plain = {key: value for key, value in state.items() if isinstance(value, _PLAIN)}
+            origin |= {f"the first {key} of {type(each).__name__}": _text(value) for key, value in plain.items()}
+    return origin
+
+
+def _text(value: object) -> str:
+    is_plain = isinstance(value, _PLAIN | None) or (
+        isinstance(value, tuple) and all(isinstance(v, _PLAIN) for v in value)
+    )
+    return str(value) if is_plain and len(str(value)) < 80 else hashed(value)

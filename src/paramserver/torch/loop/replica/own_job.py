@@ -1,0 +1,78 @@
+"""Stands in for the client and the worker if a running program, such as a notebook, calls `join(server=…)`."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+import grpc
+
+from paramserver.client.connection.client import Client
+from paramserver.client.connection.retry import ABSENT_S, open_channel
+from paramserver.client.script import script_job_id
+from paramserver.torch.loop.replica.peers import FellBehind
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
+from paramserver.wire.errors import JobFailed, ParamserverError, Unreachable
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import to_word
+from paramserver.wire.transport.address import Server
+
+_ANSWER_S, _PAUSE_S = 5.0, 0.1
+
+
+class OwnJob:
+    """Submits a job that has one loop, and reports this process to the server until `close`.
+
+    Args:
+        name: the name of this process.
+        fail: called in a thread, with the reason why this process cannot continue.
+    """
+
+    def __init__(self, server: Server, job: Job, name: str, fail: Callable[[ParamserverError], None]) -> None:
+        assert job.script is not None
+        self._job, self._job_name, self._fail = job, job.script.name, fail
+        self._client = Client(server, ABSENT_S)
+        self.job_id = script_job_id(job, self._client.address)
+        self._client.submit(job, self.job_id, name=self._job_name)
+        self._report = pb.ReportRequest(worker=name, host=socket.gethostname(), processes=[pb.ProcessReport(name=name)])
+        self._status: int | None = None
+        self._is_closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="paramserver-reports", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        with open_channel(self._client.address) as channel:
+            stub = WorkerServiceStub(channel)  # type: ignore[no-untyped-call]
+            while not self._is_closed.wait(_PAUSE_S):
+                try:
+                    self._take(stub.Report(self._report, timeout=_ANSWER_S))
+                except (grpc.RpcError, Unreachable):
+                    pass
+                except ParamserverError as error:
+                    self._fail(error)
+            self._report.processes[0].exit_status = self._status or 0
+            with suppress(grpc.RpcError):
+                stub.Report(self._report, timeout=_ANSWER_S, wait_for_ready=True)
+
+    def _take(self, answer: pb.ReportResponse) -> None:
+        own = self._report.processes[0]
+        own.is_main = answer.main == own.name
+        if own.name in answer.restart:
+            raise FellBehind(answer.restart[own.name])
+        if answer.job_id == self.job_id:
+            self._report.job_id, self._report.attempt = self.job_id, answer.attempt
+        elif answer.HasField("ended") and answer.ended.status != pb.JOB_STATE_DONE:
+            raise JobFailed(f"the job was {to_word(pb.JobState, answer.ended.status)}: {answer.ended.reason}")
+        elif not self._is_closed.wait(10 * _PAUSE_S):
+            # The server has lost the job, or the others have finished without this process. A waiting job keeps its turn.
+            self._client.submit(self._job, self.job_id, name=self._job_name)
+
+    def close(self, status: int) -> None:
+        """Report the end of the loop as that of the process."""
+        self._status = status
+        self._is_closed.set()
+        self._thread.join(2 * _ANSWER_S)
+        self._client.close()

@@ -1,0 +1,137 @@
+"""The process in which a script calls `join`: how it was started, what it has read, and starting it again.
+
+`paramserver.torch` imports this module at once, because the script may change its folder or read its settings before it
+calls `join`.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import sys
+from functools import cache
+from pathlib import Path
+from types import TracebackType
+from typing import Any, NoReturn
+
+from paramserver.system.processes import kill, replace_process
+
+#: The variables with which a worker starts a script.
+SERVER_VARIABLE, JOB_VARIABLE, NAME_VARIABLE = "PARAMSERVER_SERVER", "PARAMSERVER_JOB", "PARAMSERVER_PROCESS"
+
+#: What this process has learnt about each of its loops before it started again, as JSON; see `start_again`.
+_LEARNT_VARIABLE = "PARAMSERVER_LEARNT"
+
+#: The exit status that asks the worker for a new start.
+RESTART = 75
+
+_SETTINGS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin")
+
+STARTED_IN = Path.cwd()
+
+#: Empty unless a worker has started this process.
+JOB_ID = os.environ.get(JOB_VARIABLE, "")
+
+learnt: dict[str, dict[str, Any]] = json.loads(os.environ.pop(_LEARNT_VARIABLE, "{}"))
+
+#: The files of settings that this process has opened, and whether it has only read them.
+opened: dict[str, bool] = {}
+
+#: The real standard output while it is hidden.
+_stdout: list[int] = []
+
+
+def script_file() -> Path | None:
+    """Return the main file of this program; None in a notebook or at the prompt."""
+    name = getattr(sys.modules["__main__"], "__file__", None)
+    return None if name is None or "ipykernel" in sys.modules else Path(STARTED_IN, name)
+
+
+def arguments() -> list[str]:
+    """Return the arguments of the script, without the one that torchrun may add."""
+    return [each for each in _ARGUMENTS if not each.startswith(("--local-rank=", "--local_rank="))]
+
+
+def launch(*options: str) -> NoReturn:
+    """Replace this process with `paramserver launch`, which runs the script under a worker."""
+    module = getattr(sys.modules["__main__"].__spec__, "name", "").removesuffix(".__main__")
+    script = ["-m", module] if module else [os.path.relpath(script_file() or "", STARTED_IN)]
+    _replace([sys.executable, "-m", "paramserver.cli", "launch", "--processes", "1", *options, *script, *arguments()])
+
+
+def start_again(loop: int, facts: dict[str, Any]) -> NoReturn:
+    """Run the script again in this process, which then knows more about one of its loops.
+
+    The output that it has printed before that loop is not repeated.
+    """
+    show_output()
+    os.environ[_LEARNT_VARIABLE] = json.dumps({**learnt, str(loop): learnt.get(str(loop), {}) | facts})
+    _replace([sys.executable, *sys.orig_argv[1:]])
+
+
+def _replace(command: list[str]) -> NoReturn:
+    _flush()
+    os.chdir(STARTED_IN)
+    replace_process(command)
+
+
+def end() -> NoReturn:
+    """End at once, and let the worker start a new process. The script's own clean-up might save a stale model."""
+    _flush()
+    os._exit(RESTART)
+
+
+def hide_output() -> None:
+    """Discard the standard output until `show_output`."""
+    _flush()
+    _stdout.append(os.dup(1))
+    with open(os.devnull, "wb") as nowhere:
+        os.dup2(nowhere.fileno(), 1)
+
+
+def show_output() -> None:
+    """Undo `hide_output`, if it was called."""
+    while _stdout:
+        _flush()
+        os.dup2(_stdout[-1], 1)
+        os.close(_stdout.pop())
+
+
+def _flush() -> None:
+    sys.stdout.flush()
+    sys.stderr.flush()
+
+
+@cache
+def report_to_worker() -> None:
+    """Mark this package's warnings, which the worker shows once for all processes, and watch for dead loaders."""
+    handler, logger, earlier = logging.StreamHandler(sys.__stderr__), logging.getLogger("paramserver"), sys.excepthook
+    handler.setFormatter(logging.Formatter("paramserver: %(message)s"))
+    handler.setLevel(logging.WARNING)
+    logger.addHandler(handler)
+    # A script with its own logging would show them a second time.
+    logger.propagate = False
+
+    def hook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        # PyTorch raises this wherever the script happens to be, and has no class for it.
+        if kind is RuntimeError and str(error).startswith("DataLoader worker (pid"):
+            logger.warning("%s", str(error).partition("\n")[0].strip())
+            kill(os.getpid())
+        earlier(kind, error, traceback)
+
+    sys.excepthook = hook
+
+
+def _note_file(event: str, details: tuple[Any, ...]) -> None:
+    if event == "open" and isinstance(details[0], str | Path) and (name := str(details[0])).endswith(_SETTINGS):
+        name = os.path.abspath(name)
+        opened[name] = opened.get(name, True) and not details[2] & (os.O_WRONLY | os.O_RDWR)
+
+
+# A script may change `sys.argv`.
+_ARGUMENTS = sys.argv[1:]
+if JOB_ID:
+    sys.addaudithook(_note_file)
+if learnt:
+    hide_output()
