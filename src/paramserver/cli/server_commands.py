@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import groupby
@@ -15,13 +14,12 @@ import typer
 
 from paramserver.cli.output import describe_state, print_jobs, print_json, print_status
 from paramserver.cli.status_json import job_summary, summary
-from paramserver.client.connection.client import ENDED, Client, Update
+from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.terminal import progress_on_stderr
-from paramserver.client.progress.view import View
 from paramserver.client.project import fetch_results
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobFailed, JobLost, NotReady, RequestError
+from paramserver.wire.errors import JobFailed, NotReady, RequestError
 from paramserver.wire.security.printable import printable
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
@@ -111,7 +109,7 @@ def watch(
             if job:
                 # `follow` would wait long for a server that may not exist.
                 client.follow(client.status(job).job_id)
-            for update in _updates(client):
+            for update in client.watch():
                 progress(update)
                 last = update.status
         except KeyboardInterrupt as error:
@@ -124,23 +122,6 @@ def watch(
         print_status(last)
     if last.state != "done":
         raise JobFailed(f"the job was {last.state}: {last.reason}" if last.state == "stopped" else last.reason)
-
-
-def _updates(client: Client) -> Iterator[Update]:
-    """Yield the updates of the job. A user's loop continues in a new job if its server was restarted."""
-    last, deadline = Status(), 0.0
-    while True:
-        try:
-            for update in client.watch():
-                last, deadline = update.status, 0.0
-                yield update
-            return
-        except (JobLost, NotReady):
-            deadline = deadline or time.monotonic() + client.absent_s
-            if not View(last).is_script or time.monotonic() > deadline:
-                raise
-            time.sleep(0.2)
-            client.follow("")
 
 
 def logs(
