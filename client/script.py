@@ -41,7 +41,7 @@ def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = Fal
         raise RequestError(f"there is no script {script!r}{hint}")
     folder = folder if file.is_relative_to(folder) and ".." not in file.parts else file.parent.resolve()
     name = file.relative_to(folder).as_posix() if file.is_relative_to(folder) else file.name
-    job = job_of(name, arguments=arguments, module=script if module else "", **settings).in_folder(folder)
+    job = job_of(name, arguments=tuple(arguments), module=script if module else "", **settings).in_folder(folder)
     return with_versions(job, Access.unrestricted(folder))
 
 

@@ -1,6 +1,6 @@
 """`python -m paramserver.worker.job_process`: joins the server, computes for one job file, and ends.
 
-It has the options of `paramserver work`. If no worker has started it, it ends as if it had `--once`.
+It has the options of `paramserver work`. If no worker has started it, it stays after its job, unless it has `--once`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,6 @@ class _OneJob(WorkerSession):
         identity = Identity(name, arguments.shards, site)
         super().__init__(identity, access, on_end=self._note_end, transport=arguments.transport, runner=runner)
         self._arguments, self._has_begun = arguments, False
-        self._is_last = arguments.once or not arguments.child_of
         #: The job, and the folder of the files that were sent with it; None without such files.
         self._project: tuple[str, Path] | None = None
         # The user's code may redirect stdout.
@@ -93,13 +92,14 @@ class _OneJob(WorkerSession):
         await super()._fail(error)
 
     def _note_end(self, ended: pb.JobEnded) -> None:
-        if self._is_last:
+        if self._arguments.once:
             self._end(status_after(ended))
 
     def _take_end(self, ended: pb.JobEnded) -> None:
         super()._take_end(ended)
         # The successor of a process that has failed or was refused would meet the same job, unless that has ended.
-        if not self._is_last and self._has_begun and ended.status != pb.JOB_STATE_REFUSED:
+        has_successor = self._arguments.child_of and not self._arguments.once
+        if has_successor and self._has_begun and ended.status != pb.JOB_STATE_REFUSED:
             self._end(START_AGAIN)
 
     def _end(self, status: int) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.rpc.caller import Context
 from paramserver.server.rpc.status import summarise
@@ -15,6 +17,9 @@ PAUSE_S = 0.2
 #: With many workers, the pause grows by this much for each, so that reports take little of the server's time.
 _PAUSE_EACH_S, _LONGEST_PAUSE_S = 0.02, 2.0
 
+#: A worker that has fallen silent during a job counts as unaware of its end for this long.
+SILENT_S = 60.0
+
 _ENDED = "done", "stopped", "failed"
 
 SERVICE = pb.DESCRIPTOR.services_by_name["WorkerService"].full_name
@@ -25,6 +30,8 @@ class WorkerService(rpc.WorkerServiceServicer):
 
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
+        #: Until when each worker counts as unaware.
+        self._unaware: dict[str, float] = {}
 
     async def Report(self, request: pb.ReportRequest, _context: Context) -> pb.ReportResponse:
         """Keep the output, pass the report to the running job, and name that job."""
@@ -44,4 +51,18 @@ class WorkerService(rpc.WorkerServiceServicer):
         record = jobs.job_list.get(request.job_id)
         if record is not None and to_word(pb.JobState, (summary := summarise(jobs, record)).state) in _ENDED:
             response.ended.CopyFrom(pb.JobEnded(job_id=record.job_id, status=summary.state, reason=summary.reason))
+        self._note_awareness(request, response)
         return response
+
+    def _note_awareness(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
+        now = time.monotonic()
+        if not request.worker:
+            response.unaware.extend(name for name, until in self._unaware.items() if until > now)
+        elif response.job_id:
+            # A worker whose processes have all ended may be leaving.
+            has_ended = request.refusal or (
+                request.processes and all(p.HasField("exit_status") for p in request.processes)
+            )
+            self._unaware[request.worker] = now + (_LONGEST_PAUSE_S if has_ended else SILENT_S)
+        else:
+            self._unaware.pop(request.worker, None)

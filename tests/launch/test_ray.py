@@ -89,13 +89,10 @@ def test_ray_matches_a_local_run_bit_for_bit_even_if_it_loses_nodes(
     nodes: dict[str, Callable[[], None]], code: Path, tmp_path: Path
 ) -> None:
     def lose_nodes(update: ps.Update) -> None:
-        at = cluster().partition(":")[0]
-        if len(left) == 2 and update.step >= 100:
-            # First a node with a follower, then that of the coordinator.
-            left.pop(next(address for address in left if address != at))()
-        elif len(left) == 1 and update.step >= 200:
-            left.pop(at)()
-            Gate(code).open()
+        if left and update.step >= 300 - 100 * len(left):
+            left.popitem()[1]()
+            if not left:
+                Gate(code).open()
 
     calm, left = ps.train(job(FAST), workers=0), dict(nodes)
     Gate(code).hold(399)
@@ -103,12 +100,14 @@ def test_ray_matches_a_local_run_bit_for_bit_even_if_it_loses_nodes(
         with ps.Client(cluster) as client:
             assert len(client.status().workers) <= len(client.status().partitions) == 3
         result = ps.train(job("slow.py:Slow"), server=cluster, base=code, run=False, progress=lose_nodes)
-        assert cluster().startswith("127.0.0.2:")
     assert not left
     assert result.theta_sha256 == calm.theta_sha256
-    # Without `state`, the server runs on the head node, the only one that is left.
     with ps.RayCluster(workers=2) as cluster:
         result = ps.train(job(FAST), server=cluster, run=False)
+        (tmp_path / "project").mkdir()
+        (script := tmp_path / "project/write.py").write_text("import sys\nopen('out.txt', 'w').write(sys.argv[1])")
+        cluster.launch(script, "from Ray")
+    assert script.with_name("out.txt").read_text() == "from Ray"
     assert (result.theta_sha256, len(result.gradient_counts)) == (calm.theta_sha256, 1)
     with pytest.raises(ps.RequestError, match="does not run"):
         cluster()

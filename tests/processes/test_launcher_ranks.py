@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -124,6 +125,21 @@ def test_a_rank_whose_worker_is_still_loading_ends_with_the_job(
     with ps.Client(f"@{cluster.folder}/run/logs/server.address", timeout_s=DEADLINE_S) as client:
         client.stop()
     assert [rank.wait(DEADLINE_S) for rank in ranks] == [1, 0], cluster.logs()
+
+
+@pytest.mark.long
+def test_ranks_find_an_ipv6_master_address_without_brackets(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not socket.has_dualstack_ipv6():
+        pytest.skip("this machine has no IPv6")
+    write_job(cluster.folder, "linear_regression")
+    for name, value in {"MASTER_ADDR": "::1", "MASTER_PORT": master_port(cluster), "WORLD_SIZE": 2}.items():
+        monkeypatch.setenv(name, str(value))
+    ranks = []
+    for rank in "01":
+        monkeypatch.setenv("RANK", rank)
+        ranks.append(cluster.start("cli", "launch", "--run", f"run-{rank}", "job.toml"))
+    assert [rank.wait(DEADLINE_S) for rank in ranks] == [0, 0], cluster.logs()
+    assert "worker worker-1 joined" in (cluster.folder / "run-0/logs/server.log").read_text()
 
 
 def test_the_run_directory_is_private_whichever_rank_creates_it(cluster: Cluster, start: Start) -> None:

@@ -49,18 +49,6 @@ def lock(descriptor: int, wait: bool = False) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
 
 
-def lock_for_process(descriptor: int) -> None:
-    """Like `lock`, but forked children do not share the lock.
-
-    Raises:
-        BlockingIOError, PermissionError: if another process has locked the file.
-    """
-    if sys.platform == "win32":
-        lock(descriptor)
-    else:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-
 def delete_locked(path: Path, file: BinaryIO) -> None:
     """Delete a file that this process has locked, and close it."""
     if sys.platform == "win32":

@@ -449,7 +449,7 @@ class ProcessReport(_message.Message):
     def __init__(self, name: _Optional[str] = ..., exit_status: _Optional[int] = ..., is_main: bool = ..., error: _Optional[str] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
-    __slots__ = ("job_id", "attempt", "job_json", "ended", "main", "restart", "shards", "pause_s")
+    __slots__ = ("job_id", "attempt", "job_json", "ended", "main", "restart", "shards", "pause_s", "unaware")
     class RestartEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -465,6 +465,7 @@ class ReportResponse(_message.Message):
     RESTART_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     PAUSE_S_FIELD_NUMBER: _ClassVar[int]
+    UNAWARE_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     attempt: float
     job_json: str
@@ -473,7 +474,8 @@ class ReportResponse(_message.Message):
     restart: _containers.ScalarMap[str, str]
     shards: int
     pause_s: float
-    def __init__(self, job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., job_json: _Optional[str] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., main: _Optional[str] = ..., restart: _Optional[_Mapping[str, str]] = ..., shards: _Optional[int] = ..., pause_s: _Optional[float] = ...) -> None: ...
+    unaware: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., job_json: _Optional[str] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., main: _Optional[str] = ..., restart: _Optional[_Mapping[str, str]] = ..., shards: _Optional[int] = ..., pause_s: _Optional[float] = ..., unaware: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Output(_message.Message):
     __slots__ = ("number", "process", "stream", "data")

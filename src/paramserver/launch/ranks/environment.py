@@ -35,51 +35,37 @@ class Group(NamedTuple):
     rendezvous: str = ""
 
 
-class GivenRank(NamedTuple):
-    """The rank of a process, counted from 0."""
-
-    rank: int
-    #: Number of ranks; 0 if it is unknown.
-    world_size: int
-    #: The names of the variables for these two.
-    variables: tuple[str, str]
-
-
-def find_rank(environment: Mapping[str, str]) -> GivenRank | None:
-    """Return the rank of this process; None if no launcher has started it.
-
-    Raises:
-        RequestError: if a variable is not a number.
-    """
-    for rank, world_size in _LAUNCHERS:
-        if rank in environment:
-            return GivenRank(number_in(environment, rank), number_in(environment, world_size), (rank, world_size))
-    return None
-
-
 def find_group(environment: Mapping[str, str]) -> Group | None:
     """Return the group of this process; None if it was started alone.
 
     Raises:
         RequestError: if a variable is malformed.
     """
-    given = find_rank(environment)
-    # A batch script of Slurm has a rank, but runs only once.
-    if given is None or ("SLURM_PROCID" in given.variables and not given.world_size):
+    if (names := next((each for each in _LAUNCHERS if each[0] in environment), None)) is None:
         return None
-    if environment.get("LOCAL_WORLD_SIZE") == str(given.world_size):
-        return Group(given.rank, given.world_size)
+    rank, size = (number_in(environment, name) for name in names)
+    # A batch script of Slurm has a rank, but runs only once.
+    if "SLURM_PROCID" in names and not size:
+        return None
+    if environment.get("LOCAL_WORLD_SIZE") == str(size):
+        return Group(rank, size)
     host = environment.get("MASTER_ADDR")
     # With MASTER_ADDR alone, the ranks share a disk. Fixed ports would keep two runs from sharing a machine.
     if not host or not any(map(environment.get, ("MASTER_PORT", RUN_VARIABLE, KEY_VARIABLE, FILE_VARIABLE))):
-        return Group(given.rank, given.world_size, given.world_size == 1)
+        return Group(rank, size, size == 1)
     port = number_in(environment, "MASTER_PORT") or DEFAULT_PORT
     # torchrun uses MASTER_PORT itself.
     is_taken = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     server, rendezvous = join_address(host, port + is_taken), join_address(host, port + 2)
     if fault := address_fault(rendezvous):
         raise RequestError(f"MASTER_ADDR and MASTER_PORT + 2 give the address {rendezvous!r}: {fault}")
-    return Group(given.rank, given.world_size, False, server, rendezvous)
+    return Group(rank, size, False, server, rendezvous)
+
+
+def is_one_of_several(environment: Mapping[str, str]) -> bool:
+    """Return whether a launcher has started this process together with others. torchrun may add them later."""
+    group = find_group(environment)
+    return group is not None and (group.world_size != 1 or "TORCHELASTIC_RUN_ID" in environment)
 
 
 def number_in(environment: Mapping[str, str], name: str) -> int:

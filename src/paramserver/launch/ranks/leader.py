@@ -12,6 +12,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Self
 
+import grpc
+
 from paramserver.client.connection.client import Client
 from paramserver.launch.local.processes import START_S, ServerProcess, local_host, stop_processes, wait_until
 from paramserver.launch.ranks import rendezvous
@@ -20,10 +22,14 @@ from paramserver.launch.ranks.roles import Member, plan_followers
 from paramserver.launch.ranks.roster import SILENT_S, Roster, ServerLost
 from paramserver.server.storage.state_directory import folders_of
 from paramserver.system.supervisor import MAX_RESTARTS, Supervisor
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
 from paramserver.wire.errors import JobFailed
+from paramserver.wire.logs import warn_once
 from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import join_address, split_address
+from paramserver.wire.transport.grpc_channels import open_channel
 from paramserver.wire.transport.interfaces import own_hosts
 
 log = logging.getLogger(__name__)
@@ -199,6 +205,16 @@ class Leader:
         """Stop the server of this machine."""
         server, self.server = self.server, None
         stop_processes([] if server is None else [server])
+
+    def wait_for_added_machines(self) -> None:
+        """Keep the server running until the workers know that the job has ended, or have been silent for a minute."""
+        began = time.monotonic()
+        with suppress(grpc.RpcError), open_channel(self.address) as channel:
+            report = WorkerServiceStub(channel).Report  # type: ignore[no-untyped-call]
+            while names := report(pb.ReportRequest(), timeout=_LATE_S).unaware:
+                if time.monotonic() > began + _LATE_S:
+                    warn_once(log, f"the server stays for up to a minute, so that {names[0]} can learn of the end")
+                time.sleep(0.1)
 
     def end(self, failure: str = "", waits: bool = True) -> None:
         """Stop the server, and tell the ranks that the run is over, and why if it has failed."""

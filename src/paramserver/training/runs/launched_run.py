@@ -65,7 +65,10 @@ def launch_job(
             leader.divide(launch.member().machine, START_S + _NEW_FILE_S * needs_disk)
         job = with_partitions(with_versions(job, access), leader.partitions).in_folder(base)
         with LaunchedRun(with_project(job) if launch.hosts or launch.is_open else job, directory, access, "") as run:
-            return run.with_leader(leader, progress, on_start)
+            result = run.with_leader(leader, progress, on_start)
+        if launch.is_open:
+            leader.wait_for_added_machines()
+        return result
 
 
 class LaunchedRun(ServerRun):

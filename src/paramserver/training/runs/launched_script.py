@@ -21,7 +21,7 @@ from paramserver.tabular.saved_model import JOB
 from paramserver.training.directory.files import job_text, read_text
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.runs.launch import Launch, follow, invite, leading, write_run_key
-from paramserver.wire.errors import ParamserverError, RequestError
+from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import run_key_for
 from paramserver.worker.options import new_name
@@ -64,7 +64,12 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
             leader.open(client)
         else:
             leader.checks.append(stack.enter_context(_own_worker(launch, job, leader.address, leader.address)).check)
-        run_script(client, sent, has_own_worker=True)
+        try:
+            run_script(client, sent, has_own_worker=True)
+        except JobFailed:
+            leader.wait_for_added_machines()
+            raise
+        leader.wait_for_added_machines()
 
 
 def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detach: bool) -> None:

@@ -1,0 +1,43 @@
+"""The rank of a process, and the world size."""
+
+from __future__ import annotations
+
+import pytest
+
+from paramserver import RequestError
+from paramserver.launch.ranks.environment import Group, find_group, is_one_of_several
+
+BATCH = {"SLURM_PROCID": "0", "SLURM_NTASKS": "6"}
+STEP = BATCH | {"SLURM_PROCID": "4", "SLURM_STEP_NUM_TASKS": "6"}
+TORCHRUN = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "node1", "MASTER_PORT": "29500"}
+
+
+@pytest.mark.parametrize(
+    ("environment", "group"),
+    [
+        ({}, None),
+        (BATCH, None),
+        (STEP, Group(4, 6, False)),
+        (STEP | {"MASTER_ADDR": "node1"}, Group(4, 6, False)),
+        (BATCH | {"OMPI_COMM_WORLD_RANK": "2", "OMPI_COMM_WORLD_SIZE": "3"}, Group(2, 3, False)),
+        (STEP | {"PMI_RANK": "2", "PMI_SIZE": "3"}, Group(2, 3, False)),
+        (BATCH | TORCHRUN, Group(1, 4, False, "node1:29500", "node1:29502")),
+        (TORCHRUN | {"LOCAL_WORLD_SIZE": "4"}, Group(1, 4, True)),
+        (TORCHRUN | {"TORCHELASTIC_USE_AGENT_STORE": "True"}, Group(1, 4, False, "node1:29501", "node1:29502")),
+        (TORCHRUN | {"MASTER_ADDR": "fd00::1"}, Group(1, 4, False, "[fd00::1]:29500", "[fd00::1]:29502")),
+        ({"JOB_COMPLETION_INDEX": "7"}, Group(7, 0, False)),
+    ],
+)
+def test_the_innermost_launcher_determines_the_rank(environment: dict[str, str], group: Group | None) -> None:
+    assert find_group(environment) == group
+
+
+def test_a_single_rank_is_alone_unless_torchrun_may_add_others() -> None:
+    single = {"RANK": "0", "WORLD_SIZE": "1"}
+    environments = BATCH, single, single | {"TORCHELASTIC_RUN_ID": "x"}, STEP
+    assert [*map(is_one_of_several, environments)] == [False, False, True, True]
+
+
+def test_a_malformed_variable_is_named() -> None:
+    with pytest.raises(RequestError, match="the variable RANK is 'first'"):
+        find_group({"RANK": "first"})
