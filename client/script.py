@@ -114,6 +114,7 @@ def _follow(client: Client, job: Job, job_id: str, after: int) -> pb.ReadOutputR
     assert job.script is not None
     has_waited = False
     while True:
+        client.check()
         try:
             reply = client.output(job_id, after)
         except JobLost:

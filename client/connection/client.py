@@ -245,6 +245,11 @@ class Client(AbstractContextManager["Client"]):
         closing.start()
         closing.join(_CLOSE_S)
 
+    def check(self) -> None:
+        """Call the function `check` of this client, if it has one."""
+        if self._check is not None:
+            self._check()
+
     def close(self) -> None:
         """Close the connection. Running calls end."""
         self._channel.close()

@@ -187,5 +187,5 @@ class Rank:
         options += "--base", str(self._base), "--unrestricted", "--accept-code"
         # The worker inherits the cores of this thread.
         bind_to_cores(plan.cores)
-        gpus = {"CUDA_VISIBLE_DEVICES": ",".join(plan.gpus)} if plan.gpus else {}
-        return LocalProcess(name, self._logs, "paramserver.worker", *options, key=key, environment=gpus)
+        own = {"LOCAL_RANK": "0"} | ({"CUDA_VISIBLE_DEVICES": ",".join(plan.gpus)} if plan.gpus else {})
+        return LocalProcess(name, self._logs, "paramserver.worker", *options, key=key, environment=own)

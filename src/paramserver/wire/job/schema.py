@@ -398,7 +398,7 @@ class WireSection(Section):
 class ScriptSection(Section):
     """How to start a script that calls `paramserver.torch.join`. `task.use` is its file, relative to the project."""
 
-    arguments: tuple[str, ...] = ()
+    arguments: tuple[str, ...] = Field(default=(), strict=False)
     #: Run `python -m` with this module, whose file is `task.use`.
     module: str = ""
     #: Threads of each process. The last bits of the result depend on this number.

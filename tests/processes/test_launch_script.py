@@ -12,7 +12,6 @@ import pytest
 import paramserver as ps
 from paramserver.wire.security.keys import RUN_VARIABLE
 from tests.processes.cluster import DEADLINE_S, Cluster, listens, until
-from tests.processes.conftest import cluster  # noqa: F401
 from tests.processes.forked import Process
 
 pytestmark = pytest.mark.long
