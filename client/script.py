@@ -13,8 +13,7 @@ from pathlib import Path
 
 from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.project import fetch_results
-from paramserver.models.loading.access import Access
-from paramserver.models.loading.file_versions import with_versions
+from paramserver.models.loading.imported_files import sources_of
 from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost, ParamserverError, RequestError, ScriptFailed
@@ -42,7 +41,8 @@ def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = Fal
     folder = folder if file.is_relative_to(folder) and ".." not in file.parts else file.parent.resolve()
     name = file.relative_to(folder).as_posix() if file.is_relative_to(folder) else file.name
     job = job_of(name, arguments=tuple(arguments), module=script if module else "", **settings).in_folder(folder)
-    return with_versions(job, Access.unrestricted(folder))
+    origin = script + ".__main__" * (file.name == "__main__.py") if module else name
+    return job.model_copy(update={"versions": {key: each.digest for key, each in sources_of(origin, folder).items()}})
 
 
 def job_of(file: str, **settings: object) -> Job:

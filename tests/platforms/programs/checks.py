@@ -97,22 +97,25 @@ def growing_table():
 
 def killed_parent():
     """Print the ids of a server and of a launched command, and die once both are running."""
-    from paramserver.launch.script.copies import Copies
+    from paramserver.client.script import script_job, script_job_id
+    from paramserver.models.loading.access import Access
+    from paramserver.worker.supervision import Worker
 
-    with LocalCluster(0) as cluster:
-        command = [sys.executable, "-c", "import os, time; print(os.getpid(), flush=True); time.sleep(3600)"]
-        copies, log = Copies(command, Path(), {}, 1, lambda *_: None), Path("process-0.log")
+    code = "import os, time; print(os.getpid(), file=open('pids', 'a'), flush=True); time.sleep(3600)"
+    Path("sleep.py").write_text(code, encoding="utf-8")
+    Path("pids").touch()
 
-        def lines():
-            copies.check(0.01)
-            return log.read_text(encoding="utf-8").split("\n")[:-1] if log.exists() else []
+    def pids():
+        return Path("pids").read_text(encoding="utf-8").split("\n")[:-1]
 
-        copies.start(0)
-        until(lines)
-        kill(int(lines()[0]))
-        until(lambda: len(lines()) == 3)
-        assert lines()[1] == "process 0 was killed by signal 9"
-        print(cluster.pids()["server"], lines()[2], flush=True)
+    with LocalCluster(0) as cluster, ps.Client(cluster.address) as client:
+        job = script_job("sleep.py")
+        own = client.submit(job, script_job_id(job, cluster.address)), job
+        Worker(cluster.address, "own", Access.unrestricted(Path.cwd()), 1, job=own, key=cluster.key).__enter__()
+        until(pids)
+        kill(int(pids()[0]))
+        until(lambda: len(pids()) == 2)
+        print(cluster.pids()["server"], pids()[1], flush=True)
         kill(os.getpid())
 
 
