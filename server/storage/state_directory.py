@@ -57,7 +57,7 @@ _MARK = "server.json"
 _PARTIAL = "snapshot.partial"
 _NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
 #: What `rewrite` makes safe, the directories of several servers, and the states of scripts, which hold only values.
-_HARMLESS = re.compile(rf"{_NAME.pattern}|[0-9a-f-]+\.log|{_MARK}|{disk.FOLDER_LOCK}|server-\d+|scripts")
+_HARMLESS = re.compile(rf"{_NAME.pattern}|[0-9a-f-]+\.log|{_MARK}|{disk.FOLDER_LOCK}|server-\d+|loops")
 
 
 class Saved(NamedTuple):

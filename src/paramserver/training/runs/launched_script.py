@@ -30,7 +30,7 @@ from paramserver.worker.supervision import Worker
 log = logging.getLogger(__name__)
 
 #: What stays in `state/`: the saved states, the server's port, and its count of starts. The rest may name other jobs.
-_KEPT = re.compile(rf"scripts|port|server\.json|{FOLDER_LOCK}")
+_KEPT = re.compile(rf"loops|port|server\.json|{FOLDER_LOCK}")
 
 
 def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> None:
