@@ -1,10 +1,11 @@
-"""`paramserver run` as several ranks, started the way a launcher starts them."""
+"""`paramserver launch` as several ranks, started the way a launcher starts them."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -55,7 +56,7 @@ def start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Start:
             patch.delenv(KEY_VARIABLE, raising=False)
             patch.setenv("XDG_CONFIG_HOME", str(cluster.folder / f"home-{number}"))
             patch.setenv("RANK", str(number))
-            return cluster.start("cli", "run", "job.toml", "run")
+            return cluster.start("cli", "launch", "--run", "run", "job.toml")
 
     return start
 
@@ -126,6 +127,21 @@ def test_a_rank_whose_worker_is_still_loading_ends_with_the_job(
     assert [rank.wait(DEADLINE_S) for rank in ranks] == [1, 0], cluster.logs()
 
 
+@pytest.mark.long
+def test_ranks_find_an_ipv6_master_address_without_brackets(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not socket.has_dualstack_ipv6():
+        pytest.skip("this machine has no IPv6")
+    write_job(cluster.folder, "linear_regression")
+    for name, value in {"MASTER_ADDR": "::1", "MASTER_PORT": master_port(cluster), "WORLD_SIZE": 2}.items():
+        monkeypatch.setenv(name, str(value))
+    ranks = []
+    for rank in "01":
+        monkeypatch.setenv("RANK", rank)
+        ranks.append(cluster.start("cli", "launch", "--run", f"run-{rank}", "job.toml"))
+    assert [rank.wait(DEADLINE_S) for rank in ranks] == [0, 0], cluster.logs()
+    assert "worker worker-1 joined" in (cluster.folder / "run-0/logs/server.log").read_text()
+
+
 def test_the_run_directory_is_private_whichever_rank_creates_it(cluster: Cluster, start: Start) -> None:
     write_job(cluster.folder)
     start(1)
@@ -147,7 +163,7 @@ def test_a_run_refuses_the_key_of_its_user_and_is_reached_through_its_address_fi
     for rank in "01":
         # Both ranks inherit the user's key, which a team may share.
         monkeypatch.setenv("RANK", rank)
-        ranks.append(cluster.start("cli", "run", "job.toml", "run-0" if has_shared_disk else f"run-{rank}"))
+        ranks.append(cluster.start("cli", "launch", "--run", "run-0" if has_shared_disk else f"run-{rank}", "job.toml"))
     file = cluster.folder / "run-0/logs/server.address"
     until(file.exists, "the server")
     with ps.Client(file.read_text()) as colleague, pytest.raises(ps.RequestError, match="has a different key"):

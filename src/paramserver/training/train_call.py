@@ -16,9 +16,10 @@ from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.advice import idle_advice
 from paramserver.client.progress.terminal import Progress
+from paramserver.client.project import with_project
 from paramserver.dashboard.process import check_can_show, dashboard_of
 from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport
-from paramserver.launch.local.ray_cluster import RayCluster
+from paramserver.launch.ray_cluster import RayCluster
 from paramserver.models.embeddings import declared_tables
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
@@ -150,7 +151,7 @@ def train(
     arguments = Arguments(model, sources, options, settings, base, labels)
     access = arguments.access
     remove_abandoned()
-    with exit_on_sigterm() if server is None else nullcontext(), open_run(run, arguments) as directory:
+    with exit_on_sigterm() if server is None else nullcontext(), open_run(run, arguments, job_name) as directory:
         if (result := finished_result(directory, arguments)) is not None:
             return result
         if server is not None:
@@ -224,7 +225,7 @@ def submit(
         check_counts(1, servers)
         settings["partitions"] = servers
     arguments = Arguments.of_job(job, **settings)
-    with open_run(run, arguments) as directory:
+    with open_run(run, arguments, job_name) as directory:
         if (result := finished_result(directory, arguments)) is not None:
             return result
         with _server_run(arguments, directory, server, job_name) as on_server, Client(server) as client:
@@ -239,7 +240,7 @@ def _server_run(arguments: Arguments, directory: RunDirectory | Unrecorded, serv
         job = with_partitions(job, server.servers).in_folder(job.folder)
     if job.data.test:
         check_model(job, arguments.access)
-    return ServerRun(job, directory, arguments.access, name)
+    return ServerRun(with_project(job.in_folder(arguments.base)), directory, arguments.access, name)
 
 
 def warn_of_idle_workers(job: Job, workers: int) -> None:

@@ -13,7 +13,6 @@ from paramserver.client.connection.status import Status
 from paramserver.client.progress.advice import idle_workers, missing_sites
 from paramserver.client.progress.terminal import Progress, WithNotes
 from paramserver.client.progress.view import View
-from paramserver.client.project import with_project
 from paramserver.models.loading.access import Access
 from paramserver.system.signals import Terminated
 from paramserver.training.directory.run_directory import RunDirectory
@@ -51,10 +50,10 @@ class ServerRun(TrainingRun):
     _client: Client
 
     def __init__(self, job: Job, directory: RunDirectory | Unrecorded, access: Access, name: str) -> None:
-        super().__init__(job, directory, access)
+        super().__init__(job.with_archive("", b""), directory, access)
         self._name = name
-        #: The job with its files as they are now. They are sent again if the server loses the job.
-        self._sent = with_project(job.in_folder(access.base))
+        #: The job with the files that travel. They are sent again if the server loses the job.
+        self._sent = job.in_folder(access.base)
         #: The server has continued the job, and the next update says from which step.
         self._has_continued = False
         self._is_submitted = directory.was_submitted
@@ -62,6 +61,8 @@ class ServerRun(TrainingRun):
         self._reports_idle = True
         #: Whether to log which sites the job waits for. The progress view shows that too.
         self._logs_waits = True
+        #: The state of the job in the last update.
+        self._state = ""
 
     def detach(self, client: Client) -> Status:
         """Submit the job and return its status. A later `train` with the same directory fetches its result."""
@@ -77,7 +78,7 @@ class ServerRun(TrainingRun):
 
     def _connect(self, client: Client) -> None:
         self._client = client
-        # They are packed already.
+        # If files should travel, the job has them already.
         client.sends_files = False
         if self.directory.is_on_server:
             client.follow(self.directory.job_id)
@@ -113,16 +114,24 @@ class ServerRun(TrainingRun):
             raise
 
     def _run_until_done(self, progress: Progress | None) -> Result:
+        was_done = False
         while True:
             try:
                 return self.run(self._client, progress)
             except JobLost as error:
+                if self._state == "waiting":
+                    self._state = ""
+                    log.warning("the server has lost the waiting job, and gets it again")
+                    continue
                 if self.directory.path is None:
                     raise
                 # Without a snapshot, a server that crashes early every time would start the job again and again.
                 if not self.directory.has_snapshot:
                     self._check_private(str(error))
                     raise JobLost(f"{error}. To start from the beginning, {CONTINUE}") from None
+                if was_done:
+                    raise JobLost(f"{error}. To restore it from {self.directory.path}, {CONTINUE}") from None
+                was_done = self._state == "done"
                 log.warning("the server has lost the job, and gets the newest snapshot in %s", self.directory.path)
 
     def _submit(self, _client: Client | InProcessClient) -> None:
@@ -165,6 +174,7 @@ class ServerRun(TrainingRun):
     def _watch(self) -> Generator[Update]:
         place, missing = None, set[str]()
         for update in self._client.watch():
+            self._state = update.state
             if update.state == "waiting":
                 # Without the step of the running job, which changes all the time.
                 before, place = place, re.sub(r"at step [\d of]+", "", update.status.reason)

@@ -398,13 +398,17 @@ class WireSection(Section):
 class ScriptSection(Section):
     """How to start a script that calls `paramserver.torch.join`. `task.use` is its file, relative to the project."""
 
-    arguments: tuple[str, ...] = ()
+    arguments: tuple[str, ...] = Field(default=(), strict=False)
     #: Run `python -m` with this module, whose file is `task.use`.
     module: str = ""
     #: Threads of each process. The last bits of the result depend on this number.
     threads: int = Field(default=1, ge=1, le=1024)
     #: The id of an earlier run. The script continues from its state, although it differs from that run.
     continue_from: str = Field(default="", max_length=64)
+    #: The name that the user has given the job. Jobs with different names share no state.
+    name: str = ""
+    #: A process is restarted after this many seconds without progress. 0: half an hour, and only inside a loop.
+    hang_s: float = Field(default=0.0, ge=0)
     #: Workers start no processes: programs that are already running take part with `join(server=…)`.
     is_running: bool = False
 
