@@ -19,6 +19,7 @@ import numpy as np
 import pyarrow
 from pyarrow import csv
 
+from benchmarks.memory import family
 from benchmarks.soak import measure
 from paramserver import Job, train
 from paramserver.launch.local.cluster import LocalCluster
@@ -49,7 +50,7 @@ def first_step(path: Path) -> tuple[float, float]:
 
     def watch(cluster: LocalCluster) -> None:
         while not done.wait(0.1):
-            pids = [pid for name, pid in cluster.pids().items() if name != "server"]
+            pids = [each for name, pid in cluster.pids().items() if name != "server" for each in family(pid)]
             # A process may end meanwhile.
             with suppress(OSError, KeyError):
                 memory_mb.extend(measure(pid, 0).memory_mb for pid in pids)

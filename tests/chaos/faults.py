@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import psutil
+
 from paramserver.client.connection.client import Update
 from paramserver.client.progress.terminal import Progress
 from paramserver.launch.local.cluster import LocalCluster
@@ -130,8 +132,11 @@ class Chaos:
     @staticmethod
     def _send(number: signal.Signals, pid: int, name: str) -> None:
         try:
-            os.kill(pid, number)
-        except ProcessLookupError:
+            # A worker computes in its child.
+            freezes = number in (signal.SIGSTOP, signal.SIGCONT)
+            for each in (pid, *(child.pid for child in psutil.Process(pid).children() if freezes)):
+                os.kill(each, number)
+        except (ProcessLookupError, psutil.NoSuchProcess):
             log.info("%s (process %d) ended before %s", name, pid, number.name)
 
 

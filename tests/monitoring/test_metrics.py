@@ -19,7 +19,7 @@ from paramserver.server.partition.totals import Totals
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import split_address
 from tests.monitoring.scraping import METRICS, Scraper, request
-from tests.processes.cluster import DEADLINE_S, Cluster, until
+from tests.processes.cluster import DEADLINE_S, Cluster, signal_family, until
 from tests.processes.test_partitions import Servers, partitioned
 from tests.processes.test_recovery_processes import kill, resource_limit
 from tests.processes.test_training_processes import FEATURES, ROWS, data, job
@@ -101,7 +101,7 @@ def test_a_full_disk_and_a_frozen_worker_are_visible(cluster: Cluster) -> None:
     resource_limit(control.process.pid, -1)
     scraper.when(lambda values: not values["disk_failing"] and values["snapshot_timestamp_seconds"] > freed_at)
 
-    worker.send_signal(signal.SIGSTOP)
+    signal_family(worker, signal.SIGSTOP)
     scraper.when(lambda values: (values["workers:ready"], values["workers:silent"]) == (0, 1))
 
 

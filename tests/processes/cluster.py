@@ -74,7 +74,13 @@ def signal_family(process: Process, number: int) -> None:
 
 def job_process(worker: Process) -> int:
     """Return the id of the process that computes for a worker, once there is one."""
-    return int(until(psutil.Process(worker.pid).children, "the job process")[0].pid)
+
+    def children() -> list[str]:
+        # The first child of a forked worker is its fork server.
+        found = Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text().split()
+        return found[isinstance(worker, Forked) :]
+
+    return int(until(children, "the job process")[-1])
 
 
 class Cluster:

@@ -83,14 +83,11 @@ def fork(connection: socket.socket, process: subprocess.Popen[bytes], given: dic
 def fork_job_processes(arguments: list[str]) -> list[str]:
     """Give a worker a server for its job processes. Return the arguments for Python, as `serve` does."""
     own, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    if not (between := os.fork()):
-        if os.fork():
-            os._exit(0)
+    if not os.fork():
         own.close()
         os.setsid()
         return serve(theirs)
     theirs.close()
-    os.waitpid(between, 0)
     assert own.recv(16)
     execute = subprocess.Popen._execute_child
 

@@ -27,7 +27,7 @@ from paramserver.wire.security.keys import (
     new_key,
     own_key,
 )
-from tests.processes.cluster import DEADLINE_S, Cluster, Control
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, signal_family
 from tests.processes.test_training_processes import data, job
 
 #: Credentials of a peer that does not have our key.
@@ -276,7 +276,7 @@ def test_readers_of_one_version_share_a_copy(cluster: Cluster) -> None:
     (worker,) = cluster.workers(control, "w0")
     control.submit(job(task__use="wide.py:Marked", train__steps=10**6, train__dtype="float32"))
     control.when(lambda status: status.version > 0)
-    worker.send_signal(signal.SIGSTOP)
+    signal_family(worker, signal.SIGSTOP)
 
     def memory() -> int:
         lines = Path(f"/proc/{control.process.pid}/status").read_text(encoding="utf-8").splitlines()

@@ -30,19 +30,9 @@ def test_a_model_that_kills_its_workers_fails_and_the_server_takes_the_next_job(
     (cluster.folder / "killer.py").write_text(KILLER, encoding="utf-8")
     control = cluster.server()
     control.submit(job(task__use="killer.py:Killer", data__shards=2))
-    workers = [cluster.worker(control, "w")]
-
-    def has_ended() -> bool:
-        if workers[-1].poll() is not None and control.running():
-            workers.append(cluster.worker(control, "w"))
-        return not control.running()
-
-    until(has_ended, "the end of the job", deadline_s=120)
+    cluster.worker(control, "w")
+    until(lambda: not control.running(), "the end of the job", deadline_s=120)
     status = control.status()
     assert status.state == "failed"
     assert status.reason.startswith(f"{MAX_DEATHS} workers in a row died at step 1 of shard 0, the last was worker w: ")
-    assert len(workers) <= MAX_DEATHS + 1
-    until(lambda: workers[-1].poll() is not None or control.status().workers, "the last worker to join or to die")
-    if workers[-1].poll() is not None:
-        cluster.workers(control, "w")
     control.train(job(train__steps=5))

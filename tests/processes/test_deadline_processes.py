@@ -13,7 +13,7 @@ import pytest
 
 from paramserver.server.engine.deadlines import CHECK_EVERY_S
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, job_process, signal_family, until
 from tests.processes.raw_worker import RawWorker
 from tests.processes.test_training_processes import data, job
 
@@ -86,11 +86,11 @@ def test_a_frozen_worker_is_replaced_before_its_lease_ends_and_fenced_when_it_wa
     measured = control.when(lambda status: status.version > 3).seconds + 2 * CHECK_EVERY_S
     version = control.when(lambda status: status.seconds > measured).version
     control.when(lambda status: status.version > version + 1)
-    os.kill(frozen.pid, signal.SIGSTOP)
+    signal_family(frozen, signal.SIGSTOP)
     control.when(lambda status: holders(status) == {"w1"})
     assert {w.name: w.state for w in control.status().workers} == {"w0": "silent", "w1": "ready"}
     assert last_death(control, "w0").end == math.inf
-    os.kill(frozen.pid, signal.SIGCONT)
+    signal_family(frozen, signal.SIGCONT)
     # Another worker took over the shard and may have finished the step. A sum that was partly counted is refused as
     # stale.
     control.when(lambda status: any(status.rejected[code] for code in ("fenced", "duplicate", "stale")))
@@ -113,7 +113,7 @@ def test_a_stuck_worker_is_replaced_and_the_result_is_unchanged(cluster: Cluster
     cluster.gate.hold(6)
     control.submit(tables)
     control.when(lambda status: status.version > 5)
-    hang = Path(cluster.folder / f"hang-{stuck.pid}")
+    hang = Path(cluster.folder / f"hang-{job_process(stuck)}")
     hang.touch()
     cluster.gate.open()
     # A busy machine may see it only after the other worker has made all steps.
@@ -154,7 +154,7 @@ def test_workers_that_never_read_cost_the_server_no_memory_and_block_no_other_wo
     )
     control.when(lambda status: status.version > 100)
     before = rss_mb(control.process.pid)
-    os.kill(workers[0].pid, signal.SIGSTOP)
+    signal_family(workers[0], signal.SIGSTOP)
     deaf = RawWorker(control, "deaf")
     for _ in range(200):
         deaf.send(pull=pb.PullWork())
@@ -168,7 +168,7 @@ def test_workers_that_never_read_cost_the_server_no_memory_and_block_no_other_wo
     # The replies queued for the worker that never reads, one for the stopped worker, and the buffers of a round.
     assert peak - before < 8 * 4.0 + 10, f"{before:.0f} MB before, {peak:.0f} MB then"
     deaf.close()
-    os.kill(workers[0].pid, signal.SIGCONT)
+    signal_family(workers[0], signal.SIGCONT)
     control.when(lambda status: holders(status) == {"w0", "w1"})
 
 
@@ -199,7 +199,7 @@ def test_killed_workers_leak_no_shared_memory(cluster: Cluster) -> None:
         pushed = {f"w{number}": True, "stays": True}
         control.when(lambda status, p=pushed: {w.name: w.pushes > 0 for w in status.workers} == p)
         # Only a named file could outlive them. Other tests create such files too, so listing the folder proves nothing.
-        for pid in (server, worker.pid):
+        for pid in (server, job_process(worker)):
             assert "/dev/shm" not in Path(f"/proc/{pid}/maps").read_text(encoding="utf-8")
         worker.kill()
         worker.wait()
@@ -207,7 +207,10 @@ def test_killed_workers_leak_no_shared_memory(cluster: Cluster) -> None:
     version = control.status().version
     control.when(lambda status: status.version > version + 10)
     # The surviving worker needed more slots, since it sent several sums in some rounds.
-    until(lambda: segments_of(server) <= segments | segments_of(stays.pid), "the server to unmap what the dead shared")
+    until(
+        lambda: segments_of(server) <= segments | segments_of(job_process(stays)),
+        "the server to unmap what the dead shared",
+    )
     until(lambda: other_descriptors(server) <= descriptors, "the server to close the descriptors of the dead")
 
 
@@ -222,7 +225,7 @@ def test_a_second_worker_with_the_same_name_is_refused_and_the_first_continues(c
         "worker", "--server", control.address, "--name", "twin", "--base", str(cluster.folder), "--connect-timeout", "1"
     )
     assert status == 2
-    assert f"worker name 'twin' is taken by process {first.pid}" in said
+    assert f"worker name 'twin' is taken by process {job_process(first)}" in said
     assert "give every worker its own name" in said
     assert {s.term for s in control.status().shards} == epochs, "the first was not disturbed"
     # Once the first worker is dead, its name is free, also for a process that has been waiting for it.
@@ -230,7 +233,7 @@ def test_a_second_worker_with_the_same_name_is_refused_and_the_first_continues(c
     until(lambda: "is taken" in cluster.logs().rsplit("worker.log", 1)[1], "the second to be refused")
     first.kill()
     first.wait()
-    control.when(lambda status: {w.pid for w in status.workers} == {second.pid})
+    control.when(lambda status: {w.pid for w in status.workers} == {job_process(second)})
 
 
 @pytest.mark.long

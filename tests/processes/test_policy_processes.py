@@ -12,7 +12,7 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from tests.processes.cluster import Array, Cluster, Control, until
+from tests.processes.cluster import Array, Cluster, Control, signal_family, until
 from tests.processes.gate import slow_model
 
 ROWS, SHARDS = 96, 4
@@ -54,11 +54,11 @@ def test_a_backup_worker_replaces_a_frozen_worker_which_rejoins_later(cluster: C
     cluster.gate.hold(100)
     control.submit(job(cluster.folder, {"backup_workers": 1, "steps": 300}, "slow.py:Slow", server={"lease_s": 60.0}))
     control.when(lambda status: status.version >= 10)
-    workers[1].send_signal(signal.SIGSTOP)
+    signal_family(workers[1], signal.SIGSTOP)
     frozen_at = control.status().version
     cluster.gate.hold(299)
     control.when(lambda status: status.version >= frozen_at + 30)
-    workers[1].send_signal(signal.SIGCONT)
+    signal_family(workers[1], signal.SIGCONT)
     control.when(lambda status: status.rejected["superseded"] > 0)
     cluster.gate.open()
     last = control.finish()

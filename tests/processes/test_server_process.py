@@ -20,8 +20,8 @@ from paramserver.client.connection import retry
 from paramserver.server.app import is_worth_logging
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE
-from paramserver.worker.__main__ import main
 from paramserver.worker.identity import Identity
+from paramserver.worker.job_process import main
 from paramserver.worker.session import WorkerSession
 from tests.jobs import make_job
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
@@ -128,8 +128,8 @@ def test_the_options_set_the_accepted_shards_and_the_name_of_the_site(
     async def note(_servers: Any, worker_session: WorkerSession, _timeout: float) -> None:
         told.append(worker_session._identity)
 
-    monkeypatch.setattr("paramserver.worker.__main__.work_until_signalled", note)
-    monkeypatch.setattr("paramserver.worker.__main__.keep_freed_memory", lambda: None)
+    monkeypatch.setattr("paramserver.worker.job_process.work_until_signalled", note)
+    monkeypatch.setattr("paramserver.worker.job_process.keep_freed_memory", lambda: None)
     assert main(arguments.split()) == 0
     assert [(identity.accepts, identity.site) for identity in told] == [(accepts, site)]
 

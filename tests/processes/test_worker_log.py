@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.processes.cluster import DEADLINE_S, Cluster, until
+from tests.processes.cluster import DEADLINE_S, Cluster, job_process, signal_family, until
 from tests.processes.test_recovery_processes import kill
 from tests.processes.test_training_processes import data, job
 
@@ -32,6 +32,7 @@ def test_without_a_job_each_worker_has_one_line_for_its_start_and_one_for_its_en
     stopped, killed, _ = cluster.workers(control, *names)
     # A worker that is stopped before the server has replied may exit without a leave message.
     until(lambda: "joined " in (cluster.folder / "1-worker.log").read_text(), "the worker's connection")
+    pid = job_process(killed)
     stopped.terminate()
     kill(killed)
     until(lambda: len(control.status().workers) == 1, "the end of two workers")
@@ -39,7 +40,7 @@ def test_without_a_job_each_worker_has_one_line_for_its_start_and_one_for_its_en
     control.process.wait(DEADLINE_S)
     assert [events(cluster, name) for name in names] == [["joined", "left"], ["joined", "died"], ["joined", "left"]]
     (death,) = (each for each in records(cluster) if each.get("event") == "worker_died")
-    assert (death["level"], death["host"], death["pid"]) == ("warning", socket.gethostname(), killed.pid)
+    assert (death["level"], death["host"], death["pid"]) == ("warning", socket.gethostname(), pid)
     assert re.fullmatch(r"127\.0\.0\.1:\d+", death["address"])
     assert death["message"].startswith(f"worker killed at {death['address']} (host {death['host']}, ")
     assert death["key"]
@@ -56,12 +57,12 @@ def test_a_worker_whose_lease_expires_dies_once_and_may_join_again(cluster: Clus
     def freeze_after_a_step() -> None:
         version = control.status().version
         control.when(lambda status: status.version > version + 1)
-        worker.send_signal(signal.SIGSTOP)
+        signal_family(worker, signal.SIGSTOP)
         control.when(lambda status: status.workers[0].state == "silent")
 
     freeze_after_a_step()
     assert " died: it was silent for " in cluster.logs()
-    worker.send_signal(signal.SIGCONT)
+    signal_family(worker, signal.SIGCONT)
     freeze_after_a_step()
     kill(worker)
     control.when(lambda status: not status.workers)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from paramserver.wire.errors import Busy
-from paramserver.worker import __main__ as command
+from paramserver.worker import job_process as command
 from paramserver.worker import reconnect
 
 
@@ -94,7 +94,7 @@ def test_only_the_once_and_timeout_options_limit_the_wait(
         given.append(patience_s)
 
     monkeypatch.setattr(command, "work_until_signalled", work)
-    monkeypatch.setattr(command, "log_to_stderr", lambda _format: None)
+    monkeypatch.setattr("paramserver.worker.options.log_to_stderr", lambda _format: None)
     monkeypatch.setattr(command, "keep_freed_memory", lambda: None)
     command.main(["--unrestricted", *options])
     assert given == [patience_s]

@@ -89,7 +89,10 @@ def traced(error: BaseException) -> BaseException | None:
     """Return the error whose traceback belongs in the log; None if the message of paramserver says it all."""
     if not isinstance(error, ParamserverError):
         return error
-    return error.__cause__ if error.__cause__ is not None and line_of(error.__cause__) else None
+    cause: BaseException | None = error
+    while isinstance(cause, ParamserverError):
+        cause = cause.__cause__ or cause.__context__
+    return cause if cause is not None and line_of(cause) else None
 
 
 def exit_call(end: SystemExit) -> str:
