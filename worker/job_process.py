@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import logging
 import os
 import signal
 import socket
@@ -19,7 +18,6 @@ from pathlib import Path
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
-from paramserver.system.processes import CAN_PASS_SOCKETS
 from paramserver.system.signals import exit_now
 from paramserver.system.sockets import run
 from paramserver.v1 import paramserver_pb2 as pb
@@ -38,8 +36,6 @@ from paramserver.worker.session import WorkerSession
 from paramserver.worker.supervision.job_files import note_line
 from paramserver.worker.supervision.pipes import START_AGAIN
 from paramserver.worker.supervision.worker import status_after
-
-log = logging.getLogger(__name__)
 
 
 class _OneJob(WorkerSession):
@@ -117,9 +113,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         # A dataset may open files by relative path while it is being read.
         os.chdir(access.base)
     keep_freed_memory()
-    if arguments.processes > 1 and not CAN_PASS_SOCKETS:
-        log.warning("--processes has no effect on this system; to use more cores, start several workers")
-        arguments.processes = 1
     session = _OneJob(arguments, access)
     try:
         with only_the_main_thread_starts():

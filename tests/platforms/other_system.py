@@ -45,7 +45,7 @@ class OtherSystem:
         self.run("checks.py", "have_ended", *pids)
 
     def check_a_worker_beside_a_linux_worker(self) -> None:
-        """Train with a server and a worker on Linux, and a worker on this system that asks for two processes."""
+        """Train with a server and a worker on Linux, and a worker with two processes on this system."""
         job = make_job(task={"use": "mlp"}, data={"shards": 4}, train={"steps": 30})
         cluster = Cluster(self._folder)
         control = cluster.server()

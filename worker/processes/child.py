@@ -15,6 +15,7 @@ import numpy as np
 from paramserver.models.loading.error_text import describe_error, traced, withheld
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
+from paramserver.system.processes import inherited_connection
 from paramserver.system.signals import exit_now
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import errors
@@ -113,7 +114,7 @@ def main() -> int:
     keep_freed_memory()
     # As in a worker with one process, the user's code runs in a second thread.
     with only_the_main_thread_starts(), single_threaded_blas():
-        ThreadPoolExecutor(1, "compute").submit(_serve, Connection(int(sys.argv[1]))).result()
+        ThreadPoolExecutor(1, "compute").submit(_serve, inherited_connection(int(sys.argv[1]))).result()
     return 0
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
 import subprocess
 import sys
 import threading
@@ -12,7 +11,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
-from multiprocessing.connection import Connection
+from multiprocessing import Pipe
 from typing import Any
 
 from paramserver.models.loading.access import Access
@@ -49,7 +48,7 @@ class ComputingProcess(Supervised):
         super().__init__(f"computing process {number}")
 
     def _start(self) -> subprocess.Popen[bytes]:
-        own, other = socket.socketpair()
+        self._connection, other = Pipe()
         with other:
             process = start_module(
                 "paramserver.worker.processes.child",
@@ -60,7 +59,6 @@ class ComputingProcess(Supervised):
                 # The process ends by SIGKILL, which would lose what the model has printed into a buffer.
                 env=WITHOUT_GAPS | os.environ | {"LOCAL_RANK": str(self.number), "PYTHONUNBUFFERED": "1"},
             )
-        self._connection = Connection(own.detach())
         self._setup: Setup | None = None
         with contextlib.suppress(ConnectionError):
             self._connection.send(sys.path)

@@ -27,9 +27,6 @@ RUN_VARIABLE = "PARAMSERVER_RUN_KEY"
 #: How long a Python process may take to start. On Windows, a virus scanner reads each library when it is first loaded.
 LONGEST_START_S = 180.0 if sys.platform == "win32" else 30.0
 
-#: Whether a child can inherit a socket through `pass_fds`.
-CAN_PASS_SOCKETS = sys.platform != "win32"
-
 #: Options of `Popen` for a child that Ctrl-C in the terminal does not reach.
 OWN_SESSION: dict[str, Any]
 if sys.platform == "win32":
@@ -64,6 +61,18 @@ def end_family(child: subprocess.Popen[bytes], kills: bool) -> None:
     else:
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(child.pid, signal.SIGKILL if kills else signal.SIGTERM)
+
+
+def inherited_connection(descriptor: int) -> Any:
+    """Return the end of a `multiprocessing.Pipe` that the parent has passed in `pass_fds`.
+
+    On Windows this is a named pipe. An inherited socket would not do, because Winsock in the child does not know it.
+    """
+    from multiprocessing import connection
+
+    if sys.platform == "win32":
+        return connection.PipeConnection(descriptor)
+    return connection.Connection(descriptor)
 
 
 def kill(pid: int) -> None:

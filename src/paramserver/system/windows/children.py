@@ -13,6 +13,7 @@ assert sys.platform == "win32"
 import _winapi
 import ctypes
 import msvcrt
+import os
 import secrets
 import selectors
 import shutil
@@ -49,6 +50,7 @@ class Child(subprocess.Popen[bytes]):
         command: Sequence[str],
         handles_sigterm: bool,
         env: Mapping[str, str],
+        pass_fds: Sequence[int] = (),
         **options: Any,
     ) -> None:
         environment, program = dict(env), shutil.which(command[0]) or command[0]
@@ -61,7 +63,10 @@ class Child(subprocess.Popen[bytes]):
         if handles_sigterm:
             name = environment[EVENT_VARIABLE] = f"paramserver-{secrets.token_hex(16)}"
             self._event = self._owned(_kernel.CreateEventW(None, True, False, name))
-        super().__init__([program, *command[1:]], env=environment, **options)
+        for handle in pass_fds:
+            os.set_handle_inheritable(handle, True)
+        inherited = subprocess.STARTUPINFO(lpAttributeList={"handle_list": [*pass_fds]})
+        super().__init__([program, *command[1:]], env=environment, startupinfo=inherited, **options)
         # This fails if the process has ended already.
         if not _kernel.AssignProcessToJobObject(self._job, HANDLE(vars(self)["_handle"])) and self.poll() is None:
             super().terminate()
