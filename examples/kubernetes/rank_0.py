@@ -18,8 +18,8 @@ from pathlib import Path
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 VOLUME = Path("/job/runs")
 
-#: The exit statuses for a failed job, and for a mistake in the job file, the model or the data.
-FINAL = (1, 2)
+#: The exit statuses for a failed job or script, and for a mistake. Higher ones stand for signals.
+FINAL = range(1, 128)
 
 #: Maximum number of pods in a row that are killed without a warning, for example because they need too much memory.
 MAX_CRASHES = 6

@@ -25,7 +25,10 @@ spec:
         - name: paramserver
           image: paramserver
           command: [python, /job/files/rank_0.py]
-          args: [paramserver, launch, --run, /job/runs/training, /job/files/job.toml]
+          # The last argument is a job file or a script. With --listen, the files are sent to the other workers.
+          args: [paramserver, launch, --listen, "0.0.0.0:50051", --run, /job/runs/training, /job/files/job.toml]
+          # /job/files is read-only, so the files that a script writes come back here.
+          workingDir: /job/runs
           env:
             # The number of workers: this pod and those of workers.yaml.
             - { name: WORLD_SIZE, value: "4" }

@@ -30,6 +30,7 @@ spec:
             - --processes=1
             # The job may use any code and data in the image. Only holders of this job's key can submit one.
             - --unrestricted
+            - --accept-code
           env:
             - name: PARAMSERVER_KEY
               valueFrom:

@@ -28,7 +28,7 @@ class Slow(LogisticRegression):
 """
 
 
-def hashing_script(before: str = "") -> str:
+def hashing_script() -> str:
     """Return examples/own_loop.py, which also writes the hash of its last parameters to `out/hash.txt`."""
     end = """
 if run.is_main:
@@ -37,7 +37,7 @@ if run.is_main:
     pathlib.Path("out").mkdir(exist_ok=True)
     pathlib.Path("out/hash.txt").write_text(digest)
 """
-    return before + (ROOT / "examples/own_loop.py").read_text(encoding="utf-8") + end
+    return (ROOT / "examples/own_loop.py").read_text(encoding="utf-8") + end
 
 
 class Shell:

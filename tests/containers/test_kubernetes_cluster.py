@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.containers.commands import ROOT, SLOW_MODEL, Shell, wait_until
+from tests.containers.commands import ROOT, SLOW_MODEL, Shell, hashing_script, wait_until
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(1800)]
 
@@ -114,6 +114,19 @@ def test_ten_evictions_do_not_change_the_result(example: Shell) -> None:
     wait_for_end(example, "Complete")
     example.run(printed("kubectl cp"))
     assert json.loads((example.folder / "training/result.json").read_bytes())["theta_sha256"] in calm
+
+
+def test_a_script_ends_like_a_local_run_and_its_files_are_on_the_volume(example: Shell) -> None:
+    (example.folder / "train.py").write_text(hashing_script(), encoding="utf-8")
+    edit(example.folder / "kustomization.yaml", "- job.toml", "- train.py")
+    edit(example.folder / "server.yaml", "/job/files/job.toml", "/job/files/train.py")
+    assert "epoch 9" in example.run(printed("paramserver key"))
+    wait_for_end(example, "Complete")
+    # The bits depend on the CPU, so the local run is in the cluster too.
+    example.run(printed("kubectl cp").replace("kubectl delete pod files --now", "kubectl cp train.py files:/tmp/"))
+    example.run("kubectl exec files -- sh -ec 'cd /tmp; paramserver launch --processes 1 train.py'")
+    for name in ("out/hash.txt", "best.pt"):
+        example.run(f"kubectl exec files -- cmp /tmp/{name} /job/runs/{name}")
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,13 @@ def test_the_commands_of_the_pods_train_the_job(cluster: Cluster, monkeypatch: p
     calm = ps.train(ps.Job.from_toml(mount / "job.toml"), workers=0)
     port = cluster.port()
     text = "---\n".join((EXAMPLE / name).read_text(encoding="utf-8") for name in ("server.yaml", "workers.yaml"))
-    places = {"training:50051": "127.0.0.1:50051", "50051": port, "/job/files": mount, "/job/runs": cluster.folder}
+    places = {
+        "training:50051": "127.0.0.1:50051",
+        "0.0.0.0": "127.0.0.1",
+        "50051": port,
+        "/job/files": mount,
+        "/job/runs": cluster.folder,
+    }
     for place, here in places.items():
         text = text.replace(place, str(here))
     first, _, service, others = yaml.safe_load_all(text)
@@ -112,9 +118,10 @@ EVICTED = "trap 'exit 1' TERM; kill $PPID; while :; do sleep 0.01; done"
         ("exit 0", 0, [START, END]),
         ("exit 1", 1, [START, END, FAIL]),
         ("exit 2", 2, [START, END, FAIL]),
+        ("exit 7", 7, [START, END, FAIL]),
         (EVICTED, 143, [START]),
     ],
-    ids=["done", "failed", "mistake", "evicted"],
+    ids=["done", "failed", "mistake", "script", "evicted"],
 )
 def test_only_the_end_of_training_ends_the_pods(tmp_path: Path, command: str, status: int, changes: list[str]) -> None:
     assert run_pod(tmp_path, command) == (status, changes)
