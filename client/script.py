@@ -5,6 +5,7 @@ from __future__ import annotations
 import hmac
 import json
 import logging
+import os
 import sys
 import time
 from collections.abc import Sequence
@@ -105,7 +106,8 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
         raise JobFailed(f"the job was stopped: {reason}" if state == "stopped" else reason)
     if "join" in reason:
         log.warning("%s", reason)
-    if job.project and (files := fetch_results(client, job_id, job.folder)):
+    folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
+    if job.project and (files := fetch_results(client, job_id, folder)):
         log.warning("the script has written %s", ", ".join(map(str, files)))
 
 
