@@ -290,7 +290,7 @@ class Client(AbstractContextManager["Client"]):
             Busy: if too many jobs are waiting.
         """
         job_id = job_id or new_job_id()
-        job = complete(self._send_files(job, job_id, self._retry()), Access.unrestricted(job.folder))
+        job = complete(self.send_files(job, job_id), Access.unrestricted(job.folder))
         request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), name=name, user=user_and_host())
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
         before, self._job_id = self._job_id, request.job_id
@@ -325,7 +325,7 @@ class Client(AbstractContextManager["Client"]):
         """
         snapshots, text = [], ""
         if job is not None:
-            job = complete(self._send_files(job, job_id, self._retry(self.absent_s)), Access.unrestricted(job.folder))
+            job = complete(self.send_files(job, job_id, self.absent_s), Access.unrestricted(job.folder))
             snapshots, text = [] if state is None else newest_snapshots(state), job.to_json()
             snapshots = repartition(snapshots, job.server.partitions) if snapshots else []
         first = pb.ResumeRequest(
@@ -353,14 +353,14 @@ class Client(AbstractContextManager["Client"]):
             self._job_id = before
             raise
 
-    def _send_files(self, job: Job, job_id: str, retry: RetryPolicy) -> Job:
+    def send_files(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
         """Send the files that travel with a job, and return the job that refers to them."""
         if not job.archive and not job.is_script:
             job = with_project(job) if self.sends_files else job.with_archive("", b"")
         if job.archive:
             try:
                 limit_unsent(port_of(self.address))
-                retry.call(lambda _: self._files.WriteProject(pieces(job_id, job.archive)))
+                self._retry(absent_s).call(lambda _: self._files.WriteProject(pieces(job_id, job.archive)))
             except NotSaved as error:
                 if job.is_script:
                     raise

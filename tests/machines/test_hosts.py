@@ -13,6 +13,7 @@ import pytest
 
 import paramserver as ps
 from benchmarks.machines import Machine, Network, Process
+from paramserver.server.storage.run_state import stored_jobs
 from tests.processes.cluster import until
 
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
@@ -149,6 +150,23 @@ def test_a_job_file_trains_on_hosts(machines: list[Machine], tmp_path: Path, opt
     status = launch(machines, "--hosts", "machine1,machine2", *options, "job.toml").wait(DEADLINE_S)
     assert status == 0, (tmp_path / "launch.log").read_text()
     assert expected in (tmp_path / "launch.log").read_text()
+
+
+def test_a_job_file_continues_on_hosts_after_its_launcher_was_killed(machines: list[Machine], tmp_path: Path) -> None:
+    file, log = tmp_path / "project/job.toml", tmp_path / "launch.log"
+    file.write_text(PROJECT["job.toml"].replace("50", "1_000_000") + "server.snapshot_every_s = 0.1\n")
+    first = launch(machines, "--hosts", "machine1", "job.toml")
+
+    def saved_steps() -> int:
+        return max((steps for _, steps in stored_jobs(tmp_path / "project/runs/job/state")), default=0)
+
+    until(saved_steps, "a snapshot")
+    first.send_signal(signal.SIGKILL)
+    until(lambda: not commands(machines), "the end of all processes")
+    before, second = saved_steps(), launch(machines, "--hosts", "machine2", "job.toml")
+    until(lambda: second.poll() is not None or saved_steps() > before, "a later snapshot")
+    assert second.poll() is None, log.read_text()
+    assert f"at step {before}" in log.read_text()
 
 
 def test_a_host_that_refuses_the_login_is_named(machines: list[Machine], tmp_path: Path) -> None:

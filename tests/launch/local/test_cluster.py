@@ -32,7 +32,7 @@ train.steps = 100_000_000
 
 def pids_of(folder: Path) -> dict[str, list[int]]:
     """Return the servers and workers that were started with paths in `folder`."""
-    found: dict[str, list[int]] = {"paramserver.launch.local.server": [], "paramserver.worker": []}
+    found: dict[str, list[int]] = {"paramserver.launch.local.server": [], "paramserver.worker.job_process": []}
     for entry in Path("/proc").iterdir():
         try:
             command = (entry / "cmdline").read_bytes().decode().split("\0") if entry.name.isdigit() else []
@@ -71,7 +71,7 @@ def start_training(folder: Path) -> tuple[subprocess.Popen[str], list[int]]:
     found = pids_of(folder)
     assert {module: len(pids) for module, pids in found.items()} == {
         "paramserver.launch.local.server": 1,
-        "paramserver.worker": 2,
+        "paramserver.worker.job_process": 2,
     }, "".join(seen)
     return parent, [pid for pids in found.values() for pid in pids]
 
@@ -135,7 +135,7 @@ def test_an_exception_leaves_no_process_behind_not_even_a_stopped_one(
     monkeypatch.setattr("paramserver.launch.local.processes.GRACE_S", 0.2)
 
     def freeze_one_and_fail() -> None:
-        os.kill(pids_of(tmp_path)["paramserver.worker"][0], signal.SIGSTOP)
+        os.kill(pids_of(tmp_path)["paramserver.worker.job_process"][0], signal.SIGSTOP)
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
@@ -148,7 +148,7 @@ def test_an_exception_leaves_no_process_behind_not_even_a_stopped_one(
     ("module", "message"),
     [
         ("paramserver.launch.local.server", "server was killed by signal 9"),
-        ("paramserver.worker", r"worker-0 was killed by signal 9"),
+        ("paramserver.worker.job_process", r"worker-0 was killed by signal 9"),
     ],
 )
 def test_a_run_without_its_server_or_without_any_worker_fails_with_the_log(
@@ -176,7 +176,7 @@ def test_a_server_that_fails_to_start_is_reported_with_its_last_output(
 
 def test_a_permanently_dead_worker_is_not_waited_for(tmp_path: Path) -> None:
     cluster = LocalCluster(2, tmp_path, tmp_path, restarts=0)
-    alive, dead = (SimpleNamespace(name=str(alive), alive=alive) for alive in (True, False))
+    alive, dead = (SimpleNamespace(name=str(alive), alive=alive, started_at=0.0) for alive in (True, False))
     cluster._workers = cast(Any, [alive, dead])
     answers = [0, 0, 1]
     client: Any = SimpleNamespace(status=lambda: SimpleNamespace(workers=[None] * answers.pop(0)))

@@ -84,6 +84,8 @@ class LaunchedRun(ServerRun):
         """Start the servers, and train."""
         job, self._keeps_copy, self._reports_idle = self._job, not leader.shares_disk, False
         if not self._keeps_copy:
+            # A job that continues from the state directory must name the files that its workers get.
+            self._job = self._sent
             self._prepare(job, 1)
         elif job.server.durability == "log" and job.train.mode != "sync":
             raise RequestError(
@@ -96,6 +98,8 @@ class LaunchedRun(ServerRun):
             leader.start(has_state=job.server.durability != "none")
             on_start()
             with Client(leader.address, START_S, leader.check) as self._client:
+                self._client.sends_files = False
+                self._client.send_files(self._sent, self.directory.job_id)
                 leader.open(self._client, job.data.shards)
                 return self._run_until_done(progress) if self._keeps_copy else self.run(self._client, progress)
 
