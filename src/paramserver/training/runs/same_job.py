@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from paramserver.models.loading.file_versions import with_versions
-from paramserver.server.storage.run_state import stored_jobs
-from paramserver.training.directory.files import STATE, runs_of
+from paramserver.training.directory.files import runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import Identity, read_origin
 from paramserver.training.directory.unrecorded import Unrecorded
@@ -84,9 +83,14 @@ def unfinished_run(job: Job, name: str = "", **settings: Any) -> Path | None:
                 return path
             others.append((path, "; ".join(differing)))
     for path, changes in others[:1]:
-        has_parameters = any(steps for _, steps in stored_jobs(path / STATE))
-        way = f". To start from its parameters instead, set task.start = '{path.absolute()}'" if has_parameters else ""
-        log.warning("a new run begins, because the job differs from the unfinished run in %s: %s%s", path, changes, way)
+        way = "undo the change" + ("" if read_origin(path).workers is None else f", or use --resume {path}")
+        log.warning(
+            "a new run begins, because the job differs from the unfinished run in %s: %s. To continue that run "
+            "instead, %s",
+            path,
+            changes,
+            way,
+        )
     return None
 
 

@@ -48,7 +48,7 @@ def test_a_job_that_waits_in_a_run_directory_is_removed(tmp_path: Path, servers:
     assert train(10, run=run, workers=1, servers=servers).steps == 10
     assert not marker.exists()
     assert not (state / "unknown").is_symlink()
-    assert "other" not in [record["job_id"] for record in json.loads((state / "jobs.json").read_text())]
+    assert not [*state.glob("waiting-*")]
 
 
 def test_a_link_in_place_of_the_state_costs_no_files(tmp_path: Path) -> None:
@@ -125,8 +125,8 @@ def test_a_new_run_says_how_it_differs_from_the_unfinished_one(
     assert unfinished_run(ps.Job.from_toml("old.toml")) == run
     assert "a new run begins" not in caplog.text
     assert unfinished_run(ps.Job.from_toml("new.toml")) is None
-    assert f"{run}: optimizer.learning_rate is 0.2, not 0.1. To start from its parameters" in caplog.text
-    assert train(start=str(run), workers=0).status == "done"
+    assert f"{run}: optimizer.learning_rate is 0.2, not 0.1. To continue that run instead" in caplog.text
+    assert f"--resume {run}" in caplog.text
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.long)])
