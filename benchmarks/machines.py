@@ -119,15 +119,20 @@ class Machine:
         self.host = f"fd61::{number + 1:x}" if network.ipv6 else f"10.61.0.{number + 1}"
         self.home = network.folder / f"home-{self.name}"
         self._network, self._switch, self._port = network, switch, f"port{number}"
-        self._net = _Holder([*switch.enter(), "unshare", "--net"], "ip link set dev lo up")
+        #: It stays the same after a power failure, because the other machines remember it.
+        self._mac = f"02:61:00:00:{number // 256:02x}:{number % 256:02x}"
+        self._net = self._new_net()
         #: The first process. When it ends, the kernel ends all others.
         self._init: _Holder | None = None
         self._started: list[Process] = []
 
+    def _new_net(self) -> _Holder:
+        return _Holder([*self._switch.enter(), "unshare", "--net"], "ip link set dev lo up")
+
     def connect(self) -> None:
         """Make the link to the switch."""
         self._switch.run(
-            f"ip link add name {self._port} type veth peer name eth0 netns {self._net.pid}",
+            f"ip link add name {self._port} type veth peer name eth0 address {self._mac} netns {self._net.pid}",
             f"ip link set dev {self._port} master switch up",
         )
         address = f"{self.host}/64 nodad" if self._network.ipv6 else f"{self.host}/24"
@@ -135,9 +140,9 @@ class Machine:
         with self._network.hosts.open("a", encoding="utf-8") as hosts:
             hosts.write(f"{self.host} {self.name}\n")
 
-    def configure(self, *commands: str) -> None:
-        """Run shell commands such as `ip route add …` in the network of this machine."""
-        self._net.run(*commands)
+    def configure(self, *commands: str) -> str:
+        """Run shell commands such as `ip route add …` in the network of this machine, and return their output."""
+        return self._net.run(*commands)
 
     def limit(self, mbit: float | None) -> None:
         """Set the rate of the link in each direction; None: no limit."""
@@ -213,7 +218,7 @@ class Machine:
         return found
 
     def kill(self) -> None:
-        """Kill all processes at once. Their connections are reset; for a power failure, call `unplug` first."""
+        """Kill all processes at once. Their connections are reset; see also `power_off`."""
         if self._init is None:
             return
         self._init.hang_up()
@@ -229,6 +234,17 @@ class Machine:
             # Closes the pipes too.
             with self._started.pop():
                 pass
+
+    def power_off(self) -> None:
+        """Kill the machine and forget its connections, without telling the other machines."""
+        self._switch.run(f"ip link delete {self._port}")
+        self.remove()
+        self._net = self._new_net()
+
+    def power_on(self) -> None:
+        """Undo `power_off`. The rate of the link is no longer limited."""
+        self.connect()
+        self.boot()
 
     def remove(self) -> None:
         """Kill the machine and remove its link."""
@@ -262,11 +278,12 @@ class _Holder:
         options = [f"--{option}=/proc/{self.pid}/ns/{name}" for option, name in spaces.items()]
         return ["nsenter", "--preserve-credentials", *options]
 
-    def run(self, *commands: str) -> None:
+    def run(self, *commands: str) -> str:
         command = [*self.enter(), "sh", "-c", " && ".join(commands)]
         done = subprocess.run(command, env={"PATH": _PATH}, capture_output=True, encoding="utf-8", check=False)
         if done.returncode:
             raise Unavailable(f"`{command[-1]}` has failed: {done.stderr.strip()}")
+        return done.stdout
 
     def hang_up(self) -> None:
         assert self._process.stdin is not None

@@ -1,0 +1,1 @@
+"""Faults of machines, networks and disks during a training."""
