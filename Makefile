@@ -59,7 +59,7 @@ docs: $(VENV)/.with-docs ### build the guides and the reference of the Python AP
 	@echo "Open build/site/index.html in a browser."
 
 JOB ?= examples/chaos.toml
-chaos: $(READY) ### train JOB twice, once with 50 kill -9, and compare the parameters (some minutes)
+chaos: $(READY) ### train JOB (a job file or a script) twice, once with 50 kill -9, and compare the bits
 	$(BIN)/python -m tests.chaos $(JOB) --kills 50
 
 test-all: $(VENV)/.with-frameworks ## all tests that need no Docker, Kubernetes or Wine, and 1,000 simulated runs (half an hour)

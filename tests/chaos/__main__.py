@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated
@@ -11,13 +12,14 @@ import typer
 
 from paramserver.cli.output import print_json
 from paramserver.client.progress.terminal import progress_on_stderr
-from paramserver.training.directory.files import new_run
+from paramserver.training.directory.files import RUNS, new_run
 from paramserver.wire.job.schema import Job
 from tests.chaos.faults import ChaosReport, run_chaos
 
 
 def chaos(
-    job_file: Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A job file, or a script that calls join.")],
+    arguments: Annotated[list[str] | None, typer.Argument(help="Those of the script, after --.")] = None,
     kills: Annotated[int, typer.Option(help="Number of processes to kill.")] = 20,
     seed: Annotated[int, typer.Option(help="Seed of the random faults.")] = 0,
     workers: Annotated[int, typer.Option(help="Number of worker processes.")] = 3,
@@ -43,34 +45,39 @@ def chaos(
 ) -> None:
     """Kill random processes during training and check that the result is the same.
 
-    Trains the job twice. During the second run, processes are killed or frozen, and messages are lost or sent twice.
+    Trains the job twice. During the second run, processes are killed or frozen.
+    With a job file, messages are also lost or sent twice.
     """
+    if file.suffix == ".toml":
+        found = _with_job_file(file, kills, seed, workers, run, transport, mode)
+    else:
+        # It needs PyTorch.
+        from tests.chaos.scripts import run_script_chaos
 
-    job = Job.from_toml(job_file)
-    if mode is not None:
-        tables = job.model_dump(exclude_unset=True)
-        tables.setdefault("train", {})["mode"] = mode
-        job = Job.from_dict(tables, origin=str(job_file)).in_folder(job.folder)
-    with (
-        new_run(job) if run is None else nullcontext(run) as directory,
-        progress_on_stderr() as progress,
-    ):
-        found = run_chaos(
-            job,
-            kills,
-            seed,
-            directory,
-            workers,
-            progress=progress,
-            on_event=lambda event: print(f"chaos: {event}", file=sys.stderr),
-            transport=transport,
-        )
+        run = run or RUNS / f"{time.strftime('%Y%m%d-%H%M%S')}-{file.stem}"
+        found = run_script_chaos([str(file), *(arguments or ())], kills, seed, run, workers, _say)
     if as_json:
         print_json(found.summary())
     else:
         print_chaos(found)
     if not found.passed:
         raise typer.Exit(1)
+
+
+def _with_job_file(
+    file: Path, kills: int, seed: int, workers: int, run: Path | None, transport: str, mode: str | None
+) -> ChaosReport:
+    job = Job.from_toml(file)
+    if mode is not None:
+        tables = job.model_dump(exclude_unset=True)
+        tables.setdefault("train", {})["mode"] = mode
+        job = Job.from_dict(tables, origin=str(file)).in_folder(job.folder)
+    with new_run(job) if run is None else nullcontext(run) as directory, progress_on_stderr() as progress:
+        return run_chaos(job, kills, seed, directory, workers, progress=progress, on_event=_say, transport=transport)
+
+
+def _say(event: str) -> None:
+    print(f"chaos: {event}", file=sys.stderr)
 
 
 def print_chaos(report: ChaosReport) -> None:
