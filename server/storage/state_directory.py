@@ -381,7 +381,8 @@ class StateDirectory:
             snapshot, fault = _read(files[-1])
             if snapshot is not None:
                 # Lost parameters and a damaged log must be found before any file here changes.
-                if snapshot.engine is None:
+                # The snapshots of a script never have parameters.
+                if snapshot.engine is None and not snapshot.job.is_script:
                     check_fresh_start(self.path, self.tag, damaged)
                 try:
                     reach(snapshot.version, segments(self.path, self.tag))

@@ -296,6 +296,15 @@ def test_every_restart_gets_new_lease_terms(tmp_path: Path) -> None:
     assert firsts == [0, TERMS_PER_START, 2 * TERMS_PER_START]
 
 
+def test_a_script_continues_from_the_snapshot_before_a_damaged_one(tmp_path: Path) -> None:
+    first = Snapshot.first("j", Job.from_dict({"task": {"use": "t.py"}, "data": {"source": "d"}, "script": {}}))
+    with opened(tmp_path) as directory:
+        directory.begin(first)
+        directory.save(first).file.write_bytes(b"damaged")
+    with opened(tmp_path) as directory:
+        assert directory.take_newest() == first
+
+
 def test_a_start_on_a_full_disk_finds_the_job_and_is_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(7))

@@ -13,9 +13,12 @@ from paramserver.client.progress.terminal import Progress
 from paramserver.client.project import with_project
 from paramserver.launch.local.processes import START_S
 from paramserver.launch.ranks.leader import Leader
+from paramserver.launch.ranks.rank import SERVERS
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
+from paramserver.server.controller.continuation import continue_in
 from paramserver.server.storage.repartition import check_divisible, with_partitions
+from paramserver.server.storage.run_state import stored_jobs, stored_partitions
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.results.result import Result
@@ -93,6 +96,11 @@ class LaunchedRun(ServerRun):
                 "gradients would be lost with one: put it on a shared disk, or leave out --server-per-machine"
             )
         else:
+            for state in (self.directory.path / SERVERS).glob("*/") if self.directory.path else ():
+                # The server continues whatever it finds there, and its workers are unrestricted.
+                if {job_id for job_id, _ in stored_jobs(state)} - {self.directory.job_id}:
+                    raise RequestError(f"{state} has the state of another job: move it out of the run directory")
+                continue_in(state, with_partitions(job, stored_partitions(state)))
             self._begin(job, 1)
         with self._naming_full_disk():
             leader.start(has_state=job.server.durability != "none")
