@@ -1,0 +1,95 @@
+"""The saved states of scripts follow the rules of snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+
+from paramserver.server.script.saved_state import Run, SavedState
+from paramserver.server.storage.loop_states import LOOPS, LoopStates, checksum_of
+
+
+def run_of(job_id: str = "a", key: str = "ann", continue_from: str = "") -> Run:
+    return Run(key=key, series=f"{job_id}.py", job_id=job_id, attempt=1.0, continue_from=continue_from)
+
+
+async def add(states: LoopStates, run: Run, round: int) -> str:
+    chunks = [b"round ", b"%d" % round]
+    state = SavedState(run=run, round=round, is_last=False, digest="", checksum=checksum_of(chunks))
+    return await states.add(state, chunks)
+
+
+def restarted(folder: Path, saves: Sequence[tuple[Run, int]], kept_jobs: int = 5) -> LoopStates:
+    """Save states, and return what the next server finds."""
+
+    async def save() -> None:
+        states = LoopStates(folder, kept_jobs)
+        for run, round in saves:
+            assert await add(states, run, round) == ""
+        await states.close()
+
+    asyncio.run(save())
+    return LoopStates(folder, kept_jobs)
+
+
+def rounds(states: LoopStates, run: Run) -> list[int]:
+    return [each.round for each in states.find(run).states]
+
+
+def flip_a_bit(file: Path) -> None:
+    data = file.read_bytes()
+    file.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+
+
+def test_a_flipped_bit_leads_to_the_older_copy(tmp_path: Path) -> None:
+    states = restarted(tmp_path, [(run_of(), round) for round in (1, 2, 3)])
+    assert rounds(states, run_of()) == [3]
+    older, newer = sorted((tmp_path / LOOPS).glob("*.safetensors"))
+    flip_a_bit(newer)
+    choice = states.find(run_of())
+    assert choice.notice == "the newest saved state is damaged, so the run continues from step 2"
+    assert b"".join(asyncio.run(states.read(choice.states[0]))) == b"round 2"
+    flip_a_bit(older)
+    assert states.find(run_of())[:2] == ([], "all saved states of this run are damaged, so it begins again")
+
+
+def test_a_flipped_bit_in_the_description_leads_to_the_older_copy(tmp_path: Path) -> None:
+    restarted(tmp_path, [(run_of(), 1), (run_of(), 2)])
+    file = max((tmp_path / LOOPS).glob("*.json"))
+    file.write_bytes(file.read_bytes().replace(b'"round": 2', b'"round": 3'))
+    assert rounds(restarted(tmp_path, []), run_of()) == [1]
+
+
+def test_each_key_keeps_the_states_of_its_last_jobs(tmp_path: Path) -> None:
+    runs = [run_of(), *(run_of(job_id, "bob") for job_id in "bcd")]
+    states = restarted(tmp_path, [(run, 1) for run in runs], kept_jobs=2)
+    assert [rounds(states, run) for run in runs] == [[1], [], [1], [1]]
+    assert len([*(tmp_path / LOOPS).iterdir()]) == 2 * 3
+
+
+def test_the_newest_state_stays_in_memory_while_the_disk_cannot_be_written(tmp_path: Path) -> None:
+    states = restarted(tmp_path, [(run_of(), 1)])
+    folder, aside = tmp_path / LOOPS, tmp_path / "aside"
+
+    async def save() -> None:
+        folder.rename(aside)
+        folder.touch()
+        for round in (2, 3):
+            assert (await add(states, run_of(), round)).startswith("the server cannot write the state: ")
+        assert b"".join(await states.read(states.find(run_of()).states[0])) == b"round 3"
+        folder.unlink()
+        aside.rename(folder)
+        assert rounds(LoopStates(tmp_path, 5), run_of()) == [1]
+        assert await add(states, run_of(), 4) == ""
+        await states.close()
+
+    asyncio.run(save())
+    assert [file.read_bytes() for file in sorted(folder.glob("*.safetensors"))] == [b"round 1", b"round 4"]
+
+
+def test_another_key_never_gets_a_state(tmp_path: Path) -> None:
+    states = restarted(tmp_path, [(run_of(), 1)])
+    assert rounds(states, run_of("b", continue_from="a")) == [1]
+    for run in (run_of(key="bob"), run_of("b", "bob", continue_from="a")):
+        assert states.find(run) == ([], "", False)

@@ -1,0 +1,498 @@
+"""A script under faults, in virtual time: the real `ScriptController` with models of workers and processes.
+
+The models follow `worker.supervision` and `torch.loop.replica`. A state is a chain of hashes over the sums of the rounds,
+and each gradient depends on it, so one missed or repeated sum shows. `ScriptWorld(seed).run()` repeats a run exactly.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import zlib
+from collections import deque
+from collections.abc import Generator, Sequence
+from concurrent.futures import Future
+from functools import cache
+from typing import Any, NamedTuple, TypeVar, cast
+
+import numpy as np
+
+from paramserver.client.script import job_of
+from paramserver.server.controller.script_controller import ScriptController
+from paramserver.server.engine import events as ev
+from paramserver.server.partition.worker_session import Session
+from paramserver.server.script.saved_state import Choice, Run, SavedState, choose
+from paramserver.server.storage.job_records import JobRecord
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady
+from paramserver.wire.transport.features import FEATURES
+from paramserver.wire.transport.framing import decode_server_message, whole
+
+T = TypeVar("T")
+
+#: Code of a process. It yields whenever a tick passes.
+Code = Generator[None, None, T]
+
+TICK_S = 0.5
+#: Faults happen until then, and the job must end within `RECOVERY_S` of that. It is far less than the limit for hangs.
+FAULTS_S, RECOVERY_S = 60.0, 240.0
+#: Both ends give up a connection that has been silent for this long.
+KEEPALIVE_S = 30.0
+
+JOB_ID, JOB = "job", job_of("train.py")
+FAULTS = ("kill", "kill", "kill", "freeze", "cut", "lose", "join", "reset", "restart worker", "restart", "wipe")
+PLACES = ("start", "load", "step", "validation", "save", "after", "exit")
+
+
+class FellBehind(Exception):
+    """The process has to start again."""
+
+
+def gradient(state: int, shard: int) -> int:
+    return zlib.crc32(f"{state} {shard}".encode()) % 1000
+
+
+def updated(state: int, total: float) -> int:
+    return zlib.crc32(f"{state} {total:.3f}".encode())
+
+
+@cache
+def undisturbed(loop: int, shards: int, round: int) -> int:
+    """Return the state of a loop after some rounds."""
+    if not round:
+        return loop
+    state = undisturbed(loop, shards, round - 1)
+    return updated(state, sum(gradient(state, shard) for shard in range(shards)))
+
+
+class States:
+    """Stands in for `LoopStates`. The digest of a state is the state itself."""
+
+    def __init__(self) -> None:
+        self.saved: list[SavedState] = []
+
+    def find(self, run: Run) -> Choice:
+        return choose(run, self.saved[::-1])
+
+    def add(self, state: SavedState, _chunks: Sequence[bytes]) -> Future[str]:
+        self.saved.append(state)
+        written = Future[str]()
+        written.set_result("")
+        return written
+
+
+class Assigned(NamedTuple):
+    """A shard to compute, with the sum of the round before."""
+
+    stream: Session
+    work: pb.Work
+    shard: pb.Assignment
+    total: float
+
+
+class Process:
+    """One start of the script."""
+
+    def __init__(self, world: ScriptWorld, machine: Machine) -> None:
+        self.world, self.machine, self.name = world, machine, world.new_name(f"{machine.name}/")
+        self.exit_status: int | None = None
+        self.number = self.state = 0
+        self.round: int | None = None
+        self.is_main = self.is_after_loop = self.is_in_loop = False
+        self.stream: Session | None = None
+        self.events: deque[pb.Admission | Assigned] = deque()
+        self.assigned: Assigned | None = None
+        self.total = 0.0
+        self.code = self.script()
+
+    def tick(self) -> None:
+        if self.machine.is_connected and self.is_in_loop:
+            self.receive()
+        try:
+            next(self.code)
+        except StopIteration:
+            self.end(0)
+        except FellBehind as error:
+            self.world.note(f"{self.name} has fallen behind: {error}")
+            self.end(75)
+
+    def end(self, status: int) -> None:
+        if self.exit_status is None:
+            self.exit_status, self.is_after_loop = status, False
+            self.world.note(f"{self.name} ends with {status}")
+            self.hang_up()
+
+    def hang_up(self) -> None:
+        if self.stream is not None:
+            self.machine.closed.append(self.stream)
+            self.machine.flush()
+        self.stream = None
+
+    def receive(self) -> None:
+        """Do what the thread of the session does."""
+        if self.stream is None:
+            loop = pb.Loop(job_id=JOB_ID, number=self.number, round=self.round, shards=self.world.shards)
+            loop.dtype, loop.codec, loop.save_every_s = "float32", JOB.wire.push, self.world.save_every_s
+            loop.tensors.add(name="w", shape=[1])
+            self.stream = self.world.connect(pb.Join(worker=self.name, features=FEATURES, loop=loop))
+        stream = self.stream
+        self.send(pb.TrainRequest(heartbeat=pb.Heartbeat()))
+        while stream.has_answers:
+            for data in stream._outbox.popleft():
+                message, payload = decode_server_message(whole(data))
+                assert not message.HasField("ended") or self.world.has_ended, message.ended.reason
+                if message.HasField("job"):
+                    self.events.append(message.job.admission)
+                    self.send(pb.TrainRequest(pull=pb.PullWork(job_id=JOB_ID)))
+                elif message.HasField("work"):
+                    self.total = float(np.frombuffer(payload, np.float32)[0]) if payload else self.total
+                    self.events += (Assigned(stream, message.work, a, self.total) for a in message.work.assignments)
+        if stream.closed:
+            self.hang_up()
+
+    def send(self, message: pb.TrainRequest, payload: bytes = b"") -> None:
+        run = self.world.server
+        if self.stream is not None and run is not None and self.world.sessions.get(self.name) is self.stream:
+            run.take(self.stream, message, memoryview(payload))
+
+    def script(self) -> Code[None]:
+        world = self.world
+        yield from self.busy("start", world.start_s)
+        for self.number, steps in enumerate(world.steps):
+            yield from self.loop(steps)
+            self.is_in_loop, self.is_after_loop = False, self.is_main
+            self.hang_up()
+            world.note(f"{self.name} is after loop {self.number} at round {self.round}, main: {self.is_main}")
+            assert self.round == steps or world.breaks, f"{self.name} has left its loop at round {self.round}"
+            yield from self.busy("after", world.after_s if self.is_main else 1)
+            if self.is_main:
+                world.completed.add(self.number)
+            self.is_after_loop = False
+        yield from self.busy("exit", 1)
+
+    def busy(self, place: str, longest_s: float) -> Code[None]:
+        self.world.reach(place, self)
+        until = self.world.now + self.world.random.uniform(0, longest_s) - TICK_S / 2
+        while self.world.now < until or self.exit_status is not None or self.machine.is_frozen:
+            yield
+
+    def loop(self, steps: int) -> Code[None]:
+        self.round, self.state = None, self.number
+        admission = yield from self.connect()
+        self.round = admission.round
+        if admission.loads:
+            yield from self.load()
+        self.check_state()
+        if admission.is_finished:
+            return
+        first = self.round
+        while self.round < steps and (self.round == first or not self.world.breaks_now(self)):
+            yield from self.step()
+        yield from self.busy("validation", self.world.validation_s)
+        while True:
+            try:
+                self.is_main = (yield from self.offer(is_last=True)).is_main
+                return
+            except NotReady:
+                if (admission := (yield from self.connect())).is_finished:
+                    yield from self.load()
+                    return
+                if admission.round != self.round:
+                    raise FellBehind("the others are in another round") from None
+
+    def connect(self) -> Code[pb.Admission]:
+        self.hang_up()
+        self.events.clear()
+        self.is_in_loop, self.assigned = True, None
+        while not isinstance(event := (yield from self.next_event()), pb.Admission):
+            pass
+        if event.is_finished:
+            self.is_in_loop = False
+            self.hang_up()
+        return event
+
+    def next_event(self) -> Code[pb.Admission | Assigned]:
+        while not self.events:
+            yield
+        event = self.events.popleft()
+        if isinstance(event, pb.Admission) and event.is_behind:
+            raise FellBehind("says the admission")
+        self.is_main = event.work.round.is_main if isinstance(event, Assigned) else event.is_main
+        return event
+
+    def step(self) -> Code[None]:
+        """Compute the shards of one round, take its sum, and offer the state if the server asks for it."""
+        while True:
+            while self.assigned is None:
+                if isinstance(event := (yield from self.next_event()), Assigned):
+                    self.assigned = event
+                elif event.is_finished or (event.round != self.round and event.loads):
+                    raise FellBehind("the run continues elsewhere")
+            stream, work, shard, total = self.assigned
+            if work.round.number != self.round:
+                break
+            yield from self.busy("step", 0.6)
+            yield from self.until_connected()
+            push = pb.Push(shard=shard.shard, term=shard.term, step=shard.step, version=work.version, samples=1)
+            push.pull, self.assigned = shard == work.assignments[-1], None
+            if stream is self.stream:
+                self.send(pb.TrainRequest(push=push), np.float32(gradient(self.state, shard.shard)).tobytes())
+        if work.round.number - 1 != self.round or not work.round.has_sum:
+            raise FellBehind("it has missed a sum")
+        self.state, self.round = updated(self.state, total), work.round.number
+        self.check_state()
+        if work.round.saves:
+            try:
+                yield from self.offer(is_last=False)
+            except NotReady:
+                return
+
+    def offer(self, is_last: bool) -> Code[pb.SaveStateResponse]:
+        """Do what `ScriptService.SaveState` and its caller do."""
+        offer = pb.SaveStateRequest(round=self.round, is_last=is_last, digest=self.state.to_bytes(4))
+        offer.caller.process, offer.caller.loop = self.name, self.number
+        began, server = self.world.now, self.world.server
+        while (answer := (yield from self.call(server)).answer_offer(offer)) is None:
+            if not is_last and self.world.now > began + 10:
+                return pb.SaveStateResponse()
+            yield
+        if answer.send:
+            yield from self.busy("save", 1)
+            (yield from self.call(server)).save(offer, [], "", 0.0)
+        if answer.is_behind:
+            raise FellBehind("says the answer to its offer")
+        assert not answer.differs, f"the state of {self.name} differs from the saved one"
+        return answer
+
+    def load(self) -> Code[None]:
+        yield from self.busy("load", 1)
+        try:
+            saved = (yield from self.call(self.world.server)).loadable(self.name)
+        except NotReady:
+            raise FellBehind("the state cannot be loaded") from None
+        self.state = int(saved.digest, 16)
+        if not self.is_in_loop:
+            self.round = saved.round
+        self.check_state()
+
+    def call(self, server: ScriptController | None) -> Code[ScriptController]:
+        yield from self.until_connected()
+        if server is None or server is not self.world.server:
+            raise NotReady("the server has gone")
+        server.check_caller(self.name, "")
+        return server
+
+    def until_connected(self) -> Code[None]:
+        while self.world.now < self.machine.cut_until:
+            yield
+
+    def check_state(self) -> None:
+        assert self.round is not None
+        expected = undisturbed(self.number, self.world.shards, self.round)
+        assert self.state == expected, f"{self.name} has a wrong state in round {self.round} of loop {self.number}"
+
+
+class Machine:
+    """A worker and its processes."""
+
+    def __init__(self, world: ScriptWorld) -> None:
+        self.world, self.name, self.size = world, world.new_name("w"), world.random.choice((1, 1, 2))
+        self.frozen_until = self.cut_until = 0.0
+        self.processes: list[Process] = []
+        #: Streams that this end has closed, of which the server has yet to hear.
+        self.closed: list[Session] = []
+        #: What the server has last answered.
+        self.answer: pb.ReportResponse | None = None
+        #: Whether it has been frozen or cut off since its last report.
+        self.is_silent = False
+
+    @property
+    def is_frozen(self) -> bool:
+        return self.world.now < self.frozen_until
+
+    @property
+    def is_connected(self) -> bool:
+        return self.world.server is not None and self.world.now >= max(self.frozen_until, self.cut_until)
+
+    def flush(self) -> None:
+        while self.closed and self.is_connected:
+            self.world.disconnect(self.closed.pop())
+
+    def tick(self) -> None:
+        self.flush()
+        for place, each in enumerate(self.processes):
+            if each.exit_status not in (None, 0):
+                self.processes[place] = Process(self.world, self)
+        if self.is_connected and self.world.random.random() < 0.8:
+            self.report()
+
+    def report(self) -> None:
+        world, last = self.world, self.answer
+        assert world.server is not None
+        request, answer = pb.ReportRequest(worker=self.name, host=self.name), pb.ReportResponse(attempt=world.attempt)
+        if last is not None:
+            request.job_id, request.attempt = JOB_ID, last.attempt
+            for each in self.processes:
+                request.processes.add(name=each.name, exit_status=each.exit_status, is_main=each.name == last.main)
+        world.server.instruct(request, answer)
+        is_new = last is not None and last.attempt != answer.attempt
+        self.answer, self.is_silent = answer, False
+        for place, each in enumerate(self.processes):
+            if each.name in answer.restart or (is_new and each.exit_status is not None):
+                world.note(f"{each.name} is restarted: {answer.restart.get(each.name)}")
+                each.end(-9)
+                self.processes[place] = Process(world, self)
+        self.processes += [Process(world, self) for _ in range(self.size - len(self.processes))]
+
+
+class ScriptWorld:
+    """One run. The seed chooses the script, the machines, and which of `faults` happen where."""
+
+    def __init__(self, seed: int, faults: Sequence[str] = FAULTS) -> None:
+        self.seed, self.random = seed, random.Random(seed)
+        choice = self.random.choice
+        self.now, self.names = 0.0, 0
+        self.trace: list[str] = []
+        self.shards, self.save_every_s = choice((1, 2, 2, 3, 4)), choice((1.0, 600.0))
+        self.steps = [choice((1, 3, 6)) for _ in range(choice((1, 1, 2, 3)))]
+        self.start_s, self.validation_s, self.after_s = choice((1, 8)), choice((1, 4)), choice((1, 6, 20))
+        #: Who leaves a loop early: the main process after its second step, or any process by chance.
+        self.breaks = choice(("", "", "", "main", "any"))
+        #: Each fault happens when a process reaches a place, from a certain time on.
+        self.faults = [
+            (choice(faults), choice(PLACES), self.random.uniform(0, choice((2, 8, 25))))
+            for _ in range(choice((2, 4, 6, 9)) if faults else 0)
+        ]
+        #: The loops after which a main process has run all code, and the processes that were ordered to restart.
+        self.completed: set[int] = set()
+        self.ordered: set[str] = set()
+        self.machines = [Machine(self) for _ in range(choice((1, 2, 2, 3)))]
+        self.states, self.attempt, self.term = States(), 1.0, 0
+        self.sessions: dict[str, Session] = {}
+        self.server: ScriptController | None = None
+        self.starts_at, self.is_restored = 0.0, False
+
+    def new_name(self, prefix: str) -> str:
+        self.names += 1
+        return f"{prefix}{self.names}"
+
+    def note(self, text: str) -> None:
+        self.trace.append(f"{self.now:6.1f} {text}")
+
+    def breaks_now(self, process: Process) -> bool:
+        if self.breaks == "main":
+            return process.is_main and (process.round or 0) >= 2
+        return self.breaks == "any" and self.random.random() < 0.15
+
+    @property
+    def has_ended(self) -> bool:
+        return self.server is not None and self.server.engine.ended
+
+    def connect(self, join: pb.Join) -> Session:
+        assert self.server is not None
+        session = self.sessions[join.worker] = Session(join)
+        self.note(f"{join.worker} asks for loop {join.loop.number} at {join.loop.HasField('round') and join.loop.round}")
+        if not self.has_ended:
+            self.server.welcome(session)
+        return session
+
+    def disconnect(self, session: Session) -> None:
+        session.close()
+        if self.server is not None and self.sessions.get(session.name) is session:
+            del self.sessions[session.name]
+            self.server.feed(ev.Left(session.name, "its stream has ended", died=True))
+
+    def reach(self, place: str, process: Process) -> None:
+        """Let the faults happen that wait for this place. They mostly wait for the main process."""
+        for fault in [each for each in self.faults if each[1] == place and each[2] <= self.now < FAULTS_S]:
+            if process.is_main or self.random.random() < 0.3:
+                self.faults.remove(fault)
+                self.note(f"FAULT {fault[0]} at the {place} of {process.name}")
+                self.inject(fault[0], process, process.machine)
+
+    def inject(self, fault: str, process: Process, machine: Machine) -> None:
+        until = self.now + self.random.choice((2, 8, 14, 40))
+        if fault in ("freeze", "cut", "lose"):
+            machine.is_silent = True
+        if fault == "kill":
+            process.end(-9)
+        elif fault == "freeze":
+            machine.frozen_until = max(machine.frozen_until, until)
+        elif fault == "cut":
+            machine.cut_until = until
+        elif fault == "reset":
+            process.hang_up()
+        elif fault == "lose":
+            machine.frozen_until = math.inf
+        elif fault == "restart worker":
+            for each in machine.processes:
+                each.end(-9)
+            machine.processes, machine.answer = [], None
+        elif fault in ("restart", "wipe"):
+            self.stop_server(loses_disk=fault == "wipe")
+        if fault == "join" or all(each.frozen_until == math.inf for each in self.machines):
+            self.machines.append(Machine(self))
+
+    def stop_server(self, loses_disk: bool) -> None:
+        for session in self.sessions.values():
+            session.close()
+        self.is_restored = not loses_disk and (self.server is not None or self.is_restored)
+        self.server, self.sessions, self.starts_at = None, {}, self.now + self.random.choice((0.5, 3))
+        if loses_disk:
+            # The client submits the job again.
+            self.states, self.attempt = States(), self.attempt + 1
+        elif self.random.random() < 0.3:
+            # The newest state had not reached the disk.
+            del self.states.saved[-1:]
+
+    def start_server(self) -> ScriptController:
+        record = JobRecord(job_id=JOB_ID, name="", key="", submitted_by="me@w1", submitted_at=self.attempt)
+        self.term += 10_000
+        arguments = Snapshot(JOB_ID, JOB), self.sessions, lambda: self.now, self.term
+        return ScriptController(*arguments, record, cast(Any, self.states), self.is_restored)
+
+    def run(self) -> None:
+        """Run the job to its end.
+
+        Raises:
+            AssertionError: if a rule is broken. It names the seed, and has the last events as a note.
+        """
+        try:
+            while not self.has_ended:
+                self.tick()
+                assert self.now < FAULTS_S + RECOVERY_S, "the job does not end"
+            assert self.server is not None
+            assert self.server.engine.phase == "done", f"the job has failed: {self.server.engine.reason}"
+            missing = {*range(len(self.steps))} - self.completed
+            assert not missing, f"the job is done, but no main process has run the code after loop {min(missing)}"
+        except Exception as error:
+            failure = AssertionError(f"seed {self.seed}: {error!r}")
+            failure.add_note(f"{self.shards} shards, steps {self.steps}, breaks {self.breaks!r}")
+            failure.add_note("\n".join(self.trace[-40:]))
+            raise failure from error
+
+    def tick(self) -> None:
+        self.now += TICK_S
+        if self.server is None and self.now >= self.starts_at:
+            self.server = self.start_server()
+        if self.server is not None:
+            self.server.feed(ev.Tick())
+            for name, worker in [*self.server.engine.workers.items()]:
+                if self.now > worker.last_seen + KEEPALIVE_S and name in self.sessions:
+                    self.disconnect(self.sessions[name])
+        actors = [(machine, each) for machine in self.machines for each in (machine, *machine.processes)]
+        self.random.shuffle(actors)
+        for machine, each in actors:
+            if not (machine.is_frozen or self.has_ended or getattr(each, "exit_status", None) is not None):
+                each.tick()
+                self.check()
+
+    def check(self) -> None:
+        if self.server is not None:
+            self.ordered.update(self.server.processes.restart)
+            present = self.server.loops.present
+            assert len(present) <= self.shards, f"{present} are admitted to {self.shards} shards"
+        heard = [each for machine in self.machines if not machine.is_silent for each in machine.processes]
+        mains = [each.name for each in heard if each.is_after_loop and each.name not in self.ordered]
+        assert len(mains) <= 1, f"{mains} run the code after a loop as the main process"
