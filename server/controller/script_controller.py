@@ -171,7 +171,9 @@ class ScriptController(Controller):
         is_current = (report.job_id, report.attempt) == (self.job_id, self._run.attempt)
         processes = [
             Process(each.name, each.exit_status if each.HasField("exit_status") else None, each.is_main, each.error)
-            for each in (report.processes if is_current else ())
+            for each in (report.processes if report.job_id == self.job_id else ())
+            # A process of an earlier attempt continues if it still runs, and it may be the main one.
+            if is_current or not each.HasField("exit_status")
         ]
         refusal = report.refusal if is_current else ""
         self.processes.report(report.worker, processes, refusal, report.host == self._home, self.clock())
@@ -222,6 +224,8 @@ class ScriptController(Controller):
         if not admit.is_finished:
             self._start(session, admission)
             return
+        if admission.is_behind:
+            super().feed(ev.Left(session.name, "it has to start again", died=False))
         admission.is_finished = True
         started = pb.JobStarted(job_id=self.job_id, job_json=self.job.to_json(), admission=admission)
         started.heartbeat_s = self.engine.longest_heartbeat_s

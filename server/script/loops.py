@@ -195,7 +195,8 @@ class Loops:
         others = [name for name in loop.admitted if name != self.processes.main]
         self.processes.passed.update(others, set(loop.leaving) - {self.processes.main})
         loop.is_finished, loop.round, loop.admitted, self.open = True, state.round, [], None
-        return [Admit(name, state.round, state, is_finished=True) for name in others]
+        # No state is named, because one of them may have yet to load that of its admission.
+        return [Admit(name, state.round, is_finished=True) for name in others]
 
     def decide(self) -> list[Effect]:
         """Choose a main process if there is none, and answer the processes that need not wait any longer."""
@@ -314,6 +315,12 @@ class Loops:
         if len(self.present) >= loop.shards and name != main:
             # It waits in reserve, as a new process.
             return None if request.round is None else Admit(name, -1, is_finished=True)
+        if len(loop.admitted) >= loop.shards:
+            # A process without a shard would miss the sums. One that is silent makes room, or else the latest.
+            loop.admitted.remove(extra := min(reversed(loop.admitted), key=self._is_alive))
+            effects.append(Admit(extra, -1, is_finished=True))
+            if extra == main:
+                self.processes.replace_main("did not answer")
         loop.admitted.append(name)
         return answer
 
