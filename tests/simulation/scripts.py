@@ -1,7 +1,7 @@
 """A script under faults, in virtual time: the real `ScriptController` with models of workers and processes.
 
-The models follow `worker.supervision` and `torch.loop.replica`. A state is a chain of hashes over the sums of the rounds,
-and each gradient depends on it, so one missed or repeated sum shows. `ScriptWorld(seed).run()` repeats a run exactly.
+The models follow `worker.supervision` and `torch.loop.replica`. A state is a chain of hashes over the sums of the
+rounds, and each gradient depends on it, so one missed or repeated sum shows. `ScriptWorld(seed).run()` repeats a run.
 """
 
 from __future__ import annotations
@@ -392,7 +392,9 @@ class ScriptWorld:
     def connect(self, join: pb.Join) -> Session:
         assert self.server is not None
         session = self.sessions[join.worker] = Session(join)
-        self.note(f"{join.worker} asks for loop {join.loop.number} at {join.loop.HasField('round') and join.loop.round}")
+        self.note(
+            f"{join.worker} asks for loop {join.loop.number} at {join.loop.HasField('round') and join.loop.round}"
+        )
         if not self.has_ended:
             self.server.welcome(session)
         return session
@@ -481,7 +483,8 @@ class ScriptWorld:
             for name, worker in [*self.server.engine.workers.items()]:
                 if self.now > worker.last_seen + KEEPALIVE_S and name in self.sessions:
                     self.disconnect(self.sessions[name])
-        actors = [(machine, each) for machine in self.machines for each in (machine, *machine.processes)]
+        actors: list[tuple[Machine, Machine | Process]] = [(machine, machine) for machine in self.machines]
+        actors += [(machine, each) for machine in self.machines for each in machine.processes]
         self.random.shuffle(actors)
         for machine, each in actors:
             if not (machine.is_frozen or self.has_ended or getattr(each, "exit_status", None) is not None):
