@@ -41,7 +41,7 @@ FAULTS_S, RECOVERY_S = 60.0, 240.0
 KEEPALIVE_S = 30.0
 
 JOB_ID, JOB = "job", job_of("train.py")
-FAULTS = ("kill", "kill", "kill", "freeze", "cut", "lose", "join", "reset", "restart worker", "restart", "wipe")
+FAULTS = ("kill", "kill", "stall", "freeze", "cut", "lose", "join", "reset", "restart worker", "restart", "wipe")
 PLACES = ("start", "load", "step", "validation", "save", "after", "exit")
 
 
@@ -103,10 +103,12 @@ class Process:
         self.stream: Session | None = None
         self.events: deque[pb.Admission | Assigned] = deque()
         self.assigned: Assigned | None = None
-        self.total = 0.0
+        self.total = self.stalled_until = 0.0
         self.code = self.script()
 
     def tick(self) -> None:
+        if self.world.now < self.stalled_until:
+            return
         if self.machine.is_connected and self.is_in_loop:
             self.receive()
         try:
@@ -132,6 +134,9 @@ class Process:
     def receive(self) -> None:
         """Do what the thread of the session does."""
         if self.stream is None:
+            if self.assigned is not None:
+                # The session notices a broken stream only when the loop has answered.
+                return
             loop = pb.Loop(job_id=JOB_ID, number=self.number, round=self.round, shards=self.world.shards)
             loop.dtype, loop.codec, loop.save_every_s = "float32", JOB.wire.push, self.world.save_every_s
             loop.tensors.add(name="w", shape=[1])
@@ -174,6 +179,7 @@ class Process:
     def busy(self, place: str, longest_s: float) -> Code[None]:
         self.world.reach(place, self)
         until = self.world.now + self.world.random.uniform(0, longest_s) - TICK_S / 2
+        until = max(until, self.stalled_until)
         while self.world.now < until or self.exit_status is not None or self.machine.is_frozen:
             yield
 
@@ -336,6 +342,9 @@ class Machine:
             for each in self.processes:
                 request.processes.add(name=each.name, exit_status=each.exit_status, is_main=each.name == last.main)
         world.server.instruct(request, answer)
+        if world.random.random() < 0.1:
+            # The answer is lost.
+            return
         is_new = last is not None and last.attempt != answer.attempt
         self.answer, self.is_silent = answer, False
         for place, each in enumerate(self.processes):
@@ -419,6 +428,8 @@ class ScriptWorld:
             machine.is_silent = True
         if fault == "kill":
             process.end(-9)
+        elif fault == "stall":
+            process.stalled_until = until
         elif fault == "freeze":
             machine.frozen_until = max(machine.frozen_until, until)
         elif fault == "cut":
