@@ -98,7 +98,7 @@ class JobQueue:
             await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
 
     async def _has(self, job_id: str, job: Job) -> bool:
-        """Return whether a submission changes nothing. The id of a script says all, and one that has ended runs again."""
+        """Return whether a submission changes nothing. A script is known by its id, and runs again if it has ended."""
         run, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
         is_active = is_waiting or (run is not None and not run.engine.ended)
         if job.is_script:

@@ -176,7 +176,7 @@ class ScriptController(Controller):
         refusal = report.refusal if is_current else ""
         self.processes.report(report.worker, processes, refusal, report.host == self._home, self.clock())
         self._carry_out_all()
-        if (outcome := self.processes.outcome([*self.loops.waiting, *self.loops.present])) is not None:
+        if (outcome := self.processes.outcome(self._idle())) is not None:
             self.watch.name_failures(outcome)
             self.exit_status = outcome.exit_status
             self.feed(ev.Finished(Ending("steps", outcome.reason)) if outcome.is_done else ev.Broken(outcome.reason))
@@ -185,6 +185,13 @@ class ScriptController(Controller):
             max((each.shards for each in self.loops.all.values()), default=0),
         )
         answer.restart.update({each.name: why for each in processes if (why := self.processes.restart.get(each.name))})
+
+    def _idle(self) -> list[str]:
+        """Return the processes for which the end of the job need not wait."""
+        # A program that reports by itself cannot report its death.
+        is_alone = self.job.script is not None and self.job.script.is_running
+        gone = [name for name in self.processes.running() if is_alone and name not in self.sessions]
+        return [*self.loops.waiting, *self.loops.present, *gone]
 
     def shows(self, process: str) -> bool:
         """See `Controller.shows`."""

@@ -6,6 +6,7 @@ import time
 
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.rpc.caller import Context
+from paramserver.server.rpc.permissions import identity_of
 from paramserver.server.rpc.status import summarise
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -33,10 +34,12 @@ class WorkerService(rpc.WorkerServiceServicer):
         #: Until when each worker counts as unaware.
         self._unaware: dict[str, float] = {}
 
-    async def Report(self, request: pb.ReportRequest, _context: Context) -> pb.ReportResponse:
+    async def Report(self, request: pb.ReportRequest, context: Context) -> pb.ReportResponse:
         """Keep the output, pass the report to the running job, and name that job."""
         jobs, run = self._jobs, self._jobs.run
-        if request.output:
+        if run is not None and not self._may_run(run.job_id, context):
+            run = None
+        if request.output and self._may_run(request.job_id, context):
             # This comes first, so that a client has all output when it sees the end of the job.
             output = jobs.outputs.of(request.job_id)
             output.take(request, run.shows if run is not None and run.job_id == request.job_id else output.was_shown)
@@ -53,6 +56,14 @@ class WorkerService(rpc.WorkerServiceServicer):
             response.ended.CopyFrom(pb.JobEnded(job_id=record.job_id, status=summary.state, reason=summary.reason))
         self._note_awareness(request, response)
         return response
+
+    def _may_run(self, job_id: str, context: Context) -> bool:
+        """Return whether a worker may hear of a job. A member must not run, end or speak for another's script."""
+        record, key = self._jobs.job_list.get(job_id), identity_of(context)
+        if record is None or key.role != "member" or key.name == record.key:
+            return True
+        run = self._jobs.run
+        return run is not None and run.job_id == job_id and not run.job.is_script
 
     def _note_awareness(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
         now = time.monotonic()

@@ -9,6 +9,7 @@ import os
 import runpy
 import sys
 from collections.abc import Iterator
+from functools import partial
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
@@ -31,6 +32,9 @@ def _run(script: str, folder: Path, log: Path, environment: dict[str, str]) -> N
     multiprocessing.set_start_method("fork", force=True)
     if "INSTRUMENTED" in environment:
         importlib.import_module("tests.torch.loop.instruments").install()
+    # As from a notebook, so that the test starts and kills the processes, and no worker does.
+    package, join = importlib.import_module("paramserver.torch"), importlib.import_module("paramserver.torch.loop.join")
+    vars(package)["join"] = partial(join.join, server=os.environ.pop("SERVER"))
     runpy.run_path(script, run_name="__main__")
     # `multiprocessing` would skip this.
     atexit._run_exitfuncs()
@@ -68,10 +72,10 @@ class Scripts(Cluster):
         super().__init__(folder)
         self.scripts: list[Script] = []
 
-    def script(self, script: Path, server: str | None = "", **environment: str) -> Script:
-        """Start a script, alone or with the server at an address. With None, it looks for a launcher."""
+    def script(self, script: Path, server: str = "", **environment: str) -> Script:
+        """Start a script, alone or with the server at an address."""
         log = self.folder / f"script-{len(self.scripts)}.txt"
-        environment = {**os.environ, **({} if server is None else {"PARAMSERVER_SERVER": server}), **environment}
+        environment = {**os.environ, "SERVER": server, **environment}
         _CONTEXT.set_forkserver_preload(["torch._dynamo", "paramserver.torch.loop.join", __name__])
         process = _CONTEXT.Process(target=_run, args=(str(script), self.folder, log, environment))
         process.start()

@@ -62,7 +62,7 @@ def main() -> None:
     loader = DataLoader(train, batch_size=32, sampler=sampler, num_workers=int(os.environ.get("LOADERS", "0")))
     model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Dropout(0.2), nn.Linear(16, 3))
     average = AveragedModel(model)
-    optimizer = torch.optim.AdamW(model.parameters(), 0.05)
+    optimizer = torch.optim.AdamW(model.parameters(), float(os.environ.get("RATE", "0.05")))
     plateau = ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.2)
     seen = Variables(best=np.float64(math.inf), epochs=0)
     run = join(model, optimizer, plateau, average, seen, local_steps=int(os.environ.get("LOCAL_STEPS", "1")))

@@ -1,4 +1,4 @@
-"""`paramserver launch`, and the variables of torchrun and srun, give the result of a script that runs alone."""
+"""`paramserver launch` gives the result of a script that runs alone."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path:
             until(lambda: waiting(18) and "part 18" in output.read_text(encoding="utf-8"), "step 18", 100)
             status = client.status()
             assert (View(status).model, summary(status)["step"], summary(status)["steps"]) == ("points.py", 19, None)
-            assert status.durability.startswith("the state after ")
+            assert status.durability.endswith(" is saved")
             with pytest.raises(RequestError, match="has no parameters"):
                 client.pull()
         (tmp_path / "go-18").touch()
@@ -71,20 +71,4 @@ def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path:
     assert [(words[1], words[-1]) for words in epochs] == [(str(epoch), "True") for epoch in range(4)]
     assert "was killed by signal 9; it is restarted (1 of 20)" in errors.read_text(encoding="utf-8")
     assert "durability" not in (tmp_path / "runs/points/logs/server.log").read_text(encoding="utf-8")
-    assert not listens(client.address)
-
-
-def test_ranks_share_one_run_even_if_one_starts_after_its_end(scripts: Scripts, alone: str) -> None:
-    def rank(number: int) -> dict[str, str]:
-        return {"SLURM_PROCID": str(number), "SLURM_STEP_NUM_TASKS": "3", "DISTURB": "wait update 1"}
-
-    early = [scripts.script(POINTS, None, **rank(number)) for number in (1, 0)]
-    until(lambda: [*scripts.folder.glob("wait-1-*")], "the first step", 100)
-    with Client(f"@{scripts.folder}/runs/points/logs/server.address") as client:
-        until(lambda: len(client.status().workers) == 2, "both ranks")
-    (scripts.folder / "go-1").touch()
-    assert early[0].result() == alone
-    late = scripts.script(POINTS, None, **rank(2))
-    assert late.result() == early[1].result() == alone
-    assert [script.lines("part").count("20") for script in (*early, late)] == [2, 2, 0]
     assert not listens(client.address)

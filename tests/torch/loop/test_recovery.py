@@ -53,6 +53,7 @@ def test_the_result_is_unchanged_if_processes_join_late_and_die(scripts: Scripts
     assert control.finish().state == "done"
     again = scripts.script(POINTS, control.address)
     assert (again.result(), again.lines("part")) == (alone.result(), [])
+    assert "nothing is trained" in again.output
 
 
 def test_the_run_continues_after_the_disk_is_lost_and_after_everything_died(scripts: Scripts, alone: Script) -> None:
@@ -73,7 +74,7 @@ def test_the_run_continues_after_the_disk_is_lost_and_after_everything_died(scri
     assert 12 < int(second.lines("part")[0]) <= 22
 
 
-def test_a_process_that_missed_a_step_starts_again(scripts: Scripts, alone: Script) -> None:
+def test_a_process_that_missed_a_step_does_not_continue(scripts: Scripts, alone: Script) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, DISTURB="wait update 1,wait update 25")
     waiting_at(scripts, 1)
@@ -82,9 +83,9 @@ def test_a_process_that_missed_a_step_starts_again(scripts: Scripts, alone: Scri
     waiting_at(scripts, 25)
     os.kill(frozen.process.pid or 0, signal.SIGCONT)
     (scripts.folder / "go-25").touch()
-    until(lambda: "starting the script again" in frozen.output, "the process to notice that it is behind")
     assert first.result() == alone.result()
-    assert frozen.result() == alone.result()
+    assert (frozen.wait(), frozen.lines("result")) == (1, [])
+    assert "Create the model again and call join" in frozen.output
     assert {line.rpartition(" ")[0] for line in frozen.lines("epoch")} <= {
         line.rpartition(" ")[0] for line in alone.lines("epoch")
     }
@@ -100,16 +101,15 @@ def test_drifting_replicas_are_resynchronised_with_one_warning(scripts: Scripts)
     assert [each.output.count("cannot be repeated bit for bit") for each in (first, second)] == [0, 1]
 
 
-def test_a_different_script_is_refused_by_name_and_stop_ends_the_loop(scripts: Scripts) -> None:
+def test_a_process_with_other_settings_is_refused_by_name_and_stop_ends_the_loop(scripts: Scripts) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, DISTURB="wait update 1")
     waiting_at(scripts, 1)
-    (other := scripts.folder / "other.py").write_text(POINTS.read_text(encoding="utf-8").replace("16", "32"))
-    second = scripts.script(other, control.address)
+    second = scripts.script(POINTS, control.address, RATE="0.5")
     assert second.wait() == 1
-    assert "script: other.py (" in second.output
-    assert "model: 451 parameters (" in second.output
-    assert scripts.start("cli", "stop", "--server", control.address).wait(100) == 0
+    assert "lr of AdamW (argument 2 of join) is 0.5, not 0.05" in second.output
+    stop = scripts.start("cli", "stop", "--server", control.address)
+    assert stop.wait(100) == 0
     (scripts.folder / "go-1").touch()
     assert first.wait() == 1
     assert "the job was stopped" in first.output

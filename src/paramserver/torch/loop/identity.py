@@ -29,7 +29,7 @@ def hashed(value: object) -> str:
 
 
 def of_script() -> dict[str, str]:
-    """Return the arguments, and the versions of the project's files that the script imports or has read settings from."""
+    """Return the arguments, and the versions of the project's modules and files of settings that the script uses."""
     if (script := process.script_file()) is None or not script.is_file():
         return {}
     files = {each.file for each in sources_of(script.name, script.parent).values()}

@@ -67,7 +67,7 @@ class OwnJob:
         elif answer.HasField("ended") and answer.ended.status != pb.JOB_STATE_DONE:
             raise JobFailed(f"the job was {to_word(pb.JobState, answer.ended.status)}: {answer.ended.reason}")
         elif not self._is_closed.wait(10 * _PAUSE_S):
-            # The server has lost the job, or the others have finished without this process. A waiting job keeps its turn.
+            # The server has lost the job, or it has ended without this process. A waiting job keeps its turn.
             self._client.submit(self._job, self.job_id, name=self._job_name)
 
     def close(self, status: int) -> None:

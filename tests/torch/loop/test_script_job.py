@@ -1,0 +1,117 @@
+"""A launched script has a defined end, and continues a saved run only if it is the same run."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.processes.cluster import subprocess_env
+
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+
+
+class Project:
+    """A folder with the script, and the outcome of the last command in it."""
+
+    def __init__(self, folder: Path, folds: int = 1) -> None:
+        self.folder, self._folds = folder, folds
+        folder.mkdir(exist_ok=True)
+        shutil.copy(Path(__file__).with_name("folds.py"), folder)
+        self.set_scale(1)
+
+    def set_scale(self, scale: int) -> None:
+        (self.folder / "settings.json").write_text(json.dumps({"folds": self._folds, "scale": scale}), encoding="utf-8")
+
+    def launch(self, *options: str, processes: int = 1, status: int = 0, **variables: str) -> list[str]:
+        command = "-m", "paramserver.cli", "launch", "--processes", str(processes), *options
+        return self.run(*command, status=status, **variables)
+
+    def run(self, *command: str, status: int = 0, **variables: str) -> list[str]:
+        """Return the results that the script has printed."""
+        environment = subprocess_env() | {"OMP_NUM_THREADS": "1"} | variables
+        done = subprocess.run(
+            [sys.executable, *command, "folds.py"], cwd=self.folder, env=environment, capture_output=True, timeout=280
+        )
+        lines, self.errors = done.stdout.decode().splitlines(), done.stderr.decode()
+        assert done.returncode == status, self.errors
+        self.steps = [line.removeprefix("step ") for line in lines if line.startswith("step ")]
+        return [line for line in lines if line.startswith("result ")]
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    results = Project(tmp_path_factory.mktemp("alone"), folds=2).run()
+    assert len({line.split(maxsplit=2)[2] for line in results}) == 2
+    return results
+
+
+def test_another_process_saves_if_the_main_one_dies_in_the_last_validation_or_after_the_loop(
+    tmp_path: Path, alone: list[str]
+) -> None:
+    project = Project(tmp_path, folds=2)
+    results = project.launch(processes=2, DISTURB="die@validation 0 2,die@after 1")
+    assert project.errors.count("killed by signal 9") == 2
+    assert [*dict.fromkeys(results)] == alone
+    assert [(tmp_path / f"fold-{fold}.txt").read_text(encoding="utf-8") for fold in (0, 1)] == [
+        line.split(maxsplit=2)[2] for line in alone
+    ]
+
+
+def test_ctrl_c_in_a_later_fold_saves_and_the_same_command_continues(tmp_path: Path, alone: list[str]) -> None:
+    project = Project(tmp_path, folds=2)
+    project.launch(status=130, DISTURB="interrupt@step 1 1", PAUSE_S="0.3")
+    assert project.launch() == alone
+    assert "1 1" not in project.steps
+    assert all(each.startswith("1 ") for each in project.steps)
+
+
+@pytest.mark.long
+def test_a_typo_after_a_break_costs_no_training(tmp_path: Path) -> None:
+    project = Project(tmp_path)
+    expected = project.run(BREAK_AT="1")
+    project.launch(status=1, BREAK_AT="1", DISTURB="raise@after 0")
+    assert "ValueError: planted" in project.errors
+    with (tmp_path / "folds.py").open("a", encoding="utf-8") as file:
+        file.write("# mended\n")
+    project.launch(status=1, DISTURB="raise@step 0 0")
+    [earlier] = re.findall(r"a new run begins, because folds.py has changed.*--continue-from (\w+)", project.errors)
+    assert (project.launch("--continue-from", earlier), project.steps) == (expected, [])
+
+
+@pytest.mark.long
+def test_an_exception_in_the_loop_does_not_finish_the_run(tmp_path: Path, alone: list[str]) -> None:
+    project = Project(tmp_path)
+    project.launch(status=1, DISTURB="raise@validation 0 1")
+    assert project.launch() == alone[:1]
+
+
+@pytest.mark.long
+def test_a_finished_run_is_reused_only_for_the_same_settings_data_and_length(tmp_path: Path, alone: list[str]) -> None:
+    project = Project(tmp_path)
+    assert project.launch() == alone[:1]
+    assert (project.launch(), project.steps) == (alone[:1], [])
+    assert "nothing is trained" in project.errors
+    assert project.launch(EPOCHS="4") == Project(tmp_path / "longer").run(EPOCHS="4")
+    assert project.steps == [f"0 {step}" for step in range(12, 16)]
+    for variables, cause in (({"EPOCHS": "2"}, "the number of epochs is 2"), ({"SHIFT": "1"}, "the data has changed")):
+        project.launch(**variables)
+        assert (project.steps[0], cause in project.errors) == ("0 0", True), project.errors
+    project.set_scale(2)
+    assert project.launch() != alone[:1]
+    assert "settings.json has changed" in project.errors
+
+
+@pytest.mark.long
+def test_a_killed_loader_a_hang_and_sigterm_only_restart_the_process(tmp_path: Path, alone: list[str]) -> None:
+    project, faults = Project(tmp_path), "die@loader,hang@step 0 5,term@step 0 8"
+    assert project.launch("--hang-limit", "30", LOADERS="1", DISTURB=faults) == alone[:1]
+    assert "no progress at step 6" in project.errors
+    assert project.steps[-4:] == [f"0 {step}" for step in range(8, 12)]
+    assert project.steps[-5] == "0 7"
+    assert project.steps.count("0 8") == 1
