@@ -94,3 +94,7 @@ def test_children_end_with_their_parent(windows: OtherSystem) -> None:
 
 def test_a_worker_trains_beside_a_linux_worker(windows: OtherSystem) -> None:
     windows.check_a_worker_beside_a_linux_worker()
+
+
+def test_a_standing_worker_runs_one_job_after_another(windows: OtherSystem) -> None:
+    windows.run("checks.py", "two_jobs")

@@ -84,6 +84,18 @@ def last_snapshot():
     assert max(steps for _, steps in stored_jobs(Path("state"))) == 10
 
 
+def two_jobs():
+    """Train twice on one worker, which must use a new process for the second job."""
+    job = {"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}, "train": {"steps": 5}}
+    pids = set()
+    with LocalCluster(1) as cluster, ps.Client(cluster.address) as client:
+        for _ in range(2):
+            until(lambda: {each.pid for each in client.status().workers} - pids)
+            pids.add(client.status().workers[0].pid)
+            client.submit(ps.Job.from_dict(job))
+            assert list(client.watch())[-1].state == "done"
+
+
 def growing_table():
     """Print the hash of a model whose table outgrows many pages, and whose data passes through the cache."""
     rows = (f"{number},{number % 5 + 0.5}" for number in range(3000))
