@@ -79,7 +79,8 @@ def start_training(folder: Path) -> tuple[subprocess.Popen[str], list[int]]:
 def train_with(folder: Path, workers: int, act: Callable[[], None]) -> None:
     """Train with child processes of this process, and act at every update once they train."""
     (folder / "job.toml").write_text(LONG)
-    with LocalCluster(workers, folder, folder, restarts=0) as cluster, Client(cluster.address) as client:
+    cluster = LocalCluster(workers, folder, folder, restarts=0, is_for_one_job=True)
+    with cluster, Client(cluster.address) as client:
         client.submit(Job.from_toml(folder / "job.toml"))
         for update in client.watch(cluster.check):
             if update.points:
