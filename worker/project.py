@@ -163,9 +163,9 @@ def _claim(job_id: str) -> Path:
         disk.lock(changing.fileno(), wait=True)
         for number in count():
             (folder := root / f"{prefix}-{number}" / "files").parent.mkdir(exist_ok=True)
-            if (lock := _lock(folder.parent)) is not None:
+            if (held := _lock(folder.parent)) is not None:
+                _locks[folder] = held
                 break
-        _locks[folder] = lock
         folder.mkdir(exist_ok=True)
         os.utime(folder.parent)
         places = sorted(root.glob("*-*"), key=os.path.getmtime)

@@ -6,6 +6,7 @@ import hashlib
 import logging
 import os
 import sys
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -24,8 +25,6 @@ from paramserver.wire.transport.address import address_fault
 
 if TYPE_CHECKING:
     from paramserver.training.runs.launch import Launch
-
-_HANG_S = 1800.0
 
 
 def _option(metavar: str, text: str, default: str | bool = False) -> typer.models.OptionInfo:
@@ -50,7 +49,9 @@ def launch(
     restarts: Annotated[int, typer.Option(min=0, help="How often a killed process is started again.")] = MAX_RESTARTS,
     threads: Annotated[int, typer.Option(min=1, help="Scripts: threads of each process. The bits depend on it.")] = 1,
     continue_from: Annotated[str, _option("RUN", "Scripts: continue from this earlier run, although it differs.")] = "",
-    hang_limit: Annotated[float, _option("SECONDS", "Scripts: restart a process that hangs so long.", True)] = _HANG_S,
+    hang_limit: Annotated[
+        float, _option("SECONDS", "Scripts: restart a process that hangs this long.", "1800, in a loop")
+    ] = 0,
     module: Annotated[bool, typer.Option("-m", "--module", help="FILE is a module, as with python -m.")] = False,
     server_per_machine: Annotated[
         bool, typer.Option("--server-per-machine", help="Job files: divide the parameters over all machines.")
@@ -70,7 +71,7 @@ def launch(
 
     arguments, is_job_file = arguments or [], not module and file.endswith(".toml")
     group = None if server else find_group(os.environ)
-    of_scripts = {"--threads": threads > 1, "--continue-from": continue_from, "--hang-limit": hang_limit != _HANG_S}
+    of_scripts = {"--threads": threads > 1, "--continue-from": continue_from, "--hang-limit": hang_limit}
     of_job_files = {"--server-per-machine": server_per_machine, "--json": as_json}
     if is_job_file and arguments:
         raise RequestError(f"a job file takes no arguments, but {arguments[0]!r} follows it: options come before it")
@@ -125,7 +126,7 @@ def _count(processes: str) -> int:
     return int(processes)
 
 
-def _refuse(options: dict[str, object], why: str) -> None:
+def _refuse(options: Mapping[str, object], why: str) -> None:
     for option, is_given in options.items():
         if is_given:
             raise RequestError(f"{option} {why}")

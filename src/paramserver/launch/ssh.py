@@ -100,7 +100,11 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
         raise RequestError("--hosts needs the program ssh, which is not on the PATH: install OpenSSH")
     hosts: list[Host] = []
     supervisor = Supervisor(logs / "supervisor.log", restarts)
-    setup = {"version": version("paramserver"), "key": leader.key, "addresses": leader.listen_for_ranks()}
+    setup: dict[str, object] = {
+        "version": version("paramserver"),
+        "key": leader.key,
+        "addresses": leader.listen_for_ranks(),
+    }
     setup |= {"base": str(base), "processes": processes, "restarts": restarts}
 
     def stop() -> None:

@@ -143,16 +143,13 @@ def test_a_grad_scaler_skips_a_step_in_which_one_part_overflows() -> None:
     assert 0 < (weights[2] - weights[1]).abs().max() < 1
 
 
-def test_frozen_parameters_are_not_saved_and_a_damaged_state_is_refused(tmp_path: Any) -> None:
+def test_frozen_parameters_are_not_saved_and_a_damaged_state_is_refused() -> None:
     model = nn.Sequential(nn.Linear(3, 100_000).requires_grad_(False), nn.Linear(1, 1))
     run = join(model, Variables(text="marker"))
-    with (tmp_path / "state").open("w+b") as file:
-        run.save(file)
-        assert file.tell() < 10_000
-        run.load(file)
-    (tmp_path / "state").write_bytes((tmp_path / "state").read_bytes().replace(b"marker", b"market"))
-    with (tmp_path / "state").open("rb") as file, pytest.raises(StateError, match="the saved state"):
-        run.load(file)
+    assert len(data := run.save()) < 10_000
+    run.load(data)
+    with pytest.raises(StateError, match="the saved state cannot be read"):
+        run.load(data[:-1])
 
 
 def test_data_with_its_own_generator_is_reported(caplog: pytest.LogCaptureFixture) -> None:
@@ -198,7 +195,7 @@ def test_mistakes_in_the_loop_are_named() -> None:
         join(model, {"best": 1})
     with pytest.raises(RequestError, match="in none of the modules"):
         join(nn.Linear(3, 1), optimizer)
-    with pytest.raises(RequestError, match="more than tensors"):
+    with pytest.raises(RequestError, match="holds a Stream"):
         join(model, Variables(function=Stream()))
     steps = join(model, optimizer).steps(LOADER)
     parts = iter(next(steps))

@@ -15,6 +15,9 @@ from tests.processes.cluster import subprocess_env
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
+# Each test starts PyTorch several times.
+pytestmark = pytest.mark.timeout(600)
+
 
 class Project:
     """A folder with the script, and the outcome of the last command in it."""

@@ -66,13 +66,16 @@ class Replica:
         self._server, self._loop, self._platform = server, loop, describe_platform(sample)
         self._identity = _identity() if job is None else Identity(new_name())
         self._session = ReplicaSession(self._identity, loop, self._platform)
-        self._own = job and OwnJob(server, job, self._identity.name, lambda error: self._session.events.put(error))
+        self._own = None if job is None else OwnJob(server, job, self._identity.name, self._interrupt)
         loop.job_id = process.JOB_ID if self._own is None else self._own.job_id
         self._caller = pb.Caller(job_id=loop.job_id, process=self._identity.name, loop=loop.number)
         #: The shard that the loop computes, or the first one of the next round.
         self._assigned: Assigned | None = None
         self._checked_round = -1
         self._has_drifted = self._is_finished = False
+
+    def _interrupt(self, error: Exception) -> None:
+        self._session.events.put(error)
 
     def enter(self) -> Start:
         """See `Peers`.
