@@ -8,6 +8,7 @@ import gc
 import json
 import os
 import runpy
+import signal
 import socket
 import subprocess
 import sys
@@ -21,6 +22,8 @@ from typing import Any
 REQUEST_BYTES = 1 << 20
 #: From linux/prctl.h: this process adopts its orphaned descendants.
 _PR_SET_CHILD_SUBREAPER = 36
+#: From the same file: the signal that this process gets when its parent ends.
+_PR_SET_PDEATHSIG = 1
 
 
 def serve(connection: socket.socket) -> list[str]:
@@ -86,7 +89,12 @@ def fork_job_processes(arguments: list[str]) -> list[str]:
     if not os.fork():
         own.close()
         os.setsid()
-        return serve(theirs)
+        # A test may stop this process together with the worker, and then kill the worker.
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        try:
+            return serve(theirs)
+        except ConnectionError:
+            os._exit(0)
     theirs.close()
     assert own.recv(16)
     execute = subprocess.Popen._execute_child

@@ -113,20 +113,12 @@ def test_a_stuck_worker_is_replaced_and_the_result_is_unchanged(cluster: Cluster
     cluster.gate.hold(6)
     control.submit(tables)
     control.when(lambda status: status.version > 5)
-    hang = Path(cluster.folder / f"hang-{job_process(stuck)}")
-    hang.touch()
+    pid = job_process(stuck)
+    (cluster.folder / f"hang-{pid}").touch()
     cluster.gate.open()
-    # A busy machine may see it only after the other worker has made all steps.
-    control.when(
-        lambda status: (
-            {w.name: w.state for w in status.workers}["w0"] == "stuck"
-            and (holders(status) == {"w1"} or status.state == "done")
-        )
-    )
     assert control.finish().state == "done"
     assert control.bits() == expected
-    hang.unlink()
-    until(lambda: {w.name: w.state for w in control.status().workers}["w0"], "w0 to speak")
+    until(lambda: {w.name: w.pid for w in control.status().workers}.get("w0", pid) != pid, "a new process of w0")
 
 
 def rss_mb(pid: int) -> float:
