@@ -392,7 +392,9 @@ class ScriptWorld:
     def connect(self, join: pb.Join) -> Session:
         assert self.server is not None
         session = self.sessions[join.worker] = Session(join)
-        self.note(f"{join.worker} asks for loop {join.loop.number} at {join.loop.HasField('round') and join.loop.round}")
+        self.note(
+            f"{join.worker} asks for loop {join.loop.number} at {join.loop.HasField('round') and join.loop.round}"
+        )
         if not self.has_ended:
             self.server.welcome(session)
         return session

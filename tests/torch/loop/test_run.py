@@ -146,7 +146,8 @@ def test_a_grad_scaler_skips_a_step_in_which_one_part_overflows() -> None:
 def test_frozen_parameters_are_not_saved_and_a_damaged_state_is_refused() -> None:
     model = nn.Sequential(nn.Linear(3, 100_000).requires_grad_(False), nn.Linear(1, 1))
     run = join(model, Variables(text="marker"))
-    assert len(data := run.save()) < 10_000
+    data = run.save()
+    assert len(data) < 10_000
     run.load(data)
     with pytest.raises(StateError, match="the saved state cannot be read"):
         run.load(data[:-1])

@@ -28,7 +28,7 @@ class Interruption:
         self.number = 0
         is_main = threading.current_thread() is threading.main_thread()
         self._handled = [each for each, default in _DEFAULTS.items() if is_main and signal.getsignal(each) is default]
-        self._timer = threading.Timer(PATIENCE_S, lambda: signal.raise_signal(self.number))
+        self._timer = threading.Timer(PATIENCE_S, lambda: os.kill(self._pid, self.number))
         self._timer.daemon = True
         for number in self._handled:
             signal.signal(number, self._hold)
