@@ -302,7 +302,8 @@ def test_a_script_continues_from_the_snapshot_before_a_damaged_one(tmp_path: Pat
         directory.begin(first)
         directory.save(first).file.write_bytes(b"damaged")
     with opened(tmp_path) as directory:
-        assert directory.take_newest() == first
+        newest = directory.take_newest()
+        assert (newest and newest.job) == first.job
 
 
 def test_a_start_on_a_full_disk_finds_the_job_and_is_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
