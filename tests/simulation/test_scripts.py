@@ -15,7 +15,12 @@ _CONTROLLER = "server.controller.script_controller:ScriptController."
 MUTATIONS = (
     Mutation("admit a process with an old state", _LOOPS + "_admit", "saved_round == loop.round", "True"),
     Mutation("admit more processes than shards", _CONTROLLER + "_start", "loop.shards,", "loop.shards + 1,"),
-    Mutation("ignore the round of a process after a restart", _LOOPS + "_admit", "max(request.round, saved_round)", "saved_round"),
+    Mutation(
+        "ignore the round of a process after a restart",
+        _LOOPS + "_admit",
+        "max(request.round, saved_round)",
+        "saved_round",
+    ),
     Mutation("tell every process that it is the main one", _PROCESSES + "tell", "return name == self.main", "return 1"),
     Mutation("let a replaced main process run", _PROCESSES + "replace_main", "if self.main and why:", "if False:"),
     Mutation("keep the main process of a lost machine", _PROCESSES + "report", "< SILENT_S", "< math.inf"),

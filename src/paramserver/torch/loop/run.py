@@ -14,10 +14,10 @@ from typing import Any, NoReturn
 import torch
 from torch.utils.data import DataLoader
 
+from paramserver.system.signals import Interruption
 from paramserver.torch.loop.batches import Batches, check_loader
 from paramserver.torch.loop.digest import digest
 from paramserver.torch.loop.identity import DATA, EPOCHS, hashed
-from paramserver.torch.loop.interruption import Interruption
 from paramserver.torch.loop.objects import Objects
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import Alone, FellBehind, Peers
