@@ -129,7 +129,7 @@ def _follow(client: Client, job: Job, job_id: str, after: int) -> pb.ReadOutputR
             _show(piece)
         if reply.job.state == pb.JOB_STATE_WAITING and not has_waited:
             has_waited = True
-            log.warning("job %s waits for its turn: %s", reply.job.name, printable(reply.job.reason))
+            log.warning("job %s waits for its turn: %s", reply.job.name, client.status(job_id).reason)
         if not reply.output:
             if to_word(pb.JobState, reply.job.state) in ENDED:
                 return reply
