@@ -633,6 +633,8 @@ class Job(Section):
         except tomllib.TOMLDecodeError as error:
             hint = "" if path.suffix == ".toml" else ". A job file is expected, which names the data in data.source"
             raise JobError(f"{path}: not valid TOML: {error}{hint}") from None
+        if "script" in sections:
+            raise JobError(f"{path}: a job file cannot name a script: run it with `paramserver launch SCRIPT`")
         return cls.from_dict(sections, origin=str(path)).in_folder(path.parent)
 
     @classmethod
