@@ -49,8 +49,8 @@ def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = Fal
 def job_of(file: str, **settings: object) -> Job:
     """Return the job of a script without looking at its file."""
     # The script chooses its shards, and how many steps it takes. A process without shards would miss the sums.
-    train, server = {"steps": MAX_STEPS, "reduce": "sum"}, {"balance": "processes"}
-    server |= {"absent_s": 60} if settings.get("is_running") else {}
+    train = {"steps": MAX_STEPS, "reduce": "sum"}
+    server = {"balance": "processes", **({"absent_s": 60} if settings.get("is_running") else {})}
     sections = {"task": {"use": file}, "data": {"source": file, "shards": 1}, "script": settings}
     return Job.from_dict({**sections, "train": train, "server": server}).with_all_set()
 
@@ -129,7 +129,7 @@ def _follow(client: Client, job: Job, job_id: str, after: int) -> pb.ReadOutputR
             _show(piece)
         if reply.job.state == pb.JOB_STATE_WAITING and not has_waited:
             has_waited = True
-            log.warning("job %s waits for its turn: %s", reply.job.name, printable(reply.job.reason))
+            log.warning("job %s waits for its turn: %s", reply.job.name, client.status(job_id).reason)
         if not reply.output:
             if to_word(pb.JobState, reply.job.state) in ENDED:
                 return reply
