@@ -245,10 +245,12 @@ class Path(PurePosixPath):
         return str(self) in self.disk.content.directories and self.exists()
 
     def iterdir(self) -> Iterator[Self]:
+        if not self.exists():
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
         return iter([self / name for name in self.disk.content.directories[str(self)]])
 
     def glob(self, pattern: str) -> Iterator[Self]:
-        return (path for path in self.iterdir() if path.match(pattern))
+        return (path for path in (self.iterdir() if self.exists() else ()) if path.match(pattern))
 
     def open(self, mode: str = "r", buffering: int = -1) -> File:  # noqa: ARG002 (pathlib's)
         return self.disk.open(str(self), write="w" in mode)
