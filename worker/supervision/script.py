@@ -59,8 +59,12 @@ class ScriptProcess(Piped):
         rank = os.environ.get("LOCAL_RANK", "0") if setting.processes == 1 else str(self._number)
         own = {"PARAMSERVER_SERVER": setting.server, "PARAMSERVER_JOB": self._job_id, "PARAMSERVER_PROCESS": self.id}
         own |= {"LOCAL_RANK": rank, **dict.fromkeys(ONE_THREAD, str(script.threads)), **setting.environment}
-        target = ("-m", script.module) if script.module else ("--", self._job.task.use)
-        options = self._options({"PYTHONHASHSEED": "0"} | child_environment(own), self._folder)
+        folder, file = self._folder, self._job.task.use
+        if not (setting.access.is_restricted or script.module) and folder == setting.access.base != Path.cwd():
+            # The user's own copy runs where the command was given, as with `python ../train.py`.
+            folder, file = Path.cwd(), str(folder / file)
+        target = ("-m", script.module) if script.module else ("--", file)
+        options = self._options({"PYTHONHASHSEED": "0"} | child_environment(own), folder)
         return start_command([sys.executable, *target, *script.arguments], **options)
 
     def report(self, main: str, shows_end: bool) -> pb.ProcessReport:
