@@ -48,7 +48,8 @@ async def work_until_signalled(locate: Locate, worker_session: WorkerSession, pa
     """Run `work` until a signal ends the process, see `signals`."""
     working = asyncio.current_task()
     assert working is not None
-    on_end(working.cancel)
+    # A second cancellation would interrupt the message that returns the leases.
+    on_end(lambda: working.cancelling() or working.cancel())
     with single_threaded_blas():
         await work(locate, worker_session, patience_s)
 

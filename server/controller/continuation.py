@@ -39,7 +39,7 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     """
     state, parameters = snapshot.engine, snapshot.parameters
     train = None if snapshot.train is None else _policy_for(job, snapshot.train, snapshot.job)
-    if (job, train) != (snapshot.job, snapshot.train):
+    if (job, job.project, train) != (snapshot.job, snapshot.job.project, snapshot.train):
         _check_length(snapshot, job)
         snapshot = replace(snapshot, job=job, train=train)
     if state is None:

@@ -30,6 +30,7 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
         status = alice.status()
     assert re.match("alice@.", status.submitted_by)
     assert re.match("stopped by bob@.", status.reason)
+    until(lambda: cluster.logs().count("worker w0 joined") == 2, "the process for the next job")
     worker.send_signal(signal.SIGTERM)
     worker.wait(DEADLINE_S)
     until(lambda: " left: it was stopped" in cluster.logs(), "the end of the worker")

@@ -178,8 +178,8 @@ def test_only_the_owner_writes_files_and_workers_read_only_those_of_the_running_
         client.submit(job, "waiting")
     with client_of("bob") as client:
         with pytest.raises(NotAllowed, match="belongs to the key alice"):
-            client._send_files(job, "waiting", client._retry())
-        client._send_files(job, "future", client._retry())
+            client.send_files(job, "waiting")
+        client.send_files(job, "future")
     with client_of("alice") as client:
         client.sends_files = False
         client.submit(job, "future")

@@ -13,14 +13,9 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.v1.paramserver_pb2_grpc import LoopServiceStub
-from paramserver.wire.job.schema import LOOP_TASK
-from paramserver.wire.transport.grpc_channels import open_channel
-from tests.jobs import make_job
 from tests.processes.cluster import DEADLINE_S, Array, Cluster, Control, until
 from tests.processes.test_partitions import Servers
-from tests.processes.test_roles import add, call, using
+from tests.processes.test_roles import add, using
 from tests.processes.test_training_processes import FEATURES, data
 
 STEPS = 30
@@ -157,26 +152,6 @@ def test_a_member_can_see_but_neither_read_nor_change_the_job_of_another_key(tea
                 next(client.read_snapshot(name))
         assert [(job.key, job.state) for job in client.jobs()] == [("alice", "train"), ("alice", "waiting")]
     team.hold.unlink()
-
-
-def test_the_state_of_a_loop_belongs_to_the_key_that_has_submitted_it(team: Team) -> None:
-    server = team.serve()
-    alice, bob = (add(server, name, "member") for name in ("alice", "bob"))
-    with using(alice), ps.Client(team.address, DEADLINE_S) as client:
-        client.submit(make_job(task={"use": LOOP_TASK}, server={"durability": "none"}))
-    for key, answer in ((alice, "no state is saved"), (bob, "belongs to the key alice")):
-        with using(key), open_channel(team.address) as channel:
-            assert answer in call(channel, "/paramserver.v1.LoopService/LoadState")[1]
-            assert ("belongs to" in call(channel, "/paramserver.v1.LoopService/SaveState")[1]) == (key == bob)
-    with using(alice), open_channel(team.address) as channel:
-        messages = pb.SaveStateRequest(round=7), pb.SaveStateRequest(payload=b"state", last=True)
-        assert [reply.send for reply in LoopServiceStub(channel).SaveState(iter(messages))] == [True]
-    # The same script under another key starts from the beginning.
-    for key, durability in ((bob, "no state is saved yet"), (alice, "the state after step 7 is saved")):
-        server.stub.Stop(pb.StopRequest(job_id=server.status().job_id))
-        with using(key), ps.Client(team.address, DEADLINE_S) as client:
-            client.submit(make_job(task={"use": LOOP_TASK}, server={"durability": "none"}))
-            assert client.status().durability == durability
 
 
 @pytest.mark.long

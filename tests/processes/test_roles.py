@@ -7,9 +7,9 @@ import os
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import grpc
 import pytest
@@ -17,15 +17,21 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from paramserver import Client, LocalCluster
+from paramserver.client.script import job_of
 from paramserver.server.rpc.permissions import PERMISSIONS, check_role
-from paramserver.torch.loop.replica.replica import Replica, loop_job
+from paramserver.torch.loop.replica.replica import Replica
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub, LoopServiceStub
+from paramserver.v1.paramserver_pb2_grpc import (
+    KeyServiceStub,
+    ScriptServiceStub,
+    TrainingServiceStub,
+    WorkerServiceStub,
+)
 from paramserver.wire.errors import NotAllowed, RequestError
 from paramserver.wire.security import certificates, keys
 from paramserver.wire.security.certificates import FOREVER, TLS_NAME, Certificate
 from paramserver.wire.security.named_keys import ROLES, new_named_key, read_named_key
-from paramserver.wire.tensors.layout import Layout
+from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.processes.test_authentication import MARKED
@@ -130,10 +136,10 @@ def test_every_rpc_allows_exactly_the_roles_in_the_documented_table(cluster: Clu
     servers = start_servers(cluster, 2)
     all_keys = {role: add(servers[0], f"a-{role}", role) for role in ROLES}
     until(lambda: status_with(all_keys["admin"], servers[1].address)[0] is grpc.StatusCode.OK, "the follower's list")
-    for server, missing in zip(servers, ("PartitionService", "LoopService"), strict=True):
+    for server, missing in zip(servers, ("PartitionService", "(Script|Worker|File)Service"), strict=True):
         for role, key in (all_keys | {"server's key": keys.encoded_key()}).items():
             with using(key), open_channel(server.address) as channel:
-                for method in (each for each in METHODS if missing not in each):
+                for method in (each for each in METHODS if not re.search(missing, each)):
                     code, details = call(channel, method)
                     assert code.name in ("OK", "NOT_FOUND", "INVALID_ARGUMENT", "FAILED_PRECONDITION", DENIED.name)
                     if method == UNLISTED:
@@ -216,36 +222,53 @@ def test_revoking_a_key_aborts_its_running_pull(cluster: Cluster) -> None:
 
 
 class _State:
+    @property
+    def origin(self) -> dict[str, str]:
+        return {}
+
     def digest(self) -> bytes:
         return b"digest"
 
-    def save(self, file: BinaryIO) -> None:
-        file.write(b"state of alice")
+    def save(self) -> bytes:
+        return b"state of alice"
 
-    def load(self, _file: BinaryIO) -> None:
+    def load(self, _data: bytes) -> None:
         raise AssertionError("no other state exists")
 
 
-def test_a_member_runs_a_loop_that_another_member_can_neither_join_nor_read(cluster: Cluster) -> None:
+def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
     alice, bob = add(control, "alice", "member"), add(control, "bob", "member")
-    layout = Layout([("w", (3,))], "float32")
-    loop = loop_job({"script": "train.py"}, layout, shards=1, save_every_s=60.0)
-    with ExitStack() as stack:
-        with using(alice):
-            stack.callback((own := Replica(control.address, loop, layout, None)).leave)
-            own.enter()
-            own.checkpoint(_State(), is_last=True)
-            stub = LoopServiceStub(stack.enter_context(open_channel(control.address)))  # type: ignore[no-untyped-call]
-            assert [reply.payload for reply in stub.LoadState(pb.LoadStateRequest())] == [b"state of alice"]
+    loop = pb.Loop(tensors=[pb.Tensor(name="w", shape=[3])], dtype="float32", shards=1, codec="full", save_every_s=60)
+
+    @contextmanager
+    def replica(key: str) -> Iterator[Replica]:
+        with using(key):
+            own = Replica(control.address, loop, None, job_of("train.py", is_running=True))
+            try:
+                yield own
+            finally:
+                own.leave()
+
+    with replica(alice) as own:
+        assert own.enter().state is None
+        own.checkpoint(_State(), is_urgent=True)
         with using(bob), open_channel(control.address) as channel:
-            for method in ("SaveState", "LoadState"):
-                code, details = call(channel, f"/paramserver.v1.LoopService/{method}")
-                assert code is DENIED
-                assert "belongs to the key alice, and yours is bob" in details
-            stack.callback((other := Replica(control.address, loop, layout, None)).leave)
-            with pytest.raises(NotAllowed, match="belongs to the key alice"):
-                other.enter()
+            states: Any = ScriptServiceStub(channel)  # type: ignore[no-untyped-call]
+            with pytest.raises(grpc.RpcError, match="takes no part"):
+                next(states.LoadState(pb.LoadStateRequest(caller=own._caller)))
+            with pytest.raises(grpc.RpcError, match="takes no part"):
+                next(states.SaveState(iter([pb.SaveStateRequest(caller=own._caller, is_last=True)])))
+            join = pb.TrainRequest(join=pb.Join(protocol=PROTOCOL, worker="other", loop=loop))
+            with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
+                next(TrainingServiceStub(channel).Train(iter([join])))  # type: ignore[no-untyped-call]
+            reports: Any = WorkerServiceStub(channel)  # type: ignore[no-untyped-call]
+            assert not reports.Report(pb.ReportRequest(worker="other")).job_id
+        own.finish(_State())
+    for key, state in ((bob, None), (alice, b"state of alice")):
+        with replica(key) as own:
+            assert own.enter().state == state
+            own.finish(_State())
 
 
 def test_a_wrong_role_is_not_retried_and_is_logged_once(cluster: Cluster) -> None:

@@ -38,7 +38,7 @@ def launch(
     processes: Annotated[
         str, _option("N|auto", "Processes on each machine. auto: one for each GPU, or else for each core.", "auto")
     ] = "",
-    hosts: Annotated[str, _option("A,B,…", "Compute on these machines, over ssh. localhost is this one.")] = "",
+    hosts: Annotated[str, _option("A,B,C", "Compute on these machines, over ssh. localhost is this one.")] = "",
     server: Annotated[
         str, _option("ADDR", "Use this running server and its workers. With --processes, this machine computes too.")
     ] = "",
@@ -59,7 +59,7 @@ def launch(
     as_json: Annotated[bool, typer.Option("--json", help="Job files: print the result as JSON.")] = False,
     insecure: Annotated[bool, typer.Option("--insecure", help="Turn off encryption and the key.")] = False,
 ) -> None:
-    """Run a script or a job file on this machine, on several, or on a running server.
+    """Run a script or a job file, here or on other machines.
 
     Options come before the file. Under srun, mpirun, torchrun or Kubernetes, all their processes train together.
     Processes that are killed are restarted. After an interruption, the same command continues.

@@ -130,7 +130,7 @@ def logs(
     show_all: Annotated[bool, typer.Option("--all", help="Show all processes of a script, with their names.")] = False,
     timeout: Timeout = TIMEOUT_S,
 ) -> None:
-    """Show what the code of a job has printed so far, with its tracebacks."""
+    """Show the output and the tracebacks of a job."""
     with client_of(job, server, timeout) as client:
         reply = client.output(all=show_all)
         pieces, newest = list(reply.output), reply.newest
@@ -157,7 +157,7 @@ def export(
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
-    """Write a job's parameters to a file, or the files that a script has written to a folder.
+    """Write a job's parameters, or a script's files, to disk.
 
     The parameters are the latest ones or, with data.validation, those with the best validation score.
     The parameters of a built-in linear model apply to the data as it is. If another model was trained on standardised

@@ -36,7 +36,7 @@ MAX_RESTARTS = 20
 LONG_LIFE_S = 600.0
 
 FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 1.0
+LONGEST_PAUSE_S = 0.5
 
 
 def child_environment(added: Mapping[str, str]) -> dict[str, str]:

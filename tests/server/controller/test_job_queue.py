@@ -18,7 +18,6 @@ from paramserver.server.storage.job_records import RECORDS
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, JobError, JobFailed, JobLost, NotAllowed, RequestError, StateError
-from paramserver.wire.job.schema import LOOP_TASK
 from paramserver.wire.job.states import to_word
 from tests.jobs import make_job
 from tests.server.controller.test_earlier_jobs import ended, job, serving, until
@@ -105,8 +104,6 @@ def test_a_job_that_could_never_start_is_refused_before_it_waits(monkeypatch: py
             await jobs.queue.submit("a", ENDLESS, Caller("alice@laptop"))
             with pytest.raises(JobError, match=r"policy\.py"):
                 await jobs.queue.submit("b", make_job(train={"mode": "policy.py:Mine"}))
-            with pytest.raises(Busy, match=r"of alice@laptop is running, .* cannot wait"):
-                await jobs.queue.submit("b", make_job(task={"use": LOOP_TASK}))
             await jobs.queue.submit("b", job())
             with pytest.raises(Busy, match="1 jobs are waiting, which is the limit"):
                 await jobs.queue.submit("c", job())

@@ -99,7 +99,7 @@ def test_changed_layers_frozen_weights_losses_or_examples_make_a_different_job(t
         (module(), torch.nn.L1Loss(), DATA, "model"),
         (module(), torch.nn.MSELoss(), (X, -DATA[1]), "data"),
     ):
-        with pytest.raises(ps.RequestError, match=f"another job: the {key} has other"):
+        with pytest.raises(ps.RequestError, match=f"another job: the {key} has changed"):
             ps.train(net, data, loss=loss, epochs=1, workers=0, run=tmp_path)
 
 

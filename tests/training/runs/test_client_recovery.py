@@ -37,6 +37,11 @@ def unavailable(_: Any, context: grpc.ServicerContext) -> Any:
     context.abort(grpc.StatusCode.UNAVAILABLE, "gone")
 
 
+def send_parameters(request: Any, _: grpc.ServicerContext) -> Iterator[pb.PullResponse]:
+    layout = pb.Layout(tensors=[pb.Tensor(name="w", shape=[1]), pb.Tensor(name="b")])
+    yield pb.PullResponse(job_id=request.job_id, layout=layout, dtype="float32", version=STEPS, payload=bytes(8))
+
+
 def has_no_parameters(_: Any, context: grpc.ServicerContext) -> Any:
     context.abort(grpc.StatusCode.NOT_FOUND, "the parameters are not initialised yet")
 
@@ -49,6 +54,9 @@ def watch_reply(state: str, job_id: str = "", steps: int = 0) -> Any:
             job_id=job_id or request.job_id, state=to_enum(pb.JobState, state), clock=[steps], total_steps=STEPS
         )
         status.submitted_by = "alice@vm"
+        if state == "done":
+            status.job_json = make_job().to_json()
+            status.stats.CopyFrom(pb.DatasetStats(rows=10, features=1))
         yield pb.WatchResponse(status=status, points=[pb.Point(step=step + 1, loss=0.5) for step in range(steps)])
 
     return watch
@@ -71,7 +79,7 @@ def test_a_long_outage_says_how_to_resume_and_the_run_resumes(
         train(job, server=address, run=run)
     assert json.loads((run / "result.json").read_text())["status"] == "interrupted"
     monkeypatch.undo()
-    service.script.update(Resume=[resume_job], Watch=[watch_reply("done", steps=STEPS)], Pull=[has_no_parameters])
+    service.script.update(Resume=[resume_job], Watch=[watch_reply("done", steps=STEPS)], Pull=[send_parameters])
     assert train(job, server=address, run=run).steps == STEPS
     assert count_requests(service, pb.SubmitRequest) == 1
 
@@ -79,7 +87,7 @@ def test_a_long_outage_says_how_to_resume_and_the_run_resumes(
 def test_a_full_disk_neither_stops_the_job_nor_loses_its_result(control: tuple[Any, str], tmp_path: Path) -> None:
     service, address = control
     run, job = tmp_path / "run", make_job()
-    service.script.update(Submit=[accept_job], Watch=[watch_reply("done", steps=STEPS)], Pull=[has_no_parameters])
+    service.script.update(Submit=[accept_job], Watch=[watch_reply("done", steps=STEPS)], Pull=[send_parameters])
     with full(2500), pytest.raises(RequestError) as caught:
         train(job, server=address, run=run)
     assert str(caught.value).startswith("the job is done, but its results cannot be written: ")
