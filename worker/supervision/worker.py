@@ -179,7 +179,7 @@ class Worker(AbstractContextManager["Worker"]):
         return job_id == self._options.job_id and (bool(self._known[0]) or now > self._named_at + RESUBMIT_S)
 
     def _begin(self, response: pb.ReportResponse) -> None:
-        is_script = self._own_job.is_script if self._own_job else bool(json.loads(response.job_json).get("script"))
+        is_script = self._own_job.is_script if self._own_job else "script" in json.loads(response.job_json)
         if is_script and self._job_process is not None and self._job_process.job_id:
             # The process of the last job has to end first.
             return
