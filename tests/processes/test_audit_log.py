@@ -34,9 +34,9 @@ def test_the_log_names_who_submitted_changed_and_stopped_a_job(
     worker.send_signal(signal.SIGTERM)
     worker.wait(DEADLINE_S)
     until(lambda: " left: it was stopped" in cluster.logs(), "the end of the worker")
+    assert len(re.findall(r"worker w0 joined from 127\.0\.0\.1:\d+ \(host .+, process \d+.*\)\n", cluster.logs())) == 2
     named = rf"job linear_regression \({job_id}\)"
     for line in (
-        r"worker w0 joined from 127\.0\.0\.1:\d+ \(host .+, process \d+.*\)",
         rf"{named} was submitted by alice@.+, 127\.0\.0\.1:\d+, key admin",
         rf"{named} has started",
         rf"{named} was set to mode = async by bob@.+, 127\.0\.0\.1:\d+, key admin",

@@ -50,13 +50,13 @@ def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path:
             until(lambda: len(waiting(15)) == 2, "step 15")
             # Not deleted, because the launcher would create it again meanwhile.
             (tmp_path / "runs").rename(tmp_path / "lost")
-            until(lambda: "server was killed" in errors.read_text(encoding="utf-8"), "the loss to be noticed")
+            until(lambda: "has lost the job" in errors.read_text(encoding="utf-8"), "the loss to be noticed")
             (tmp_path / "go-15").touch()
             # One process may find the new server first. The other one then restarts its script.
             until(lambda: waiting(18) and "part 18" in output.read_text(encoding="utf-8"), "step 18", 100)
             status = client.status()
             assert (View(status).model, summary(status)["step"], summary(status)["steps"]) == ("points.py", 19, None)
-            assert status.durability.endswith(" is saved")
+            until(lambda: client.status().durability.endswith(" is saved"), "a saved state")
             with pytest.raises(RequestError, match="has no parameters"):
                 client.pull()
         (tmp_path / "go-18").touch()

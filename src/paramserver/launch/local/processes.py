@@ -58,7 +58,8 @@ class ServerProcess(LocalProcess):
         if base is not None:
             arguments += "--base", str(base), "--unrestricted"
         if is_for_one_job:
-            arguments.append("--one-job")
+            # Each edit of a script is another job, whose states may be large.
+            arguments += "--one-job", "--keep-jobs", "5"
         module = "paramserver.server" if base is None else "paramserver.launch.local.server"
         super().__init__(name, logs, module, *arguments, key=key)
 
