@@ -20,9 +20,11 @@ from paramserver.torch.loop.vector import GradientVector
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import Server
 
-#: The last run of this process that had a server, and the number of such runs. Earlier ones may free their memory.
+#: The last run of this process, if a worker has started it. Earlier ones may free their memory.
 _last: list[Run] = []
-_count = 0
+
+#: The connections of all its runs.
+_replicas: list[Replica] = []
 
 
 def join(
@@ -83,7 +85,7 @@ def join(
     if local is None:
         ask_for_determinism(device)
     peers: Peers = Alone(vector.layout, shards)
-    number = _count if process.JOB_ID else None
+    number = len(_replicas) if process.JOB_ID else None
     if server := _find_server(server):
         loop = pb.Loop(number=number, shards=shards, codec=local.codec if local else "full")
         loop.tensors.extend(vector.layout.to_proto())
@@ -93,6 +95,7 @@ def join(
         loop.identity.update(identity.of_objects(tracked) | ({"the name": name} if name else identity.of_script()))
         loop.identity.update({"shards": str(shards), "local_steps": str(local or 1)})
         peers = _replica(server, loop, name, sample(device))
+        _replicas.append(peers)
     if isinstance(vector, OuterStep):
         run: Run = LocalRun(tracked, vector, peers, shards, number)
     else:
@@ -112,8 +115,8 @@ def _find_server(given: Server | None) -> Server:
 
 
 def _replica(server: Server, loop: pb.Loop, name: str, arithmetic: Any) -> Replica:
-    global _count
-    number, _count = _count, _count + 1
+    # In a notebook, the call after an interrupted loop continues that loop.
+    number = sum(bool(process.JOB_ID) or each.is_finished for each in _replicas)
     if not process.JOB_ID:
         script = (process.script_file() or process.STARTED_IN / "notebook").name
         # Each loop is a job here, so its place in the program and its files go into the id.

@@ -72,7 +72,7 @@ class Replica:
         #: The shard that the loop computes, or the first one of the next round.
         self._assigned: Assigned | None = None
         self._checked_round = -1
-        self._has_drifted = self._is_finished = False
+        self._has_drifted = self.is_finished = False
 
     def _interrupt(self, error: Exception) -> None:
         self._session.events.put(error)
@@ -87,7 +87,7 @@ class Replica:
         admission = self._connect()
         if admission.notice:
             log.warning("%s", admission.notice)
-        self._is_finished, self._session.round = admission.is_finished, admission.round
+        self.is_finished, self._session.round = admission.is_finished, admission.round
         state = self._download() if admission.loads else None
         return Start(state, admission.is_finished, admission.is_earlier, admission.takes_over)
 
@@ -160,16 +160,16 @@ class Replica:
 
     def finish(self, state: State) -> None:
         """See `Peers`."""
-        while not self._is_finished:
+        while not self.is_finished:
             try:
-                self.is_main, self._is_finished = self._offer(state, is_last=True).is_main, True
+                self.is_main, self.is_finished = self._offer(state, is_last=True).is_main, True
             except (Unreachable, NotReady):
                 # A restarted server has to hear of this process first.
                 self._session.stop()
                 round, self._session = self._session.round, ReplicaSession(self._identity, self._loop, self._platform)
                 self._session.round = round
                 if (admission := self._connect()).is_finished:
-                    self._is_finished = True
+                    self.is_finished = True
                     state.load(self._download())
                 elif admission.round != round:
                     raise FellBehind(f"the others are in round {admission.round}") from None
@@ -224,7 +224,9 @@ class Replica:
     def leave(self) -> None:
         """See `Peers`."""
         self._session.stop()
+        # The session of the loop holds its vectors.
+        self._session = ReplicaSession(self._identity, self._loop, self._platform)
         self._assigned, own, self._own = None, self._own, None
         if own is not None:
             # Other processes may be able to continue, so this is no failure of the script.
-            own.close(0 if self._is_finished else -15)
+            own.close(0 if self.is_finished else -15)
