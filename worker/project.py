@@ -118,7 +118,10 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
         why = f": code, hidden files and more than {MOST_BYTES // 10**6} MB are not returned"
         try:
             if sent:
-                _call(server, lambda service: service.WriteResults(pieces(job_id, pack(folder, sent))))
+                _call(
+                    server,
+                    lambda service: service.WriteResults(pieces(pb.WriteResultsRequest, job_id, pack(folder, sent))),
+                )
         except Unreachable:
             raise
         except (ParamserverError, OSError) as error:

@@ -360,7 +360,9 @@ class Client(AbstractContextManager["Client"]):
         if job.archive:
             try:
                 limit_unsent(port_of(self.address))
-                self._retry(absent_s).call(lambda _: self._files.WriteProject(pieces(job_id, job.archive)))
+                self._retry(absent_s).call(
+                    lambda _: self._files.WriteProject(pieces(pb.WriteProjectRequest, job_id, job.archive))
+                )
             except NotSaved as error:
                 if job.is_script:
                     raise

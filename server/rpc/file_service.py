@@ -45,8 +45,8 @@ class FileService(rpc.FileServiceServicer):
         self._uploading = asyncio.Semaphore(4)
 
     async def WriteProject(
-        self, requests: AsyncIterator[pb.WriteFilesRequest], context: Context
-    ) -> pb.WriteFilesResponse:
+        self, requests: AsyncIterator[pb.WriteProjectRequest], context: Context
+    ) -> pb.WriteProjectResponse:
         """Keep the files of a job. A job that is waiting or running keeps those that it has."""
         async with AbortOnError(context), self._uploading:
             job_id, data = await _receive(requests, context)
@@ -54,18 +54,18 @@ class FileService(rpc.FileServiceServicer):
                 check_owner(context, record.name, record.key)
             is_frozen = self._is_running(job_id) or self._jobs.job_list.is_waiting(job_id)
             await self._write(self._name(job_id, context, "project"), data, replace=not is_frozen)
-        return pb.WriteFilesResponse()
+        return pb.WriteProjectResponse()
 
     async def WriteResults(
-        self, requests: AsyncIterator[pb.WriteFilesRequest], context: Context
-    ) -> pb.WriteFilesResponse:
+        self, requests: AsyncIterator[pb.WriteResultsRequest], context: Context
+    ) -> pb.WriteResultsResponse:
         """Keep the files that the running job has written."""
         async with AbortOnError(context), self._uploading:
             job_id, data = await _receive(requests, context)
             if not self._is_running(job_id):
                 raise NotAllowed(f"job {job_id} is not running, so it cannot return files")
             await self._write(self._name(job_id, context, "returned"), data, replace=True)
-        return pb.WriteFilesResponse()
+        return pb.WriteResultsResponse()
 
     async def ReadFiles(self, request: pb.ReadFilesRequest, context: Context) -> AsyncIterator[pb.ReadFilesResponse]:
         """Stream an archive to the job's owner, or to a worker while the job is running."""
@@ -129,7 +129,9 @@ def _save(file: Path, data: bytes, replace: bool, kept: set[str]) -> None:
     disk.sync_folder(file.parent)
 
 
-async def _receive(requests: AsyncIterator[pb.WriteFilesRequest], context: Context) -> tuple[str, bytes]:
+async def _receive(
+    requests: AsyncIterator[pb.WriteProjectRequest | pb.WriteResultsRequest], context: Context
+) -> tuple[str, bytes]:
     messages, meter, data = aiter(requests), meter_of(context), bytearray()
     while (message := await next_message(messages, meter)) is not None:
         data += message.payload

@@ -1058,7 +1058,7 @@ class SubmitResponse(_message.Message):
     job_id: str
     def __init__(self, job_id: _Optional[str] = ...) -> None: ...
 
-class WriteFilesRequest(_message.Message):
+class WriteProjectRequest(_message.Message):
     __slots__ = ("job_id", "last", "payload")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
@@ -1068,7 +1068,21 @@ class WriteFilesRequest(_message.Message):
     payload: bytes
     def __init__(self, job_id: _Optional[str] = ..., last: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
 
-class WriteFilesResponse(_message.Message):
+class WriteProjectResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class WriteResultsRequest(_message.Message):
+    __slots__ = ("job_id", "last", "payload")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    last: bool
+    payload: bytes
+    def __init__(self, job_id: _Optional[str] = ..., last: bool = ..., payload: _Optional[bytes] = ...) -> None: ...
+
+class WriteResultsResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 

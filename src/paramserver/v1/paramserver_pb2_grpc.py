@@ -946,13 +946,13 @@ class FileServiceStub(object):
         """
         self.WriteProject = channel.stream_unary(
                 '/paramserver.v1.FileService/WriteProject',
-                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.SerializeToString,
-                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.FromString,
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteProjectRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteProjectResponse.FromString,
                 _registered_method=True)
         self.WriteResults = channel.stream_unary(
                 '/paramserver.v1.FileService/WriteResults',
-                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.SerializeToString,
-                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.FromString,
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteResultsRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteResultsResponse.FromString,
                 _registered_method=True)
         self.ReadFiles = channel.unary_stream(
                 '/paramserver.v1.FileService/ReadFiles',
@@ -994,13 +994,13 @@ def add_FileServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'WriteProject': grpc.stream_unary_rpc_method_handler(
                     servicer.WriteProject,
-                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.FromString,
-                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.SerializeToString,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteProjectRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteProjectResponse.SerializeToString,
             ),
             'WriteResults': grpc.stream_unary_rpc_method_handler(
                     servicer.WriteResults,
-                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.FromString,
-                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.SerializeToString,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.WriteResultsRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.WriteResultsResponse.SerializeToString,
             ),
             'ReadFiles': grpc.unary_stream_rpc_method_handler(
                     servicer.ReadFiles,
@@ -1036,8 +1036,8 @@ class FileService(object):
             request_iterator,
             target,
             '/paramserver.v1.FileService/WriteProject',
-            paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.SerializeToString,
-            paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.FromString,
+            paramserver_dot_v1_dot_paramserver__pb2.WriteProjectRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.WriteProjectResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1063,8 +1063,8 @@ class FileService(object):
             request_iterator,
             target,
             '/paramserver.v1.FileService/WriteResults',
-            paramserver_dot_v1_dot_paramserver__pb2.WriteFilesRequest.SerializeToString,
-            paramserver_dot_v1_dot_paramserver__pb2.WriteFilesResponse.FromString,
+            paramserver_dot_v1_dot_paramserver__pb2.WriteResultsRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.WriteResultsResponse.FromString,
             options,
             channel_credentials,
             insecure,

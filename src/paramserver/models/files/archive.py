@@ -105,11 +105,13 @@ def unpack(data: bytes) -> Archive:
         raise ProtocolError(f"the archive of the job's files is refused: {error}") from None
 
 
-def pieces(job_id: str, data: bytes) -> Iterator[pb.WriteFilesRequest]:
+def pieces(
+    kind: type[pb.WriteProjectRequest | pb.WriteResultsRequest], job_id: str, data: bytes
+) -> Iterator[pb.WriteProjectRequest | pb.WriteResultsRequest]:
     """Yield the messages that send an archive."""
     for start in range(0, len(data), _CHUNK_BYTES):
         end = start + _CHUNK_BYTES
-        yield pb.WriteFilesRequest(job_id=job_id, last=end >= len(data), payload=data[start:end])
+        yield kind(job_id=job_id, last=end >= len(data), payload=data[start:end])
 
 
 def joined(replies: Iterable[pb.ReadFilesResponse]) -> bytes:
