@@ -114,7 +114,7 @@ class View:
     @property
     def is_script(self) -> bool:
         """Whether the job is a script that calls `paramserver.torch.join`."""
-        return bool(json.loads(self.status.job_json or "{}").get("script"))
+        return self._job.get("script") is not None
 
     @property
     def mode(self) -> str:

@@ -119,7 +119,7 @@ def test_other_files_do_not_make_another_job(folder: Path) -> None:
     assert continued_snapshot(Snapshot.first("job", before), after).job.project == after.project
 
 
-@pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile"])
+@pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile", "compose.override.yml"])
 def test_a_worker_cannot_return_code(folder: Path, name: str) -> None:
     client: Any = SimpleNamespace(returned_files=lambda _: archive_of("best.pt", name))
     with pytest.raises(ProtocolError, match="could be run as code"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import stat
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping
@@ -18,7 +19,7 @@ from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 
 #: Endings of files that the user or their tools may run. A worker can never return such a file.
 _CODE = (".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml")
-_CODE_NAMES = ("makefile", "gnumakefile", "dockerfile", "docker-compose.yml", "compose.yaml", "requirements.txt")
+_CODE_NAMES = re.compile(r"(gnu)?makefile|dockerfile|(docker-)?compose(\.\w+)?\.ya?ml|requirements\.txt")
 
 _CHUNK_BYTES = 1 << 20
 
@@ -58,7 +59,7 @@ def can_travel(name: str) -> bool:
 def can_return(name: str) -> bool:
     """Return whether a worker may write a file of this name into the user's folder."""
     last = name.rpartition("/")[2].casefold()
-    return can_travel(name) and not last.endswith(_CODE) and last not in _CODE_NAMES
+    return can_travel(name) and not last.endswith(_CODE) and not _CODE_NAMES.fullmatch(last)
 
 
 def pack(folder: Path, names: Iterable[str], stayed: Mapping[str, str] | None = None) -> bytes:
