@@ -124,10 +124,7 @@ class View:
     @property
     def model(self) -> str:
         """The model of the job; empty without a job."""
-        if not self.is_script:
-            return printable(self.setting("task", "use", "").rpartition(":")[2])
-        options = self.setting("task", "options", {})
-        return printable(str(options.get("name") or options.get("script", "")).partition(" (")[0]) or "training loop"
+        return printable(self.setting("task", "use", "").rpartition(":")[2])
 
     @property
     def shards(self) -> int:

@@ -194,8 +194,11 @@ def test_in_async_the_processes_share_a_pull(control: Control) -> None:
         ),
     ],
 )
+@pytest.mark.timeout(300)
 def test_a_faulty_model_fails_the_job_and_the_next_job_runs(control: Control, model: str, reason: str) -> None:
     control.submit(job(task__use=f"models.py:{model}"))
+    # Each restart loads the libraries again.
+    until(lambda: control.status().reason, "the end of the job", deadline_s=10 * MAX_RESTARTS)
     status = control.finish_across_restarts()
     assert status.state == "failed"
     assert reason in status.reason

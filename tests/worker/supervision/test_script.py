@@ -182,7 +182,7 @@ def test_a_worker_in_a_program_runs_only_its_own_command_and_as_many_processes_a
     own = "j", job_of(stage.folder, arguments=["mine"])
     with Worker(stage.address, "a", Access.unrestricted(stage.folder), 6, is_automatic=True, job=own) as running:
         last = stage.started(3)
-        assert last["argv"] == ["train.py", "mine"]
+        assert (Path(last["argv"][0]).name, *last["argv"][1:]) == ("train.py", "mine")
         assert len(stage.requests[-1].processes) == 4
         stage.response.shards = 5
         stage.started(4)
