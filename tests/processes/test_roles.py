@@ -271,6 +271,25 @@ def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(clus
             own.finish(_State())
 
 
+@pytest.mark.long
+def test_a_members_script_runs_on_the_teams_worker_and_only_the_owner_gets_its_output(cluster: Cluster) -> None:
+    (control,) = start_servers(cluster, 1)
+    alice, bob, machine = add(control, "alice", "member"), add(control, "bob", "member"), add(control, "pc", "worker")
+    (project := cluster.folder / "project").mkdir()
+    (project / "helper.py").write_text("ANSWER = 42")
+    (project / "train.py").write_text("from helper import ANSWER\nprint('got', ANSWER)\nopen('answer', 'w').write('x')")
+    (cluster.folder / "empty").mkdir()
+    with using(machine):
+        cluster.start("worker", "--server", control.address, "--base", "empty", "--accept-code")
+    with using(alice):
+        status, output = cluster.run("cli", "launch", "--server", control.address, "--name", "a", "project/train.py")
+        assert (status, "got 42" in output, (cluster.folder / "answer").read_text()) == (0, True, "x"), output
+        assert cluster.run("cli", "logs", "--server", control.address, "a") == (0, "got 42\n")
+    with using(bob):
+        status, output = cluster.run("cli", "logs", "--server", control.address, "a")
+    assert (status, "got 42" in output, "belongs to the key alice" in output) == (2, False, True), output
+
+
 def test_a_wrong_role_is_not_retried_and_is_logged_once(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
     with using(add(control, "screen", "viewer")):

@@ -32,6 +32,8 @@ FIRST_PROCESSES = 4
 
 _RETRY_S = 0.5
 
+_STARTUP = str(Path(__file__).with_name("startup"))
+
 T = TypeVar("T")
 
 _PREFIX, _TRACEBACK = b"paramserver: ", b"Traceback (most recent call last)"
@@ -59,6 +61,7 @@ class ScriptProcess(Piped):
         rank = os.environ.get("LOCAL_RANK", "0") if setting.processes == 1 else str(self._number)
         own = {"PARAMSERVER_SERVER": setting.server, "PARAMSERVER_JOB": self._job_id, "PARAMSERVER_PROCESS": self.id}
         own |= {"LOCAL_RANK": rank, **dict.fromkeys(ONE_THREAD, str(script.threads)), **setting.environment}
+        own["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP, os.environ.get("PYTHONPATH")]))
         folder, file = self._folder, self._job.task.use
         if not (setting.access.is_restricted or script.module) and folder == setting.access.base != Path.cwd():
             # The user's own copy runs where the command was given, as with `python ../train.py`.

@@ -11,8 +11,6 @@ from pathlib import Path
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from paramserver.torch import join
-
 
 def disturb(place: str) -> None:
     """Inject the fault that DISTURB names for this place, such as "die@after 1", once in a run."""
@@ -42,6 +40,9 @@ class Rows(TensorDataset):
 
 def main() -> None:
     settings = json.loads(Path("settings.json").read_text(encoding="utf-8"))
+    # Late on purpose: the settings belong to the run even if they were read before this import.
+    from paramserver.torch import join
+
     torch.manual_seed(0)
     X = torch.randn(48, 5) + float(os.environ.get("SHIFT", "0"))
     for fold in range(settings["folds"]):

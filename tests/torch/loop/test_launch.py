@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,10 +15,13 @@ from paramserver.cli.status_json import summary
 from paramserver.client.connection.client import Client
 from paramserver.client.progress.view import View
 from paramserver.wire.errors import RequestError
-from tests.processes.cluster import listens, subprocess_env, until
+from tests.processes.cluster import Cluster, listens, subprocess_env, until
 from tests.torch.loop.conftest import Scripts
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+
+# Each test starts PyTorch several times.
+pytestmark = pytest.mark.timeout(400)
 
 POINTS = Path(__file__).with_name("points.py")
 
@@ -72,3 +76,65 @@ def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path:
     assert "was killed by signal 9; it is restarted (1 of 20)" in errors.read_text(encoding="utf-8")
     assert "durability" not in (tmp_path / "runs/points/logs/server.log").read_text(encoding="utf-8")
     assert not listens(client.address)
+
+
+def start(cluster: Cluster, name: str, *command: str | Path, **variables: str) -> subprocess.Popen[bytes]:
+    """Start Python in the folder of a test. Its output goes to the file `name`."""
+    with (cluster.folder / name).open("w") as output:
+        options: dict[str, Any] = {"cwd": cluster.folder, "env": subprocess_env() | variables, "stdout": output}
+        cluster.processes.append(subprocess.Popen([sys.executable, *command], stderr=subprocess.STDOUT, **options))
+    return cluster.processes[-1]
+
+
+def waiting_at(folder: Path, step: int) -> list[int]:
+    return [int(mark.name.rpartition("-")[2]) for mark in folder.glob(f"wait-{step}-*")]
+
+
+@pytest.mark.long
+def test_a_process_that_has_missed_a_step_starts_again_and_takes_part(scripts: Scripts, alone: str) -> None:
+    folder, waits = scripts.folder, ",".join(f"wait update {step}" for step in (1, 8, 25, 30, 35))
+    launch = start(scripts, "output", "-m", "paramserver.cli", "launch", "--processes", "2", POINTS, DISTURB=waits)
+    (main,) = until(lambda: waiting_at(folder, 1), "the first process", 100)
+    with Client(f"@{folder}/runs/points/logs/server.address") as client:
+
+        def others() -> set[int]:
+            return {worker.pid for worker in client.status().workers} - {main}
+
+        (frozen,) = until(others, "the second process", 100)
+        (folder / "go-1").touch()
+        until(lambda: len(waiting_at(folder, 8)) == 2, "step 8", 100)
+        os.kill(frozen, signal.SIGSTOP)
+        (folder / "go-8").touch()
+        until(lambda: waiting_at(folder, 25), "step 25", 100)
+        os.kill(frozen, signal.SIGCONT)
+        (folder / "go-25").touch()
+        (successor,) = until(lambda: others() - {frozen}, "the restart", 100)
+    (folder / "go-30").touch()
+    until(lambda: successor in waiting_at(folder, 35), "step 35", 100)
+    (folder / "go-35").touch()
+    status, output = launch.wait(100), (folder / "output").read_text(encoding="utf-8")
+    assert (status, output.count(f"result {alone}")) == (0, 1), output
+    assert waiting_at(folder, 25) == [main]
+
+
+@pytest.mark.long
+def test_ranks_share_one_run_even_if_one_starts_after_its_end(scripts: Scripts, alone: str) -> None:
+    def rank(number: int) -> subprocess.Popen[bytes]:
+        variables = {
+            "SLURM_PROCID": str(number),
+            "SLURM_STEP_NUM_TASKS": "3",
+            "DISTURB": "wait update 1,wait update 20",
+        }
+        return start(scripts, f"rank-{number}", POINTS, **variables)
+
+    folder, early = scripts.folder, [rank(1), rank(0)]
+    until(lambda: waiting_at(folder, 1), "the first step", 200)
+    with Client(f"@{folder}/runs/points/logs/server.address") as client:
+        until(lambda: len(client.status().workers) == 2, "both ranks", 100)
+    for step in (1, 20):
+        (folder / f"go-{step}").touch()
+    assert [each.wait(100) for each in early] == [0, 0]
+    assert f"result {alone}" in (folder / "rank-0").read_text(encoding="utf-8")
+    assert not listens(client.address)
+    assert rank(2).wait(100) == 0, (folder / "rank-2").read_text(encoding="utf-8")
+    assert len(waiting_at(folder, 20)) == 2

@@ -132,6 +132,22 @@ def test_processes_get_their_settings_and_may_save_before_their_children_are_kil
     until(lambda: not is_running(first["child"]) and not is_running(second["child"]), "the children to die")
 
 
+def test_the_files_that_a_script_reads_are_noted_and_another_sitecustomize_still_runs(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (own := stage.folder / "site").mkdir()
+    (own / "sitecustomize.py").write_text("import os\nos.environ['CUSTOMISED'] = str(os.getpid())")
+    (stage.folder / "read.yaml").touch()
+    monkeypatch.setenv("PYTHONPATH", str(own), prepend=os.pathsep)
+    stage.worker()
+    process = stage.started(0)
+    assert process["CUSTOMISED"] == str(process["pid"])
+    stage.order(process, "open('read.yaml'), open('out.json', 'w'), print(sys.modules['sitecustomize'].opened)")
+    assert stage.ended(0).exit_status == 0
+    opened = {str(stage.folder / "read.yaml"): True, str(stage.folder / "out.json"): False}
+    assert stage.text(pb.Output.STREAM_STDOUT).endswith(f"{opened}\n")
+
+
 def test_only_a_death_by_a_signal_uses_up_a_restart(stage: Stage) -> None:
     stage.worker("--restarts", "1")
     stage.order(first := stage.started(0), "sys.exit(75)")

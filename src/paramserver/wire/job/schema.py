@@ -341,7 +341,7 @@ class ServerSection(Section):
     #: The longest silence of a worker before others take over its shards. It is shorter if steps are short, see
     #: docs/guarantees.md#deadlines.
     lease_s: float = Field(default=10.0, ge=0.1)
-    #: A worker loses its shards and is restarted if it computes for longer than this and ten times the usual step.
+    #: A worker loses its shards and is restarted if a step takes longer than this, and ten times as long as usual.
     stuck_s: float = Field(default=60.0, ge=0.1)
     #: The job fails after this long without a worker that can take a shard or replace a stuck worker; 0: never.
     absent_s: float = Field(default=3600.0, ge=0)

@@ -1,6 +1,6 @@
 """The process in which a script calls `join`: how it was started, what it has read, and starting it again.
 
-`paramserver.torch` imports this module at once, because the script may change its folder or read its settings before it
+`paramserver.torch` imports this module at once, because the script may change its folder or its arguments before it
 calls `join`.
 """
 
@@ -26,9 +26,10 @@ _LEARNT_VARIABLE = "PARAMSERVER_LEARNT"
 #: The exit status that asks the worker for a new start.
 RESTART = 75
 
-_SETTINGS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin")
+#: If a worker has started this process, see `worker.supervision.startup`.
+_startup = sys.modules.get("sitecustomize")
 
-STARTED_IN = Path.cwd()
+STARTED_IN = Path(getattr(_startup, "STARTED_IN", None) or Path.cwd())
 
 #: Empty unless a worker has started this process.
 JOB_ID = os.environ.get(JOB_VARIABLE, "")
@@ -36,7 +37,7 @@ JOB_ID = os.environ.get(JOB_VARIABLE, "")
 learnt: dict[str, dict[str, Any]] = json.loads(os.environ.pop(_LEARNT_VARIABLE, "{}"))
 
 #: The files of settings that this process has opened, and whether it has only read them.
-opened: dict[str, bool] = {}
+opened: dict[str, bool] = getattr(_startup, "opened", {})
 
 #: The real standard output while it is hidden.
 _stdout: list[int] = []
@@ -123,15 +124,7 @@ def report_to_worker() -> None:
     sys.excepthook = hook
 
 
-def _note_file(event: str, details: tuple[Any, ...]) -> None:
-    if event == "open" and isinstance(details[0], str | Path) and (name := str(details[0])).endswith(_SETTINGS):
-        name = os.path.abspath(name)
-        opened[name] = opened.get(name, True) and not details[2] & (os.O_WRONLY | os.O_RDWR)
-
-
 # A script may change `sys.argv`.
 _ARGUMENTS = sys.argv[1:]
-if JOB_ID:
-    sys.addaudithook(_note_file)
 if learnt:
     hide_output()
