@@ -105,7 +105,8 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
     if state != "done":
         raise JobFailed(f"the job was stopped: {reason}" if state == "stopped" else reason)
     if "join" in reason:
-        log.warning("%s", reason)
+        where = f". Its files stay on the workers, and `paramserver logs {reply.job.name}` says where"
+        log.warning("%s%s", reason, where if job.project else "")
     folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
     if job.project and (files := fetch_results(client, job_id, folder)):
         log.warning("the script has written %s", ", ".join(map(str, files)))

@@ -120,12 +120,8 @@ def test_a_process_that_has_missed_a_step_starts_again_and_takes_part(scripts: S
 @pytest.mark.long
 def test_ranks_share_one_run_even_if_one_starts_after_its_end(scripts: Scripts, alone: str) -> None:
     def rank(number: int) -> subprocess.Popen[bytes]:
-        variables = {
-            "SLURM_PROCID": str(number),
-            "SLURM_STEP_NUM_TASKS": "3",
-            "DISTURB": "wait update 1,wait update 20",
-        }
-        return start(scripts, f"rank-{number}", POINTS, **variables)
+        variables = {"SLURM_PROCID": str(number), "SLURM_STEP_NUM_TASKS": "3"}
+        return start(scripts, f"rank-{number}", POINTS, DISTURB="wait update 1,wait update 20", **variables)
 
     folder, early = scripts.folder, [rank(1), rank(0)]
     until(lambda: waiting_at(folder, 1), "the first step", 200)

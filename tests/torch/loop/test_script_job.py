@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.cluster import subprocess_env
+from tests.processes.cluster import Cluster, subprocess_env
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
@@ -118,3 +118,16 @@ def test_a_killed_loader_a_hang_and_sigterm_only_restart_the_process(tmp_path: P
     assert project.steps[-4:] == [f"0 {step}" for step in range(8, 12)]
     assert project.steps[-5] == "0 7"
     assert project.steps.count("0 8") == 1
+
+
+@pytest.mark.long
+def test_a_worker_without_the_project_runs_it_and_the_files_come_back(tmp_path: Path, alone: list[str]) -> None:
+    project, cluster = Project(tmp_path / "project", folds=2), Cluster(tmp_path)
+    (tmp_path / "empty").mkdir()
+    try:
+        control = cluster.server()
+        cluster.start("worker", "--server", control.address, "--base", "empty", "--accept-code")
+        assert project.run("-m", "paramserver.cli", "launch", "--server", control.address) == alone
+    finally:
+        cluster.end()
+    assert (project.folder / "fold-1.txt").read_text(encoding="utf-8") == alone[1].split(maxsplit=2)[2]

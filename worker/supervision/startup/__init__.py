@@ -1,1 +1,1 @@
-"""A folder that the worker puts on the PYTHONPATH of a script, so that Python runs `sitecustomize` before the script."""
+"""The worker puts this folder on the PYTHONPATH of a script, so that Python runs `sitecustomize` first."""
