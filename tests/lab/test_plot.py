@@ -188,7 +188,7 @@ def test_a_run_directory_is_drawn_like_its_result_without_loading_code(tmp_path:
     run = tmp_path / "lab"
     with RunDirectory(run) as directory:
         directory.begin(result.job, tmp_path, 3)
-        directory.append(result.history, result.validations)
+        directory.history.append(result.history, result.validations)
         directory.finish({}, result.summary(), result.timeline, result.deaths)
     (run / "model.py").write_text("raise SystemExit('the code was loaded')")
     job = json.loads((run / "job.json").read_text())

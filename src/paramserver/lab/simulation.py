@@ -29,7 +29,6 @@ from paramserver.server.engine.deadlines import CHECK_EVERY_S
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.tabular.shards.scoring import open_test
 from paramserver.tabular.training_data import encoding_of
-from paramserver.training.directory.unrecorded import Unrecorded
 from paramserver.training.in_process.client import InProcessClient, LocalStream, Training
 from paramserver.training.progress.callbacks import ProgressArgument, asks_to_stop, progress_function
 from paramserver.training.results.result import Result
@@ -180,7 +179,7 @@ def simulate(
     job.check_without_sites("a simulation")
     check_model(job, access)
     warn_of_idle_workers(job, len(simulated))
-    with TrainingRun(job, Unrecorded(), access) as training, SimulatedClient(job, access, simulated, until) as client:
+    with TrainingRun(job, None, access) as training, SimulatedClient(job, access, simulated, until) as client:
         return training.run(client, progress_function(progress))
 
 

@@ -6,8 +6,8 @@ import logging
 import os
 import shutil
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Unpack
@@ -29,9 +29,8 @@ from paramserver.server.storage.repartition import check_divisible, with_partiti
 from paramserver.system.cores import usable_cores
 from paramserver.system.signals import exit_on_sigterm
 from paramserver.system.supervisor import MAX_RESTARTS
-from paramserver.system.temporary import remove_abandoned
+from paramserver.system.temporary import TemporaryFolder, remove_abandoned
 from paramserver.training.directory.run_directory import RunDirectory
-from paramserver.training.directory.unrecorded import Unrecorded
 from paramserver.training.progress.callbacks import ProgressArgument, progress_function
 from paramserver.training.results.result import Result
 from paramserver.training.runs.same_job import finished_result, open_run
@@ -172,7 +171,7 @@ def train(
             # Worker processes give the same result.
             workers = default_workers(job)
         warn_of_idle_workers(job, workers)
-        with TrainingRun(_in_files(arguments, directory, workers), directory, access) as training:
+        with _in_files(arguments, directory, workers) as job, TrainingRun(job, directory, access) as training:
             return training.run_locally(workers, show, restarts, transport, on_start, dashboard)
 
 
@@ -187,34 +186,41 @@ def _is_module(model: Any) -> bool:
 
 
 def _train_in_process(
-    arguments: Arguments, job: Job, directory: RunDirectory | Unrecorded, progress: Progress | None, may_hand_over: bool
+    arguments: Arguments, job: Job, directory: RunDirectory | None, progress: Progress | None, may_hand_over: bool
 ) -> Result | None:
     """Train in this process. With `may_hand_over`, return None as soon as worker processes turn out to be faster."""
-    stored = job = with_versions(job, arguments.access)
-    if directory.path is not None and arguments.can_be_sent:
+    job = with_versions(job, arguments.access)
+    with (
         # `load` and `resume` need the objects of this program.
-        stored = _in_files(arguments, directory, 0)
-    with TrainingRun(job, directory, arguments.access) as training, training.in_this_process(stored) as client:
+        _in_files(arguments, directory, 0) if directory and arguments.can_be_sent else nullcontext(job) as stored,
+        TrainingRun(job, directory, arguments.access) as training,
+        training.in_this_process(stored) as client,
+    ):
         workers = default_workers(job)
         if not (may_hand_over and workers > 1 and client.forecast(workers) > 0 and arguments.can_be_sent):
             return training.run(client, progress)
-    if directory.path is not None and directory.is_new:
+    if directory and directory.is_new:
         # The timeline of a new run then covers all of its steps.
         shutil.rmtree(directory.state, ignore_errors=True)
     return None
 
 
-def _in_files(arguments: Arguments, directory: RunDirectory | Unrecorded, workers: int) -> Job:
-    """Write the objects of this program to the directory, and return the job that other processes can load."""
-    directory.claim(arguments.base, workers)
-    try:
-        return with_versions(arguments.in_files(directory.files), arguments.access)
-    except BaseException as error:
-        if directory.is_new:
-            directory.discard()
-        if isinstance(error, OSError):
-            raise RequestError(f"the model and the data cannot be written: {error.strerror or error}") from None
-        raise
+@contextmanager
+def _in_files(arguments: Arguments, directory: RunDirectory | None, workers: int) -> Iterator[Job]:
+    """Write the objects of this program to the directory or a temporary one. Yield the job that names the files."""
+    if directory:
+        directory.claim(arguments.base, workers)
+    with ExitStack() as stack:
+        try:
+            folder = directory.path if directory else stack.enter_context(TemporaryFolder())
+            job = with_versions(arguments.in_files(folder), arguments.access)
+        except BaseException as error:
+            if directory and directory.is_new:
+                directory.discard()
+            if isinstance(error, OSError):
+                raise RequestError(f"the model and the data cannot be written: {error.strerror or error}") from None
+            raise
+        yield job
 
 
 def submit(
@@ -232,7 +238,7 @@ def submit(
             return on_server.detach(client)
 
 
-def _server_run(arguments: Arguments, directory: RunDirectory | Unrecorded, server: Server, name: str) -> ServerRun:
+def _server_run(arguments: Arguments, directory: RunDirectory | None, server: Server, name: str) -> ServerRun:
     check_job_name(name)
     job = arguments.for_remote_workers()
     if isinstance(server, RayCluster) and server.servers > 1:

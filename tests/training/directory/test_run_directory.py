@@ -32,8 +32,8 @@ def new(job: Job) -> Iterator[Callable[[Path], RunDirectory]]:
 
 def test_a_finished_run_has_all_its_files(tmp_path: Path, job: Job, new: Any) -> None:
     run = new(tmp_path / "a" / "b")
-    run.append(HISTORY[:1])
-    run.append(HISTORY[1:])
+    run.history.append(HISTORY[:1])
+    run.history.append(HISTORY[1:])
     run.finish({"w": np.ones(3)}, {"status": "done"})
     names = {
         "job.json",
@@ -68,7 +68,7 @@ def test_discarding_removes_only_what_the_run_created(tmp_path: Path, job: Job) 
     for path in ("empty", "runs/now", "new/deep/run"):
         with RunDirectory(tmp_path / path) as run:
             run.begin(job, tmp_path, 0)
-            run.append(HISTORY)
+            run.history.append(HISTORY)
             run.discard()
     assert sorted(str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*")) == ["empty", "runs", "runs/earlier"]
 
@@ -82,10 +82,10 @@ def test_discarding_leaves_the_files_of_the_user(tmp_path: Path, job: Job) -> No
         run.begin(job, tmp_path, 0)
         for file in mine[2:]:
             file.write_text("precious")
-        run.append(HISTORY)
+        run.history.append(HISTORY)
         (run.logs / "worker-0.log").touch()
         run.state.mkdir()
-        session_objects.write(run.files, "model", job)
+        session_objects.write(run.path, "model", job)
         run.discard()
     assert sorted(path for path in tmp_path.rglob("*") if path.is_file()) == sorted(mine)
     assert {file.read_text() for file in mine} == {"precious"}
@@ -137,13 +137,13 @@ def test_history_that_does_not_fit_on_the_disk_is_written_later(
     tmp_path: Path, new: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = new(tmp_path / "run")
-    run.append(HISTORY[:5])
+    run.history.append(HISTORY[:5])
     with full(500):
-        run.append(HISTORY[5:20])
-        run.append(HISTORY[20:30])
+        run.history.append(HISTORY[5:20])
+        run.history.append(HISTORY[20:30])
     lines = (run.path / "history.jsonl").read_text().splitlines()
     assert [Point(**json.loads(line)) for line in lines] == HISTORY[:5]
-    run.append(HISTORY[30:])
+    run.history.append(HISTORY[30:])
     lines = (run.path / "history.jsonl").read_text().splitlines()
     assert [Point(**json.loads(line)) for line in lines] == HISTORY
     (note,) = caplog.messages

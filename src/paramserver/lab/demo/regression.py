@@ -16,7 +16,6 @@ from paramserver.client.progress.terminal import Progress
 from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers.formats import open_source
-from paramserver.training.directory.unrecorded import Unrecorded
 from paramserver.training.runs.training_run import TrainingRun
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job.schema import Job
@@ -76,7 +75,7 @@ def run_demo(mode: str = "sync", workers: int = 4, progress: Progress | None = N
         JobFailed: if training fails.
     """
     check_counts(workers, servers)
-    with TrainingRun(demo_job(mode, servers), Unrecorded(), Access.unrestricted(Path.cwd())) as training:
+    with TrainingRun(demo_job(mode, servers), None, Access.unrestricted(Path.cwd())) as training:
         result = training.run_locally(workers, progress)
     if result.status != "done":
         raise JobFailed(result.reason)

@@ -37,7 +37,7 @@ class HistoryFile:
         with suppress(OSError):
             self._file.touch()
 
-    def append(self, points: Iterable[Point], validations: Iterable[Validation]) -> None:
+    def append(self, points: Iterable[Point], validations: Iterable[Validation] = ()) -> None:
         """Append these entries, and those that earlier calls could not write."""
         entries: list[Point | Validation] = [*points, *validations]
         entries.sort(key=lambda entry: entry.step)

@@ -7,14 +7,14 @@ import logging
 import re
 import shutil
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from numpy.typing import NDArray
 
-from paramserver.client.connection.client import Point, Validation, new_job_id
+from paramserver.client.connection.client import new_job_id
 from paramserver.launch.ranks.rank import SERVERS
 from paramserver.models.loading.session_objects import PREFIX, SUFFIX
 from paramserver.server.controller.timeline import Death, Span
@@ -79,10 +79,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         self.path = Path(path)
         self.logs = self.path / LOGS
         self.state = self.path / STATE
-        #: Directory for the model and the data of the user's program.
-        self.files = self.path
-        self._history = HistoryFile(self.path / HISTORY)
-        self._unwritten_data: TrainingData | None = None
+        self.history = HistoryFile(self.path / HISTORY)
         with writing(self.path):
             check_usable(self.path)
             self._made = missing_folders(self.logs)
@@ -217,33 +214,16 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         shutil.rmtree(self.state, ignore_errors=True)
 
     def write_data(self, data: TrainingData) -> None:
-        """Write the description of the data, and the scaling of the features. If that fails, `finish` tries again."""
-        self._unwritten_data = data
-        try:
-            self._write_data()
-        except RequestError as error:
-            log.warning("%s; training continues, and the description of the data will be written later", error)
+        """Write the description of the data, and the scaling of the features.
 
-    def _write_data(self) -> None:
-        if (data := self._unwritten_data) is not None:
-            with writing(self.path):
-                write_text(self.path / DATA, json.dumps(data.summary(), indent=2) + "\n")
-                scaling = {"mean": data.mean, "deviation": data.deviation}
-                if arrays := {name: values for name, values in scaling.items() if values is not None}:
-                    write_theta(self.path / SCALING, arrays)
-            self._unwritten_data = None
-
-    def note_submission(self) -> None:
-        """Record that a server has accepted the job."""
-        self._history.create()
-
-    def clear_history(self) -> None:
-        """Start the history again. The server resends the part of the earlier history that is still valid."""
-        self._history.clear()
-
-    def append(self, points: Iterable[Point], validations: Iterable[Validation] = ()) -> None:
-        """Append points and validations to the history file. If the disk is full, the next call tries again."""
-        self._history.append(points, validations)
+        Raises:
+            RequestError: if the disk is full.
+        """
+        with writing(self.path):
+            write_text(self.path / DATA, json.dumps(data.summary(), indent=2) + "\n")
+            scaling = {"mean": data.mean, "deviation": data.deviation}
+            if arrays := {name: values for name, values in scaling.items() if values is not None}:
+                write_theta(self.path / SCALING, arrays)
 
     def finish(
         self,
@@ -258,12 +238,11 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             RequestError: if the disk is full.
         """
         with writing(self.path):
-            self._write_data()
             if theta:
                 write_theta(self.path / "theta.npz", theta)
                 write_theta(self.path / THETA, theta)
-            self.append([])
-            if self._history.unwritten:
+            self.history.append([])
+            if self.history.unwritten:
                 raise RequestError(f"{self.path / HISTORY}: the last part of the history could not be written")
             if timeline:
                 write_text(self.path / TRACE, chrome_trace(timeline, deaths))

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from paramserver.client.project import with_project
 from paramserver.launch.local.processes import wait_until
 from paramserver.launch.ranks.environment import Group
 from paramserver.launch.ranks.leader import Leader
@@ -71,6 +72,10 @@ class Launch(NamedTuple):
     def is_open(self) -> bool:
         """Whether the user has asked for a server to which other machines can be added."""
         return bool(self.listen) and not is_loopback(self.listen)
+
+    def with_files(self, job: Job) -> Job:
+        """Return the job with the project's files if machines without them may take part."""
+        return with_project(job) if self.hosts or self.is_open else job
 
     def member(self) -> Member:
         """Describe this process as a rank."""

@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, partial
 from pathlib import Path
 
-from paramserver.client.connection.client import Client, Update
+from paramserver.client.connection.client import Client
 from paramserver.client.defaults import complete
 from paramserver.client.progress.terminal import Progress
-from paramserver.client.project import with_project
 from paramserver.launch.local.processes import START_S
-from paramserver.launch.ranks.leader import Leader
 from paramserver.launch.ranks.rank import SERVERS
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
-from paramserver.server.controller.continuation import continue_in
 from paramserver.server.storage.repartition import check_divisible, with_partitions
-from paramserver.server.storage.run_state import stored_jobs, stored_partitions
-from paramserver.training.directory.run_directory import RunDirectory
-from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.results.result import Result
 from paramserver.training.runs.launch import Launch, follow, invite, leading
 from paramserver.training.runs.same_job import finished_result, is_finished, open_run
@@ -53,7 +47,6 @@ def launch_job(
     arguments = Arguments.of_job(job, base)
     with ExitStack() as held, leading(launch, job, base) as leader:
         directory = held.enter_context(open_run(launch.run, arguments, launch.name))
-        assert isinstance(directory, RunDirectory)
         result = finished_result(directory, arguments)
         if result is None or launch.group:
             invite(leader, launch, base)
@@ -67,55 +60,38 @@ def launch_job(
             needs_disk = launch.group is not None and not launch.group.server
             leader.divide(launch.member().machine, START_S + _NEW_FILE_S * needs_disk)
         job = with_partitions(with_versions(job, access), leader.partitions).in_folder(base)
-        with LaunchedRun(with_project(job) if launch.hosts or launch.is_open else job, directory, access, "") as run:
-            result = run.with_leader(leader, progress, on_start)
+        kind = TrainingRun if leader.shares_disk else ServerRun
+        with kind(launch.with_files(job), directory, access) as run, run.naming_full_disk():
+            _prepare(run, launch.run)
+            leader.start(has_state=job.server.durability != "none")
+            on_start()
+            with Client(leader.address, START_S, leader.check) as client:
+                client.sends_files = False
+                client.send_files(run.sent, run.job_id)
+                leader.open(client, job.data.shards)
+                result = run.run(client, progress)
         if launch.is_open:
             leader.wait_for_added_machines()
         return result
 
 
-class LaunchedRun(ServerRun):
-    """An attempt with the servers and workers of a `Leader`.
+def _prepare(run: TrainingRun, path: Path) -> None:
+    """Begin an attempt.
 
     If all servers see the run directory, they keep their state there, as in a local run. Otherwise each keeps it on its
     own disk, and the run directory has a copy, as for a running server.
     """
-
-    _returns_on_ctrl_c = True
-
-    def with_leader(self, leader: Leader, progress: Progress | None, on_start: Callable[[], None]) -> Result:
-        """Start the servers, and train."""
-        job, self._keeps_copy, self._reports_idle = self._job, not leader.shares_disk, False
-        if not self._keeps_copy:
-            # A job that continues from the state directory must name the files that its workers get.
-            self._job = self._sent
-            self._prepare(job, 1)
-        elif job.server.durability == "log" and job.train.mode != "sync":
-            raise RequestError(
-                f"server.durability is 'log', but the machines do not share {self.directory.path}, so acknowledged "
-                "gradients would be lost with one: put it on a shared disk, or leave out --server-per-machine"
-            )
-        else:
-            for state in (self.directory.path / SERVERS).glob("*/") if self.directory.path else ():
-                # The server continues whatever it finds there, and its workers are unrestricted.
-                if {job_id for job_id, _ in stored_jobs(state)} - {self.directory.job_id}:
-                    raise RequestError(f"{state} has the state of another job: move it out of the run directory")
-                continue_in(state, with_partitions(job, stored_partitions(state)))
-            self._begin(job, 1)
-        with self._naming_full_disk():
-            leader.start(has_state=job.server.durability != "none")
-            on_start()
-            with Client(leader.address, START_S, leader.check) as self._client:
-                self._client.sends_files = False
-                self._client.send_files(self._sent, self.directory.job_id)
-                leader.open(self._client, job.data.shards)
-                return self._run_until_done(progress) if self._keeps_copy else self.run(self._client, progress)
-
-    def _submit(self, client: Client | InProcessClient) -> None:
-        (ServerRun if self._keeps_copy else TrainingRun)._submit(self, client)
-
-    def _updates(self, client: Client | InProcessClient) -> Generator[Update]:
-        return (ServerRun if self._keeps_copy else TrainingRun)._updates(self, client)
+    if not isinstance(run, ServerRun):
+        run.prepare(1)
+        return
+    if run.sent.server.durability == "log" and run.sent.train.mode != "sync":
+        raise RequestError(
+            f"server.durability is 'log', but the machines do not share {path}, so acknowledged gradients would be "
+            "lost with one: put it on a shared disk, or leave out --server-per-machine"
+        )
+    for state in (path / SERVERS).glob("*/"):
+        run.take_over(state)
+    run.begin(1)
 
 
 def _check(job: Job, launch: Launch) -> None:

@@ -46,7 +46,7 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
     has_ranks = bool(launch.group or launch.hosts)
     with ExitStack() as held, leading(launch, job, job.folder) as leader, ExitStack() as stack:
         directory = held.enter_context(RunDirectory(launch.run))
-        sent = with_project(job) if launch.hosts or launch.is_open else job
+        sent = launch.with_files(job)
         stack.enter_context(_recorded(directory, job))
         keep_only_snapshots(directory.state, _KEPT)
         invite(leader, launch, job.folder, has_ranks)

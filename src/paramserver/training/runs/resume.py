@@ -79,9 +79,9 @@ def resume(
     with exit_on_sigterm(), RunDirectory(run) as directory, TrainingRun(job, directory, access) as training:
         if directory.is_done(directory.path):
             return training.earlier_result()
-        training.check_model()
+        training.check_before_start()
         if not count:
-            with training.in_this_process(job) as client:
+            with training.in_this_process() as client:
                 return training.run(client, show)
         return training.run_locally(count, show, restarts, transport, dashboard=dashboard)
 

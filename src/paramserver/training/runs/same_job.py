@@ -17,7 +17,6 @@ from paramserver.models.loading.file_versions import with_versions
 from paramserver.training.directory.files import runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import Identity, read_origin
-from paramserver.training.directory.unrecorded import Unrecorded
 from paramserver.training.results.result import Result
 from paramserver.training.runs.training_run import TrainingRun
 from paramserver.training.settings.arguments import LENGTH_KEYS, Arguments
@@ -31,8 +30,8 @@ log = logging.getLogger(__name__)
 @contextmanager
 def open_run(
     run: str | Path | Literal[False] | None, arguments: Arguments, name: str = ""
-) -> Iterator[RunDirectory | Unrecorded]:
-    """Yield the directory in which a call continues a run or begins a new one.
+) -> Iterator[RunDirectory | None]:
+    """Yield the directory in which a call continues a run or begins a new one; None without `run`.
 
     A run of another job is replaced if it has trained nothing, so that a mistake can be corrected in place.
 
@@ -40,8 +39,7 @@ def open_run(
         RequestError: if the directory cannot be used, or holds another job's progress. The message names what differs.
     """
     if not run:
-        with Unrecorded() as nowhere:
-            yield nowhere
+        yield None
         return
     with RunDirectory(run) as directory:
         if directory.origin is not None:
@@ -60,10 +58,10 @@ def open_run(
             directory.record_trained_digests(arguments.code_digests())
 
 
-def finished_result(directory: RunDirectory | Unrecorded, arguments: Arguments) -> Result | None:
+def finished_result(directory: RunDirectory | None, arguments: Arguments) -> Result | None:
     """Return the result of the run in a directory if nothing is left to train for a call; None otherwise."""
     job = arguments.in_this_process()
-    if directory.path is None or not is_finished(directory.path, job):
+    if directory is None or not is_finished(directory.path, job):
         return None
     return TrainingRun(job, directory, arguments.access).earlier_result()
 

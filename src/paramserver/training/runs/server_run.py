@@ -16,7 +16,6 @@ from paramserver.client.progress.view import View
 from paramserver.models.loading.access import Access
 from paramserver.system.signals import Terminated
 from paramserver.training.directory.run_directory import RunDirectory
-from paramserver.training.directory.unrecorded import Unrecorded
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.results.result import Result
 from paramserver.training.runs.training_run import CONTINUE, TrainingRun
@@ -46,21 +45,17 @@ class ServerRun(TrainingRun):
     #: Ctrl-C stops the job and prints how to fetch the parameters, see `train`.
     _returns_on_ctrl_c = False
 
-    #: Set by `train`.
+    #: Set before the job is submitted.
     _client: Client
 
-    def __init__(self, job: Job, directory: RunDirectory | Unrecorded, access: Access, name: str) -> None:
-        super().__init__(job.with_archive("", b""), directory, access)
+    def __init__(self, job: Job, directory: RunDirectory | None, access: Access, name: str = "") -> None:
+        super().__init__(job, directory, access)
         self._name = name
-        #: The job with the files that travel. They are sent again if the server loses the job.
-        self._sent = job.in_folder(access.base)
         #: The server has continued the job, and the next update says from which step.
         self._has_continued = False
-        self._is_submitted = directory.was_submitted
-        #: Whether to log that workers are idle. This happens once, and not if the progress view shows it.
-        self._reports_idle = True
-        #: Whether to log which sites the job waits for. The progress view shows that too.
-        self._logs_waits = True
+        self._is_submitted = directory is not None and directory.was_submitted
+        #: Whether to log idle workers, which happens once, and missing sites. The progress view shows both itself.
+        self._reports_idle = self._logs_waits = False
         #: The state of the job in the last update.
         self._state = ""
 
@@ -74,26 +69,26 @@ class ServerRun(TrainingRun):
                 "the result will be lost when the next job starts: to keep it, the server needs a state directory "
                 "(--state), and the job a server.durability other than 'none'"
             )
-        return client.status(self.directory.job_id)
+        return client.status(self.job_id)
 
     def _connect(self, client: Client) -> None:
         self._client = client
         # If files should travel, the job has them already.
         client.sends_files = False
-        if self.directory.is_on_server:
-            client.follow(self.directory.job_id)
+        if self._directory and self._directory.is_on_server:
+            client.follow(self.job_id)
         elif not self._is_submitted:
             # The id must be on disk before a server has the job.
-            self._begin(self._job, None)
+            self.begin(None)
 
     def train(self, client: Client, progress: Progress | None) -> Result:
         """Train, and stop the job if this client fails or the user interrupts it with Ctrl-C."""
         self._connect(client)
         self._reports_idle = self._logs_waits = not isinstance(progress, WithNotes)
         try:
-            return self._run_until_done(progress)
+            return self.run(client, progress)
         except Unreachable as error:
-            if not self._is_submitted or self.directory.path is None:
+            if not self._is_submitted or self._directory is None:
                 raise
             raise Unreachable(f"{error}; the job continues when the server is back: then {CONTINUE}") from None
         except (Busy, JobFailed, NotAllowed):
@@ -113,42 +108,45 @@ class ServerRun(TrainingRun):
                 error.add_note(outcome)
             raise
 
-    def _run_until_done(self, progress: Progress | None) -> Result:
-        was_done = False
+    def run(self, client: Client | InProcessClient, progress: Progress | None) -> Result:
+        """Run the job, and give it to the server again if that loses it."""
+        assert isinstance(client, Client)
+        self._client, directory, was_done = client, self._directory, False
         while True:
             try:
-                return self.run(self._client, progress)
+                return super().run(client, progress)
             except JobLost as error:
                 if self._state == "waiting":
                     self._state = ""
                     log.warning("the server has lost the waiting job, and gets it again")
                     continue
-                if self.directory.path is None:
+                if directory is None:
                     raise
                 # Without a snapshot, a server that crashes early every time would start the job again and again.
-                if not self.directory.has_snapshot:
+                if not directory.has_snapshot:
                     self._check_private(str(error))
                     raise JobLost(f"{error}. To start from the beginning, {CONTINUE}") from None
                 if was_done:
-                    raise JobLost(f"{error}. To restore it from {self.directory.path}, {CONTINUE}") from None
+                    raise JobLost(f"{error}. To restore it from {directory.path}, {CONTINUE}") from None
                 was_done = self._state == "done"
-                log.warning("the server has lost the job, and gets the newest snapshot in %s", self.directory.path)
+                log.warning("the server has lost the job, and gets the newest snapshot in %s", directory.path)
 
     def _submit(self, _client: Client | InProcessClient) -> None:
         """Submit the job, or make the server continue it."""
         if not self._is_continued():
-            self._client.submit(self._sent, self.directory.job_id, name=self._name)
+            self._client.submit(self.sent, self.job_id, name=self._name)
         self._is_submitted = True
-        self.directory.note_submission()
+        if self._directory:
+            self._directory.history.create()
         if not self._is_recorded:
-            self._begin(self._job, None)
+            self.begin(None)
 
     def _is_continued(self) -> bool:
         """Make the server continue the job, if necessary from the copy of a snapshot. Return whether it does."""
-        directory, client = self.directory, self._client
-        if directory.path is None or (directory.is_new and not self._is_submitted):
+        directory, client = self._directory, self._client
+        if directory is None or (directory.is_new and not self._is_submitted):
             return False
-        if client.resume(self._sent, directory.job_id, directory.state, name=self._name):
+        if client.resume(self.sent, self.job_id, directory.state, name=self._name):
             if self._job.privacy is not None:
                 # The server sends no newer copies. Continuing from this one later would repeat steps with new noise.
                 directory.delete_state()
@@ -160,10 +158,10 @@ class ServerRun(TrainingRun):
         return False
 
     def _updates(self, _client: Client | InProcessClient) -> Generator[Update]:
-        if self.directory.path is None:
+        if self._directory is None:
             yield from self._watch()
             return
-        with SnapshotCopier(self._client, self._job, self.directory.state) as copier:
+        with SnapshotCopier(self._client, self._job, self._directory.state) as copier:
             for update in self._watch():
                 if self._has_continued:
                     self._has_continued = False
@@ -192,7 +190,7 @@ class ServerRun(TrainingRun):
 
     def _withdraw(self, error: BaseException) -> str:
         """Stop the job if the server still runs it. Return what happened to it, for the user."""
-        self._client.follow(self.directory.job_id)
+        self._client.follow(self.job_id)
         try:
             self._client.stop(_why_stopped(error), interrupt=isinstance(error, KeyboardInterrupt))
         except (NotReady, JobFailed):
@@ -201,7 +199,7 @@ class ServerRun(TrainingRun):
             return str(not_saved)
         if not self.begun:
             return "the job was stopped"
-        export = f"paramserver export {self.directory.job_id} --server {self._client.address} --out theta.npz"
+        export = f"paramserver export {self.job_id} --server {self._client.address} --out theta.npz"
         return f"the job was stopped; fetch its last parameters with: {export}"
 
 

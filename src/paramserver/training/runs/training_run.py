@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-from paramserver.client.connection.client import ENDED, Client, Point, Update
+from paramserver.client.connection.client import ENDED, Client, Point, Update, new_job_id
 from paramserver.client.connection.status import Status
 from paramserver.client.evaluate import evaluate, open_test, scores_of_sites
 from paramserver.client.privacy import check_accountant
@@ -31,11 +31,11 @@ from paramserver.server.storage.repartition import with_partitions
 from paramserver.server.storage.run_state import stored_jobs, stored_partitions
 from paramserver.system.signals import CtrlC
 from paramserver.system.supervisor import MAX_RESTARTS
+from paramserver.system.temporary import TemporaryFolder
 from paramserver.tabular.linear_units import to_training_units
 from paramserver.tabular.training_data import TrainingData, encoding_of
-from paramserver.training.directory.files import is_full
+from paramserver.training.directory.files import STATE, is_full
 from paramserver.training.directory.run_directory import RunDirectory
-from paramserver.training.directory.unrecorded import Unrecorded
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.progress.callbacks import asks_to_stop
 from paramserver.training.results import learning_checks
@@ -67,25 +67,29 @@ class TrainingRun:
     """One attempt to train a job, with its run directory. It continues where earlier attempts have left off.
 
     As a context manager, it records a failure or an interruption. A new run that is refused leaves no files.
+    Without a directory, nothing is recorded, and there are no earlier attempts.
     """
 
-    #: Loaded by `check_model`.
+    #: Loaded by `check_before_start`.
     _model: Model
 
     #: Whether the first Ctrl-C stops the job and returns the model so far.
     _returns_on_ctrl_c = True
 
-    def __init__(self, job: Job, directory: RunDirectory | Unrecorded, access: Access) -> None:
+    def __init__(self, job: Job, directory: RunDirectory | None, access: Access) -> None:
+        #: The job with the files that travel. They are sent again if the server loses the job.
+        self.sent = job.in_folder(access.base)
         # `result.job` can be trained again from another working directory.
-        self._job = job.in_folder(access.base)
-        self.directory = directory
+        self._job = self.sent.with_archive("", b"")
+        self._directory = directory
+        self.job_id = directory.job_id if directory else new_job_id()
         self._access = access
         #: The result so far.
-        self._result = Result(job=self._job, run=directory.path, modes={0: job.train.mode})
+        self._result = Result(job=self._job, run=directory.path if directory else None, modes={0: job.train.mode})
         #: Whether a server has accepted the job, perhaps in an earlier attempt.
         self._is_submitted = False
         #: Whether the directory's files describe this attempt. Until then, they must stay as they are.
-        self._is_recorded = directory.path is None
+        self._is_recorded = directory is None
         #: The job is over, and its results are being written.
         self._is_over = False
         self._has_failed = False
@@ -102,15 +106,15 @@ class TrainingRun:
         if isinstance(error, KeyboardInterrupt | SystemExit):
             by = "the user" if type(error) is KeyboardInterrupt else str(error) or "the program"
             self._record("interrupted", f"interrupted by {by}")
-            if self.directory.path is not None and self._is_submitted:
-                error.add_note(f"to continue the run in {self.directory.path}, {CONTINUE}")
+            if self._directory and self._is_submitted:
+                error.add_note(f"to continue the run in {self._directory.path}, {CONTINUE}")
         elif isinstance(error, ParamserverError):
             if self._is_over or (self._is_submitted and isinstance(error, Unreachable | Busy | JobLost | NotAllowed)):
                 self._record("interrupted", str(error))
             elif self.begun or isinstance(error, JobFailed):
                 self._record("failed", str(error))
-            elif self.directory.is_new:
-                self.directory.discard()
+            elif self._directory and self._directory.is_new:
+                self._directory.discard()
         elif error is not None:
             self._record("failed", f"{type(error).__name__}: {error}")
 
@@ -119,64 +123,62 @@ class TrainingRun:
         """Whether at least one step has finished."""
         return bool(self._result.history)
 
-    def check_model(self) -> None:
-        """Load the model. Later edits to its file then change neither the scores nor the predictions."""
+    def check_before_start(self) -> None:
+        """Load what the result needs. Later edits to the model's file change neither the scores nor the predictions."""
+        if self._job.privacy is not None:
+            check_accountant()
         check_code(self._job, self._job.task.use, self._access)
         self._model = load_model(self._job.task.use, self._job.task.options, self._access)
 
-    def check_before_start(self) -> None:
-        """Check that this process has what it will need for the result."""
-        if self._job.privacy is not None:
-            check_accountant()
-        self.check_model()
-
     def earlier_result(self) -> Result:
         """Return the result of a run that finished in an earlier attempt."""
-        assert self.directory.path is not None
-        self.check_model()
-        result = read_result(self.directory.path, self._job, self._model)
+        assert self._directory is not None
+        self.check_before_start()
+        result = read_result(self._directory.path, self._job, self._model)
         log.warning("the run in %s is finished already, so nothing is trained: this is its result", result.run)
         return result
 
-    @contextmanager
-    def in_this_process(self, stored: Job) -> Iterator[InProcessClient]:
-        """Yield a client that trains in this process. `stored` is the job as other programs can load it."""
-        state = self._prepare(stored, 0) if self.directory.path is not None else None
-        with InProcessClient(self._job, self._access, state, self.directory.job_id) as client:
-            yield client
+    def in_this_process(self, stored: Job | None = None) -> InProcessClient:
+        """Return a client that trains in this process; for `stored` see `begin`."""
+        return InProcessClient(self._job, self._access, self.prepare(0, stored), self.job_id)
 
-    def _prepare(self, stored: Job, workers: int) -> Path | None:
-        """Begin an attempt on this machine. Return the state directory; None if the job keeps no snapshots."""
-        directory = self.directory
+    def prepare(self, workers: int, stored: Job | None = None) -> Path | None:
+        """Begin an attempt on this machine. Return the state directory; None if the run keeps no snapshots."""
+        if (directory := self._directory) is None:
+            return None
         state = directory.state if self._job.server.durability != "none" else None
-        jobs = [] if state is None else stored_jobs(state)
-        if any(job_id != directory.job_id for job_id, _ in jobs):
-            raise RequestError(f"{state} has the state of another job: move it out of the run directory")
         if state is not None:
-            # Afterwards, the state names only the code of this call. That matters because workers are unrestricted.
-            continue_in(state, with_partitions(self._job, stored_partitions(state)))
+            self.take_over(state)
             resize(state, self._job.server.partitions, method_loader(self._access))
             self._say_continued(max((steps for _, steps in stored_jobs(state)), default=0))
-        if not jobs:
+        if state is None or not directory.has_snapshot:
             self._check_restart(f"{directory.path} has no snapshot")
-        self._begin(stored, workers)
+        self.begin(workers, stored)
         return state
 
-    def _begin(self, stored: Job, workers: int | None) -> None:
-        self.directory.begin(stored, self._access.base, workers)
+    def take_over(self, state: Path) -> None:
+        """Make a state directory name only the code of this call. That matters because workers are unrestricted."""
+        if any(job_id != self.job_id for job_id, _ in stored_jobs(state)):
+            raise RequestError(f"{state} has the state of another job: move it out of the run directory")
+        continue_in(state, with_partitions(self.sent, stored_partitions(state)))
+
+    def begin(self, workers: int | None, stored: Job | None = None) -> None:
+        """Record the start of this attempt. `stored` is the job as other programs can load it, if that differs."""
+        if self._directory:
+            self._directory.begin(stored or self._job, self._access.base, workers)
         self._is_recorded = True
 
     def _check_restart(self, why: str) -> None:
         """Tell the user if a run that has already trained must start from the beginning."""
         self._check_private(why)
-        if self.directory.has_trained:
+        if self._directory and self._directory.has_trained:
             log.warning("%s, so the run starts from the beginning", why)
 
     def _check_private(self, why: str) -> None:
         """Refuse to start a private run from the beginning if it has trained before."""
-        if self._job.privacy is not None and self.directory.has_trained:
+        if self._job.privacy is not None and self._directory and self._directory.has_trained:
             raise RequestError(
-                f"the private run in {self.directory.path} cannot continue: {why}. Restore its state directory from a "
+                f"the private run in {self._result.run} cannot continue: {why}. Restore its state directory from a "
                 "backup. A new run would draw new noise, and its ε would add to what this one has spent"
             )
 
@@ -190,31 +192,32 @@ class TrainingRun:
         dashboard: bool = False,
     ) -> Result:
         """Run with local processes, which are restarted if they die."""
-        # Without a state directory, the job ends with its server.
-        state = self._prepare(self._job, workers)
-        logs, servers = self.directory.logs, self._job.server.partitions
-        with self._naming_full_disk():
+        logs, servers = self._directory.logs if self._directory else None, self._job.server.partitions
+        state = self.prepare(workers)
+        with self.naming_full_disk(), ExitStack() as stack:
+            # Without a state directory, the job ends with its server.
+            if self._directory is None and self._job.server.durability != "none":
+                state = stack.enter_context(TemporaryFolder()) / STATE
             cluster = LocalCluster(workers, logs, self._access.base, state, restarts, transport, servers, True)
-            with cluster, Client(cluster.address, START_S, cluster.check) as client:
-                client.sends_files = False
-                if on_start is not None:
-                    on_start(cluster)
-                with dashboard_of(cluster.address) if dashboard else nullcontext():
-                    # Otherwise, the first worker to join would read the data of all shards.
-                    cluster.wait_for_workers(client)
-                    return self.run(client, progress)
+            client = stack.enter_context(Client(stack.enter_context(cluster).address, START_S, cluster.check))
+            client.sends_files = False
+            if on_start is not None:
+                on_start(cluster)
+            if dashboard:
+                stack.enter_context(dashboard_of(cluster.address))
+            # Otherwise, the first worker to join would read the data of all shards.
+            cluster.wait_for_workers(client)
+            return self.run(client, progress)
 
     @contextmanager
-    def _naming_full_disk(self) -> Iterator[None]:
+    def naming_full_disk(self) -> Iterator[None]:
+        """Name a full disk as the cause of a failure: a process can then fail with any error, or without one."""
         try:
             yield
         except JobFailed as error:
-            # On a full disk, a process can fail with any kind of error, or without logging one.
-            if self.directory.path is None or not is_full(self.directory.path):
+            if (run := self._result.run) is None or not is_full(run):
                 raise
-            raise JobFailed(
-                f"the disk of {self.directory.path} is full: free some space, then {CONTINUE}\n{error}"
-            ) from None
+            raise JobFailed(f"the disk of {run} is full: free some space, then {CONTINUE}\n{error}") from None
 
     def run(self, client: Client | InProcessClient, progress: Progress | None) -> Result:
         """Submit the job, follow it to its end, evaluate the parameters and write the results."""
@@ -252,13 +255,13 @@ class TrainingRun:
                 f"the job is {status.state}, but its results cannot be written: {error}; free some space, then "
                 f"{CONTINUE}"
             ) from None
-        if status.state == "done":
-            self.directory.delete_data()
+        if self._directory and status.state == "done":
+            self._directory.delete_data()
         return result
 
     def _submit(self, client: Client | InProcessClient) -> None:
         """Submit the job. A local server that has found it in its state directory ignores this."""
-        client.submit(self._job, self.directory.job_id)
+        client.submit(self.sent, self.job_id)
         self._is_submitted = True
 
     def _updates(self, client: Client | InProcessClient) -> Generator[Update]:
@@ -275,7 +278,7 @@ class TrainingRun:
             notes = learning_checks.after_training(job, status, history, best, model, scaled, self._access)
             if job.data.sites and job.data.test and not metrics:
                 notes.append("there are no test scores, because the job was stopped before the sites had computed them")
-            self._set_data(replace(data, notes=(*data.notes, *notes)))
+            self._update(data=replace(data, notes=(*data.notes, *notes)))
             for note in notes:
                 warn_once(log, note)
         if reads_examples(model):
@@ -307,12 +310,11 @@ class TrainingRun:
     def _update(self, **fields: Any) -> None:
         self._result = replace(self._result, **fields)
 
-    def _set_data(self, data: TrainingData) -> None:
-        self._update(data=data)
-        self.directory.write_data(data)
-
     def _write(self, result: Result) -> None:
-        self.directory.finish(result.theta, result.summary(), result.timeline, result.deaths)
+        if self._directory:
+            if result.data is not None:
+                self._directory.write_data(result.data)
+            self._directory.finish(result.theta, result.summary(), result.timeline, result.deaths)
 
     def _follow(
         self, client: Client | InProcessClient, updates: Iterator[Update], progress: Progress | None, ctrl_c: CtrlC
@@ -320,8 +322,9 @@ class TrainingRun:
         for number, update in enumerate(updates):
             if not number:
                 # The server sends the part of the history that is still valid.
-                self.directory.clear_history()
                 self._update(history=[], validations=[])
+                if self._directory:
+                    self._directory.history.clear()
             status, result = update.status, self._result
             self._update(gradient_counts={worker.name: worker.pushes for worker in (*status.workers, *status.left)})
             self._update(staleness=dict(sorted(status.staleness.items())))
@@ -342,12 +345,16 @@ class TrainingRun:
                 result.modes[update.step] = present
             result.history.extend(update.points)
             result.validations.extend(update.validations)
-            self.directory.append(update.points, update.validations)
+            if self._directory:
+                self._directory.history.append(update.points, update.validations)
             # Workers can add notes during training.
             is_new = result.data is None or len(status.stats.notes) > len(result.data.stats.notes)
             if is_new and status.HasField("stats"):
-                data = TrainingData.of(status)
-                self._set_data(data)
+                self._update(data=(data := TrainingData.of(status)))
+                if self._directory:
+                    # If the disk is full, `_write` tries again.
+                    with suppress(RequestError):
+                        self._directory.write_data(data)
                 if not isinstance(progress, WithNotes):
                     for note in data.notes:
                         warn_once(log, note)
@@ -366,4 +373,4 @@ class TrainingRun:
     def _say_continued(self, steps: int) -> None:
         if steps:
             self._continued_at = steps
-            log.warning("continuing the run in %s at step %d", self.directory.path, steps)
+            log.warning("continuing the run in %s at step %d", self._result.run, steps)
