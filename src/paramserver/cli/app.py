@@ -12,12 +12,10 @@ from typing import Annotated, Any, NoReturn
 import typer
 from typer.core import TyperGroup
 
-from paramserver.cli.dashboard_command import dashboard
 from paramserver.cli.key_command import key_app
 from paramserver.cli.launch_command import launch
-from paramserver.cli.local_commands import demo, serve, train, work
+from paramserver.cli.local_commands import dashboard, demo, plan, serve, train, work
 from paramserver.cli.model_commands import evaluate, predict
-from paramserver.cli.plan_command import plan
 from paramserver.cli.server_commands import checkpoint, export, jobs, logs, resume, set_policy, status, stop, watch
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.system.signals import ENDING, Terminated, handle

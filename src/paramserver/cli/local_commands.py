@@ -1,21 +1,26 @@
-"""Commands that start processes on this machine: demo, train, serve and work."""
+"""Commands that start processes on this machine: demo, train, plan, serve, work and dashboard."""
 
 from __future__ import annotations
 
 import json
-from contextlib import nullcontext
+import sys
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from paramserver.cli.output import print_json, print_result, print_submitted
-from paramserver.cli.server_commands import AsJson
+from paramserver.cli.output import print_answer, print_json, print_result, print_submitted
+from paramserver.cli.server_commands import AsJson, Server
 from paramserver.client.progress.terminal import progress_on_stderr
+from paramserver.dashboard.process import check_installed
+from paramserver.system.new_files import write_text
 from paramserver.system.signals import exit_now
 from paramserver.training.results.result import Result
-from paramserver.wire.errors import JobFailed, RequestError
+from paramserver.wire.errors import JobFailed, RequestError, Unreachable
 from paramserver.wire.job.schema import Job
+from paramserver.wire.security.keys import own_certificate
+from paramserver.wire.transport.address import DEFAULT_SERVER, address_for_clients, addresses_of, is_loopback
 
 Transport = Annotated[
     str,
@@ -179,6 +184,32 @@ def report(result: Result, as_json: bool) -> None:
         raise typer.Exit(1)
 
 
+def plan(
+    job_file: Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")],
+    workers: Annotated[
+        int | None, typer.Option(help="Largest number of workers to try.", show_default="one for each core")
+    ] = None,
+    server: Annotated[
+        str | None,
+        typer.Option(
+            metavar="ADDR",
+            help="Train on this running server for a moment, and compare its workers with one process on this machine. "
+            "This replaces the last job of the server.",
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Find out which mode and how many workers train a job fastest.
+
+    This takes about half a minute, in which nothing else should use the processor.
+    """
+    from paramserver.lab.planner.planning import plan as plan_job
+
+    job = Job.from_toml(job_file)
+    result = plan_job(job, workers, server=server, progress=lambda what: print(f"measuring: {what}", file=sys.stderr))
+    print_answer(as_json, result.summary(), result.as_text(str(job_file)))
+
+
 def serve(context: typer.Context) -> None:
     """Start a server, which stores and updates the parameters."""
     from paramserver.launch.local.server import main
@@ -191,3 +222,38 @@ def work(context: typer.Context) -> None:
     from paramserver.worker.__main__ import main
 
     exit_now(main(context.args))
+
+
+def dashboard(
+    server: Server = DEFAULT_SERVER,
+    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the page.")] = "127.0.0.1:8050",
+    allow_host: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="A further host name by which browsers reach the page. Can be repeated."),
+    ] = None,
+    address_file: Annotated[
+        Path | None, typer.Option(metavar="PATH", help="Write the address of the page to this file when it is ready.")
+    ] = None,
+) -> None:
+    """Show a server in the browser.
+
+    The page shows the loss, the workers, the jobs, and what is wrong. It only reads.
+    """
+    check_installed()
+    from paramserver.dashboard.web import serve as serve_page
+
+    # The page waits for a server that is away, but a malformed address or a missing key is an error.
+    with suppress(Unreachable):
+        own_certificate(addresses_of(server)[0])
+
+    def announce(address: str) -> None:
+        print(f"http://{address_for_clients(address)}/", flush=True)
+        if not is_loopback(address):
+            print(f"warning: the page has no password: everyone who reaches {address} can read it", file=sys.stderr)
+        if address_file is not None:
+            try:
+                write_text(address_file, address)
+            except OSError as error:
+                raise RequestError(f"--address-file {address_file}: {error.strerror}") from None
+
+    serve_page(server, listen, allow_host or [], announce)

@@ -28,6 +28,11 @@ def print_json(record: Mapping[str, Any]) -> None:
     print(json.dumps(record), flush=True)
 
 
+def print_answer(as_json: bool, record: Mapping[str, Any], *lines: object) -> None:
+    """Print the record for programs, or else the lines for people."""
+    print(json.dumps(record) if as_json else "\n".join(map(str, lines)), flush=True)
+
+
 def print_result(result: Result) -> None:
     """Print the summary of a run."""
     loss = "" if result.loss is None else f", loss {result.loss:.6g}"
@@ -69,12 +74,13 @@ def print_metrics(metrics: Mapping[str, float]) -> None:
 
 def print_submitted(status: Status, server: str, run: Path, as_json: bool) -> None:
     """Print where a job is in the queue, and how to get back to it."""
-    if as_json:
-        print_json({"job": status.job_id, "name": status.name, "state": status.state, "run": str(run)})
-        return
-    print(f"job {status.name} {describe_state(status)}")
-    print(f"follow it with: paramserver watch {shlex.quote(status.name)} --server {shlex.quote(server)}")
-    print(f"for the result in {run}, run the same command without --detach")
+    print_answer(
+        as_json,
+        {"job": status.job_id, "name": status.name, "state": status.state, "run": str(run)},
+        f"job {status.name} {describe_state(status)}",
+        f"follow it with: paramserver watch {shlex.quote(status.name)} --server {shlex.quote(server)}",
+        f"for the result in {run}, run the same command without --detach",
+    )
 
 
 def describe_state(status: Status) -> str:

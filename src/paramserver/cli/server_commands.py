@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from paramserver.cli.output import describe_state, print_jobs, print_json, print_status
+from paramserver.cli.output import describe_state, print_answer, print_jobs, print_json, print_status
 from paramserver.cli.status_json import job_summary, summary
 from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.connection.status import Status
@@ -26,8 +26,6 @@ from paramserver.wire.transport.address import DEFAULT_SERVER
 Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server: host:port, unix:PATH or @FILE.")]
 Timeout = Annotated[float, typer.Option(metavar="S", help="Seconds to wait if the server does not answer.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
-
-JobFile = Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")]
 JobName = Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job.", show_default="the current job")]
 OwnJob = Annotated[
     str,
@@ -173,10 +171,7 @@ def export(
                 raise RequestError(
                     "the job has returned no files. To export parameters, name a .npz or .safetensors file"
                 )
-        if as_json:
-            print_json({"files": [*map(str, files)]})
-        else:
-            print(*files, sep="\n")
+        print_answer(as_json, {"files": [*map(str, files)]}, *files)
         return
     check_format(out)
     with Client(server, timeout) as client:
@@ -228,21 +223,15 @@ def set_policy(
     with client_of(job, server, timeout) as client:
         train = client.set_policy(mode, backup_workers=backup_workers, staleness=staleness, max_delay=max_delay).train
     policy = train.model_dump(include={"mode", "backup_workers", "staleness", "max_delay"})
-    if as_json:
-        print_json(policy)
-    else:
-        print(", ".join(f"{name} = {value}" for name, value in policy.items()))
+    print_answer(as_json, policy, ", ".join(f"{name} = {value}" for name, value in policy.items()))
 
 
 def checkpoint(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
     """Make the server write a snapshot of the job now."""
     with Client(server, timeout) as client:
         saved = client.checkpoint()
-    if as_json:
-        print_json(saved._asdict())
-    else:
-        print(f"{saved.file}: version {saved.version}")
-        print(f"θ sha256 {saved.theta_sha256 or '–'}")
+    lines = f"{saved.file}: version {saved.version}", f"θ sha256 {saved.theta_sha256 or '–'}"
+    print_answer(as_json, saved._asdict(), *lines)
 
 
 def stop(
@@ -251,10 +240,8 @@ def stop(
     """Stop a running or waiting job. Its parameters can still be exported, and `resume` continues it."""
     with client_of(job, server, timeout) as client:
         version = client.stop()
-    if as_json:
-        print_json({"version": version})
-    else:
-        print(f"stopped; the parameters have version {version}" if version else "stopped")
+    text = f"stopped; the parameters have version {version}" if version else "stopped"
+    print_answer(as_json, {"version": version}, text)
 
 
 def resume(
@@ -268,7 +255,4 @@ def resume(
         if not client.resume(None, job):
             raise NotReady(f"the server has no snapshot of job {job}: run its `paramserver train` command again")
         reply = client.status(job)
-    if as_json:
-        print_json(summary(reply))
-    else:
-        print(f"job {reply.name} {describe_state(reply)}")
+    print_answer(as_json, summary(reply), f"job {reply.name} {describe_state(reply)}")
