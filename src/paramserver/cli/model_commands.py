@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -60,8 +61,7 @@ def predict(
     rows = [[*each] if each.ndim else [each.item()] for each in predicted]
     if out is None:
         print_data_as_utf8()
-        for row in [header, *rows] if probabilities else rows:
-            print(*row, sep=",")
+        csv.writer(sys.stdout, lineterminator="\n").writerows([header, *rows] if probabilities else rows)
         return
     try:
         with atomically(out) as file, io.TextIOWrapper(file, encoding="utf-8", newline="") as text:

@@ -332,3 +332,14 @@ def test_a_saved_model_does_not_contain_the_password_of_a_url(tmp_path: Path, ur
     model.save(tmp_path / "model")
     assert "cret" not in (tmp_path / "model/job.json").read_text()
     assert ps.load(tmp_path / "model").job.data.source == saved
+
+
+def test_a_printed_prediction_with_a_comma_is_one_cell(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("rows.csv").write_text('x,city\n1,"Paris, Texas"\n2,"Paris, Texas"\n8,Rome\n9,Rome\n')
+    ps.train("logistic_regression", "rows.csv", label="city", workers=0).save("saved")
+    with pytest.raises(SystemExit):
+        main(["predict", "saved", "rows.csv", "--probabilities"])
+    assert capsys.readouterr().out.splitlines()[0] == '"Paris, Texas",Rome'
