@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 
 import paramserver as ps
+from paramserver.client.script import script_job
 from paramserver.server.storage.job_records import JobRecord, JobRecords
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.training.runs.same_job import unfinished_run
+from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.training.runs.same_job import numbered_run, unfinished_run
 from paramserver.wire.errors import JobLost, NotReady
 from tests.jobs import make_job
 from tests.processes.cluster import Cluster
@@ -139,3 +141,28 @@ def test_a_job_that_had_ended_before_its_result_was_written_says_that_nothing_wa
     (tmp_path / "result.json").unlink()
     train(10, run=tmp_path, workers=workers)
     assert "nothing was trained" in caplog.text
+
+
+@pytest.mark.long
+def test_launch_gives_an_edited_job_file_a_new_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for rate in (0.1, 0.2, 0.1):
+        Path("job.toml").write_text(JOB.format(rate=rate).replace("1000000", "3"))
+        assert run_cli("launch", "--processes", "1", "job.toml") == 0
+    assert sorted(path.name for path in Path("runs").iterdir()) == ["job", "job-2"]
+    assert caplog.text.count("a new run begins") == 1
+    assert "runs/job: optimizer.learning_rate is 0.2, not 0.1" in caplog.text
+    assert "the run in runs/job is finished already" in caplog.text
+
+
+def test_the_run_of_a_script_is_not_taken_for_that_of_a_job_file(tmp_path: Path) -> None:
+    (tmp_path / "train.py").touch()
+    run = tmp_path / "run"
+    with RunDirectory(run) as directory:
+        directory.begin(script_job(str(tmp_path / "train.py"), []), tmp_path, 1)
+    for use in (lambda: train(run=run), lambda: ps.resume(run)):
+        with pytest.raises(ps.RequestError, match="has the run of a script"):
+            use()
+    assert numbered_run(run, make_job(), "") == tmp_path / "run-2"

@@ -68,6 +68,7 @@ def launch(
     from paramserver.training.runs.launch import Launch
     from paramserver.training.runs.launched_run import launch_job
     from paramserver.training.runs.launched_script import launch_script, submit_script
+    from paramserver.training.runs.same_job import numbered_run
 
     arguments, is_job_file = arguments or [], not module and file.endswith(".toml")
     group = None if server else find_group(os.environ)
@@ -88,6 +89,9 @@ def launch(
         use_no_key()
         _say("--insecure: anyone who can reach the server can read and change the model, and run code on the workers")
     folder, machines = run or _default_run(file, arguments, name), [*dict.fromkeys(filter(None, hosts.split(",")))]
+    # Ranks start at different times, so they could not agree on a new directory.
+    if is_job_file and not run and not group:
+        folder = numbered_run(folder, Job.from_toml(Path(file)), name)
     plan = Launch(folder, group, machines, listen, _count(processes), restarts, server_per_machine, name)
     if is_job_file and server:
         train(Path(file), server=server, run=folder, name=name, detach=detach, as_json=as_json)

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from paramserver.client.connection.client import new_job_id
 from paramserver.launch.ranks.rank import SERVERS
-from paramserver.models.loading.session_objects import PREFIX, SUFFIX
+from paramserver.models.loading.session_objects import SUFFIX
 from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.storage.run_state import repair_state, stored_jobs
 from paramserver.system import disk
@@ -39,7 +39,7 @@ from paramserver.training.directory.files import (
     writing,
 )
 from paramserver.training.directory.history import HistoryFile
-from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_record, read_origin, write_origin
+from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, read_origin, write_origin
 from paramserver.training.results.timeline import chrome_trace
 from paramserver.wire.errors import RequestError, RunInUse
 from paramserver.wire.job.schema import Job
@@ -119,10 +119,10 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     @staticmethod
     def is_in_use(path: Path) -> bool:
-        """Return whether a process is training the run in a directory."""
+        """Return whether a process is training the run in a directory, or this one cannot lock it."""
         try:
             _lock(path, 0.0).close()
-        except RunInUse:
+        except (RunInUse, OSError):
             return True
         return False
 
@@ -156,15 +156,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     def has_work(self) -> bool:
         """Whether replacing the run could lose training progress, here or on a running server."""
         status = result_entry(self.path, "status")
-        return self.has_trained or self.has_script or status == "done" or (self.is_on_server and status != "failed")
-
-    @property
-    def can_be_resumed(self) -> bool:
-        """Whether an unfinished run can continue from the directory alone, without the program that started it."""
-        record = own_record(self.path)
-        if record is None or record.origin.workers is None or self.is_done(self.path):
-            return False
-        return not record.job.data.source.startswith(PREFIX) and not record.job.task.use.startswith(PREFIX)
+        return self.has_trained or status == "done" or (self.is_on_server and status != "failed")
 
     def start_over(self) -> None:
         """Replace the run with a new one."""

@@ -61,11 +61,8 @@ def resume(
     """
     check_may_start("resume()")
     show = progress_function(progress)
-    job, origin = _own_record(Path(run))
-    if origin.workers is None:
-        raise RequestError(f"the run in {run} is trained by a running server. {_SAME_COMMAND}")
-    if job.task.use.startswith(PREFIX) or job.data.source.startswith(PREFIX):
-        raise RequestError(f"the model or the data of the run in {run} could not be saved with it. {_SAME_COMMAND}")
+    job, origin = resumable_record(Path(run))
+    assert origin.workers is not None
     count = origin.workers if workers is None else workers
     if dashboard:
         check_can_show(workers)
@@ -86,7 +83,8 @@ def resume(
         return training.run_locally(count, show, restarts, transport, dashboard=dashboard)
 
 
-def _own_record(run: Path) -> Record:
+def resumable_record(run: Path) -> Record:
+    """Return the record of a run that can continue from its directory alone, or else raise a `RequestError`."""
     try:
         record = signed_record(run)
     except OSError as error:
@@ -102,4 +100,10 @@ def _own_record(run: Path) -> Record:
         )
     if not record.origin.job_id:
         raise RequestError(f"{run} has a saved model, and no run: to train it further, pass it to train() as start")
+    if record.job.is_script:
+        raise RequestError(f"{run} has the run of a script. {_SAME_COMMAND}")
+    if record.origin.workers is None:
+        raise RequestError(f"the run in {run} is trained by a running server. {_SAME_COMMAND}")
+    if record.job.task.use.startswith(PREFIX) or record.job.data.source.startswith(PREFIX):
+        raise RequestError(f"the model or the data of the run in {run} could not be saved with it. {_SAME_COMMAND}")
     return record

@@ -8,7 +8,7 @@ and somebody else's directory cannot make this process run code.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Literal
@@ -18,6 +18,7 @@ from paramserver.training.directory.files import runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import Identity, read_origin
 from paramserver.training.results.result import Result
+from paramserver.training.runs.resume import resumable_record
 from paramserver.training.runs.training_run import TrainingRun
 from paramserver.training.settings.arguments import LENGTH_KEYS, Arguments
 from paramserver.wire.errors import RequestError
@@ -42,6 +43,8 @@ def open_run(
         yield None
         return
     with RunDirectory(run) as directory:
+        if directory.has_script:
+            raise RequestError(f"{directory.path} has the run of a script: choose another directory")
         if directory.origin is not None:
             before = directory.origin.identity
             directory.identity = _identity(arguments, name or before.name, before)
@@ -67,29 +70,47 @@ def finished_result(directory: RunDirectory | None, arguments: Arguments) -> Res
 
 
 def unfinished_run(job: Job, name: str = "", **settings: Any) -> Path | None:
-    """Return the newest unfinished run of a job in `runs/` that no process uses.
+    """Return the newest unfinished run of a job in `runs/` that no process uses; None if there is none."""
+    free = (path for path in runs_of(job) if not RunDirectory.is_done(path) and not RunDirectory.is_in_use(path))
+    return _run_among(free, job, name, **settings)
 
-    If there is none, return None, and log how the job differs from the newest unfinished run of its model.
-    """
+
+def numbered_run(first: Path, job: Job, name: str) -> Path:
+    """Return the directory among `first`, `first-2`, … that has the run of a job, or else the first without a run."""
+
+    def path(number: int) -> Path:
+        return first if number == 1 else first.with_name(f"{first.name}-{number}")
+
+    runs: list[Path] = []
+    # `open_run` reports a directory that is damaged.
+    with suppress(OSError, ValueError):
+        while read_origin(path(len(runs) + 1)):
+            runs.append(path(len(runs) + 1))
+    return _run_among(reversed(runs), job, name) or path(len(runs) + 1)
+
+
+def _run_among(paths: Iterable[Path], job: Job, name: str, **settings: Any) -> Path | None:
+    """Return the first run that a job can continue. If there is none, log how the job differs from the first run."""
     others = []
-    for path in runs_of(job):
+    for path in paths:
         with suppress(OSError, ValueError, RequestError):
             before = read_origin(path).identity
-            if RunDirectory.is_done(path) or RunDirectory.is_in_use(path):
-                continue
             if not (differing := _differences(before, _identity(Arguments.of_job(job, **settings), name, before))):
                 return path
             others.append((path, "; ".join(differing)))
     for path, changes in others[:1]:
-        way = "undo the change" + ("" if read_origin(path).workers is None else f", or use --resume {path}")
+        way = "undo the change" + (f", or use `paramserver train --resume {path}`" if _can_be_resumed(path) else "")
         log.warning(
-            "a new run begins, because the job differs from the unfinished run in %s: %s. To continue that run "
-            "instead, %s",
-            path,
-            changes,
-            way,
+            "a new run begins, because the job differs from the run in %s: %s. To continue that run instead, %s",
+            *(path, changes, way),
         )
     return None
+
+
+def _can_be_resumed(path: Path) -> bool:
+    with suppress(RequestError):
+        return bool(resumable_record(path)) and not RunDirectory.is_done(path)
+    return False
 
 
 def is_finished(path: Path, job: Job) -> bool:
@@ -128,7 +149,7 @@ def _differences(before: Identity, now: Identity) -> list[str]:
 def _explain(directory: RunDirectory, differing: list[str]) -> str:
     assert directory.origin is not None
     ways = "To continue that run, use its settings and files again"
-    if directory.origin.identity.objects and directory.can_be_resumed:
+    if directory.origin.identity.objects and _can_be_resumed(directory.path):
         ways += f", or call paramserver.resume({str(directory.path)!r}), which has its model and data"
     return (
         f"{directory.path} has the run of another job: {'; '.join(differing)}. {ways}. To train the new job, give it "
