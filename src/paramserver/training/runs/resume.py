@@ -61,11 +61,8 @@ def resume(
     """
     check_may_start("resume()")
     show = progress_function(progress)
-    job, origin = _own_record(Path(run))
-    if origin.workers is None:
-        raise RequestError(f"the run in {run} is trained by a running server. {_SAME_COMMAND}")
-    if job.task.use.startswith(PREFIX) or job.data.source.startswith(PREFIX):
-        raise RequestError(f"the model or the data of the run in {run} could not be saved with it. {_SAME_COMMAND}")
+    job, origin = resumable_record(Path(run))
+    assert origin.workers is not None
     count = origin.workers if workers is None else workers
     if dashboard:
         check_can_show(workers)
@@ -79,14 +76,15 @@ def resume(
     with exit_on_sigterm(), RunDirectory(run) as directory, TrainingRun(job, directory, access) as training:
         if directory.is_done(directory.path):
             return training.earlier_result()
-        training.check_model()
+        training.check_before_start()
         if not count:
-            with training.in_this_process(job) as client:
+            with training.in_this_process() as client:
                 return training.run(client, show)
         return training.run_locally(count, show, restarts, transport, dashboard=dashboard)
 
 
-def _own_record(run: Path) -> Record:
+def resumable_record(run: Path) -> Record:
+    """Return the record of a run that can continue from its directory alone, or else raise a `RequestError`."""
     try:
         record = signed_record(run)
     except OSError as error:
@@ -102,4 +100,10 @@ def _own_record(run: Path) -> Record:
         )
     if not record.origin.job_id:
         raise RequestError(f"{run} has a saved model, and no run: to train it further, pass it to train() as start")
+    if record.job.is_script:
+        raise RequestError(f"{run} has the run of a script. {_SAME_COMMAND}")
+    if record.origin.workers is None:
+        raise RequestError(f"the run in {run} is trained by a running server. {_SAME_COMMAND}")
+    if record.job.task.use.startswith(PREFIX) or record.job.data.source.startswith(PREFIX):
+        raise RequestError(f"the model or the data of the run in {run} could not be saved with it. {_SAME_COMMAND}")
     return record
