@@ -24,7 +24,7 @@ _ROLES = {
     "child": r"processes\.child",
     "client": r"paramserver train",
     "launch": r"paramserver launch",
-    "script": r"python\S* train\.py",
+    "script": r"python\S* -- train\.py",
     "": "",
 }
 

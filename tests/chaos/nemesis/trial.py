@@ -117,12 +117,16 @@ class Trial:
         return numbers, self._rng.sample(found, min(1, len(found))) if role else found
 
     def _inject(self, fault: Fault) -> list[damage.Repair]:
-        operator, (numbers, victims) = self._operator, self._victims(fault.target)
+        operator = self._operator
+        if fault.kind in ("kill", "freeze") and not operator.wait(5, lambda: self._victims(fault.target)[1]):
+            # A job file cannot be held after its last step, so its processes may be gone by now.
+            if self._workload.is_script or "last" not in operator.seen:
+                raise Stuck(f"there is no process {fault.target} to {fault.kind}")
+            operator.notes.append(f"{fault.target} had ended before the {fault.kind}")
+        numbers, victims = self._victims(fault.target)
         machine = self._machines[numbers[0]]
         match fault.kind:
             case "kill" | "freeze":
-                if not victims:
-                    operator.notes.append(f"there was no process {fault.target} to {fault.kind}")
                 for command in operator.commands:
                     if fault.kind == "kill" and command.name == fault.target:
                         command.start_at = time.time() + fault.seconds
