@@ -28,8 +28,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         is_site=bool(arguments.site),
         has_shards=bool(arguments.shards),
         once=arguments.once,
-        job_id=arguments.job,
-        patience_s=arguments.connect_timeout,
     )
     worker = Worker(
         arguments.server,

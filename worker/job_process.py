@@ -61,7 +61,7 @@ class _OneJob(WorkerSession):
             self._to_worker.write(note_line(note))
 
     async def _begin_job(self, job_id: str, job: Job) -> GradientComputation:
-        if self._has_begun or self._arguments.job not in ("", job_id):
+        if self._has_begun:
             self._end(START_AGAIN)
             raise asyncio.CancelledError
         self._has_begun = True
@@ -101,7 +101,7 @@ class _OneJob(WorkerSession):
     def _end(self, status: int) -> None:
         self.status = status
         if status == START_AGAIN:
-            self.leave = pb.Leave(reason="it starts a new process for the next job", comes_back=not self._arguments.job)
+            self.leave = pb.Leave(reason="it starts a new process for the next job", comes_back=True)
         if (working := asyncio.current_task()) is not None:
             working.cancel()
 

@@ -40,7 +40,6 @@ def set_up(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Access]:
     tolerate_any_encoding()
     parser = _parser()
     arguments = parser.parse_args(argv)
-    arguments.once = arguments.once or bool(arguments.job)
     if arguments.connect_timeout is None:
         arguments.connect_timeout = ONCE_S if arguments.once else math.inf
     if not arguments.connect_timeout >= 0:
@@ -129,8 +128,7 @@ def _parser() -> argparse.ArgumentParser:
         help="run the code that is sent with a job, instead of the copy in --base. Everyone who may submit jobs can "
         "then run any program as this user",
     )
-    # For `launch`: run only this job, and stop when it has ended.
-    parser.add_argument("--job", default="", help=argparse.SUPPRESS)
+    # For `launch`.
     parser.add_argument("--restarts", type=int, default=MAX_RESTARTS, help=argparse.SUPPRESS)
     # For a job process: the name of the worker that has started it.
     parser.add_argument("--child-of", default="", help=argparse.SUPPRESS)

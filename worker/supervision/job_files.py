@@ -48,10 +48,7 @@ class JobProcess(Piped):
         self._notes: dict[str, Any] = {}
         #: When the process is killed, because its job is over.
         self._deadline = math.inf
-        if (arguments := setting.command_line.arguments) is None:
-            arguments = "--server", setting.server, "--base", str(setting.access.base)
-            arguments += "--processes", str(setting.processes), f"--job={setting.command_line.job_id}"
-            arguments += () if setting.access.is_restricted else ("--unrestricted",)
+        arguments = setting.command_line.arguments or ()
         options = self._options(os.environ | setting.environment)
         return start_module("paramserver.worker.job_process", *arguments, f"--child-of={setting.name}", **options)
 
@@ -100,7 +97,7 @@ class JobProcess(Piped):
         elif not self._supervisor.keep_running(self) and "is_given_up" not in self._notes:
             self._notes["is_given_up"] = True
             text = f"{self.exit_reason()}, and has had all its {self._setting.restarts} restarts"
-            if self._setting.command_line.once or self._setting.command_line.job_id or not self.job_id:
+            if self._setting.command_line.once or not self.job_id:
                 raise ParamserverError(text)
             self._setting.notify(self.job_id, f"{text}; this worker waits for the next job")
         return None
@@ -122,10 +119,9 @@ class JobProcess(Piped):
 
     def _pass_on(self, stream: pb.Output.Stream, data: bytes, for_owner: bytes) -> None:
         setting = self._setting
-        if setting.command_line.arguments is not None:
-            # The job continues if the log is on a full disk.
-            with suppress(OSError, ValueError):
-                (file := sys.stdout if stream == STDOUT else sys.stderr).buffer.write(data)
-                file.flush()
+        # The job continues if the log is on a full disk.
+        with suppress(OSError, ValueError):
+            (file := sys.stdout if stream == STDOUT else sys.stderr).buffer.write(data)
+            file.flush()
         if self.job_id and not setting.command_line.is_site:
             setting.reports.add(self.job_id, setting.name, stream, for_owner)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import selectors
 import threading
 from collections.abc import Callable
@@ -24,14 +23,12 @@ T = TypeVar("T")
 class CommandLine(NamedTuple):
     """The options that only `paramserver work` has."""
 
-    #: All arguments, for the job process. None: the worker runs inside another program, and prints nothing.
+    #: All arguments, for the job process. None: the worker runs one script inside another program, and prints nothing.
     arguments: tuple[str, ...] | None = None
     accepts_code: bool = False
     is_site: bool = False
     has_shards: bool = False
     once: bool = False
-    job_id: str = ""
-    patience_s: float = math.inf
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from paramserver.models.loading.access import Access
 from paramserver.system.processes import pipe_selector
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobFailed, NotAllowed, Unreachable
+from paramserver.wire.errors import NotAllowed
 from paramserver.wire.logs import report_error
 from paramserver.wire.transport.handshake import check_key
 from paramserver.worker.supervision.job_files import JobProcess
@@ -27,9 +27,6 @@ if TYPE_CHECKING:
 
 #: The processes of a script end if the server has not named their job for this long.
 ORPHANED_S = 600.0
-
-#: With `--job`, how long the worker waits for a job that has ended earlier to be submitted again.
-RESUBMIT_S = 10.0
 
 #: How long a worker that ends waits for the server to take the last output.
 _LAST_REPORT_S = 1.0
@@ -61,7 +58,8 @@ class Worker(AbstractContextManager["Worker"]):
         server: the address, or `@FILE`.
         access: the code that jobs may run. Scripts start in its base directory.
         is_automatic: start no more processes than a script can use.
-        job: the id of the only job to run, and that job. What the server says about its command is ignored.
+        job: the id of the only job to run, and that job, which is a script. What the server says about its command
+            is ignored.
         restarts: maximum number of restarts of each process.
         key: the key of the run, instead of the user's.
     """
@@ -79,12 +77,11 @@ class Worker(AbstractContextManager["Worker"]):
         key: str = "",
         command_line: CommandLine = CommandLine(),  # noqa: B008
     ) -> None:
-        self._options = command_line if job is None else command_line._replace(job_id=job[0])
         self._reports, self._pipes = Reports(server, name, key), pipe_selector()
         self._setting = Setting(
-            server, name, access, processes, is_automatic, restarts, key, self._options, self._pipes, self._reports
+            server, name, access, processes, is_automatic, restarts, key, command_line, self._pipes, self._reports
         )
-        self._own_job = None if job is None else job[1]
+        self._once, (self._own_id, self._own_job) = command_line.once, job or ("", None)
         self._job_process: JobProcess | None = None
         self._script: Script | None = None
         #: The last job and attempt that the server has named, and when it last named the job of the script.
@@ -104,8 +101,8 @@ class Worker(AbstractContextManager["Worker"]):
 
     def check(self) -> None:
         """Raise the error with which the worker's thread has ended, if there is one."""
-        if self._running.done() and (status := self._running.result()):
-            raise JobFailed(f"the job process of worker {self._setting.name} ended with exit status {status}")
+        if self._running.done():
+            self._running.result()
 
     def stop(self) -> None:
         """Make `run` end the processes and return. A signal handler or another thread may call this."""
@@ -115,19 +112,19 @@ class Worker(AbstractContextManager["Worker"]):
         """Work until `stop` is called or the options say so; return the exit status.
 
         Raises:
-            ParamserverError: if the server does not answer or refuses the key, or the job process dies too often.
+            ParamserverError: if the server refuses the key, or the job process dies too often.
         """
-        if not self._options.job_id:
+        if self._own_job is None:
             self._job_process = JobProcess(self._setting)
         try:
             while not self._is_stopped and self._status is None:
                 self._turn(is_ending=False)
                 if self._job_process is None and self._reports.error is not None:
-                    self._check_connection()
+                    self._check_key()
         finally:
             self._end()
         # A scheduler that has stopped a worker with `--once` should start another one.
-        return self._status if self._status is not None else 128 + signal.SIGTERM if self._options.once else 0
+        return self._status if self._status is not None else 128 + signal.SIGTERM if self._once else 0
 
     def _turn(self, is_ending: bool) -> None:
         if self._reports.is_full and self._reports.is_waiting:
@@ -152,40 +149,37 @@ class Worker(AbstractContextManager["Worker"]):
             return pb.ReportRequest(job_id=self._job_process.job_id, attempt=self._job_process.attempt)
         if self._script is not None:
             return self._script.report()
-        return pb.ReportRequest(job_id=self._options.job_id or self._known[0], attempt=self._known[1])
+        return pb.ReportRequest(job_id=self._own_id or self._known[0], attempt=self._known[1])
 
     def _follow(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
-        script, options, now = self._script, self._options, time.monotonic()
+        script = self._script
         if self._job_process is not None:
             self._job_process.follow(request, response)
         is_over = response.HasField("ended")
-        if is_over and options.once and self._is_last_job(request.job_id, now):
+        if is_over and self._once and self._is_last_job(request.job_id):
             self._status = status_after(response.ended)
         elif script is not None:
             if response.job_id == script.job_id and not is_over:
-                self._named_at = now
+                self._named_at = time.monotonic()
                 script.follow(response)
             elif (is_over and request.job_id == script.job_id) or response.job_id:
                 script.end()
-        elif response.job_json and options.job_id in ("", response.job_id):
+        elif response.job_json and self._own_id in ("", response.job_id):
             self._begin(response)
 
-    def _is_last_job(self, job_id: str, now: float) -> bool:
+    def _is_last_job(self, job_id: str) -> bool:
         """Return whether a worker with `--once` ends with this job. A job process that can, decides that itself."""
         if self._script is not None:
             return job_id == self._script.job_id
-        if (process := self._job_process) is not None and process.job_id == job_id:
-            return process.is_overdue
-        return job_id == self._options.job_id and (bool(self._known[0]) or now > self._named_at + RESUBMIT_S)
+        return (process := self._job_process) is not None and process.job_id == job_id and process.is_overdue
 
     def _begin(self, response: pb.ReportResponse) -> None:
-        is_script = self._own_job.is_script if self._own_job else "script" in json.loads(response.job_json)
+        is_script = self._own_job is not None or "script" in json.loads(response.job_json)
         if is_script and self._job_process is not None and self._job_process.job_id:
             # The process of the last job has to end first.
             return
         self._known, self._named_at = (response.job_id, response.attempt), time.monotonic()
         if not is_script:
-            self._job_process = self._job_process or JobProcess(self._setting)
             return
         # These modules load numpy, which would delay the start of every worker.
         from paramserver.wire.job.schema import Job
@@ -195,15 +189,12 @@ class Worker(AbstractContextManager["Worker"]):
         self._script = Script(self._setting, *self._known, job, is_trusted=self._own_job is not None)
         self._script.follow(response)
 
-    def _check_connection(self) -> None:
-        """Raise the error of a report unless waiting may help. Usually the job process does this."""
-        reports, patience_s = self._reports, self._options.patience_s
-        if isinstance(reports.error, NotAllowed):
-            raise reports.error
-        if reports.address and self._script is None:
-            check_key(reports.address)
-        if time.monotonic() - reports.answered_at > patience_s:
-            raise Unreachable(f"{reports.error}; this worker has waited for {patience_s:g} s")
+    def _check_key(self) -> None:
+        """Raise an error if reports fail because the server refuses the key. Usually the job process does this."""
+        if isinstance(self._reports.error, NotAllowed):
+            raise self._reports.error
+        if self._reports.address and self._script is None:
+            check_key(self._reports.address)
 
     def _end(self) -> None:
         for each in (self._script, self._job_process):

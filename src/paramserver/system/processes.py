@@ -54,13 +54,13 @@ def start_command(command: Sequence[str], **options: Any) -> subprocess.Popen[by
     return start_module("--", *command, **options)
 
 
-def end_family(child: subprocess.Popen[bytes], kills: bool) -> None:
-    """Send SIGTERM or SIGKILL to a child of `start_command`, and to the processes that it has started."""
+def kill_family(child: subprocess.Popen[bytes]) -> None:
+    """Kill a child of `start_command`, and the processes that it has started."""
     if sys.platform == "win32":
         child.kill()
     else:
         with suppress(ProcessLookupError, PermissionError):
-            os.killpg(child.pid, signal.SIGKILL if kills else signal.SIGTERM)
+            os.killpg(child.pid, signal.SIGKILL)
 
 
 def inherited_connection(descriptor: int) -> Any:

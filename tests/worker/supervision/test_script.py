@@ -63,7 +63,7 @@ class Stage(rpc.WorkerServiceServicer):
         return self.response
 
     def worker(self, *arguments: str) -> Process:
-        return self.cluster.start("worker", "--server", self.address, "--name", "a", "--job", "j", *arguments)
+        return self.cluster.start("worker", "--server", self.address, "--name", "a", "--once", *arguments)
 
     def text(self, stream: int, process: str | None = None) -> str:
         pieces = [each for each in self.output.values() if each.stream == stream and process in (None, each.process)]
@@ -96,11 +96,19 @@ class Stage(rpc.WorkerServiceServicer):
         until(lambda: len(self.requests) > count + 5, "further reports")
 
 
+class NoTraining(rpc.TrainingServiceServicer):
+    """Keeps the worker's process for job files waiting."""
+
+    def Train(self, _requests: Any, context: Any) -> None:
+        context.abort(grpc.StatusCode.UNAVAILABLE, "only scripts")
+
+
 @pytest.fixture
 def stage(tmp_path: Path) -> Iterator[Stage]:
     cluster, server = Cluster(tmp_path), grpc.server(ThreadPoolExecutor(1))
     made = Stage(cluster)
     rpc.add_WorkerServiceServicer_to_server(made, server)  # type: ignore[no-untyped-call]
+    rpc.add_TrainingServiceServicer_to_server(NoTraining(), server)  # type: ignore[no-untyped-call]
     add_port(server, made.address)
     server.start()
     yield made
