@@ -34,32 +34,13 @@ class ExampleShard:
     def __init__(self, job: Job, shard: int, examples: Examples) -> None:
         if job.privacy is not None and examples.has_repeats:
             raise DataError(REPEATED_ROWS)
-        self._job, self._shard, self._examples = job, shard, examples
+        self._job, self.number, self._examples = job, shard, examples
         self._rows = dealt_rows(job.data, job.train.seed, shard, len(examples))
         self.rows = len(self._rows)
 
-    def stats(self) -> tuple[pb.ShardStats, None]:
-        """Return the number of examples, and the type of their targets."""
-        names = self._examples.names
-        return pb.ShardStats(
-            shard=self._shard,
-            rows=self.rows,
-            classes=len(names),
-            names=names,
-            source_rows=0 if self._job.data.sites else len(self._examples),
-            label_type="" if names else self._examples.label_type,
-            label_is_column=self._examples.label_is_column,
-        ), None
-
-    def prepare(self, stats: pb.DatasetStats) -> None:
-        """Set up the batch order from the total number of examples. Must be called once, before the first batch."""
-        _check_classes(self._examples, stats, self._job.data.source)
-        batches = batches_of(self._job.data, self._shard, self.rows, stats.rows or len(self._examples))
-        self.order = BatchOrder(self._job.train.seed, self._shard, batches)
-
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
         """Return these examples of the shard as the batch of a step."""
-        return batch_of(self._examples, self._rows[rows], self._job, (self._job.train.seed, self._shard, step))
+        return batch_of(self._examples, self._rows[rows], self._job, (self._job.train.seed, self.number, step))
 
     def check_unchanged(self) -> None:
         """Do nothing: examples read their own files, so changes are not detected."""
@@ -80,11 +61,22 @@ class ExampleDataset:
 
     def stats_of(self, shard: ExampleShard) -> tuple[pb.ShardStats, None]:
         """Return the number of examples, and the type of their targets."""
-        return shard.stats()
+        examples, names = self.examples, self.examples.names
+        return pb.ShardStats(
+            shard=shard.number,
+            rows=shard.rows,
+            classes=len(names),
+            names=names,
+            source_rows=0 if self.job.data.sites else len(examples),
+            label_type="" if names else examples.label_type,
+            label_is_column=examples.label_is_column,
+        ), None
 
     def prepare(self, shard: ExampleShard, stats: pb.DatasetStats, moments: Moments | None) -> None:  # noqa: ARG002
-        """Set up the batch order of a shard."""
-        shard.prepare(stats)
+        """Set up the batch order of a shard from the total number of examples."""
+        _check_classes(self.examples, stats, self.job.data.source)
+        batches = batches_of(self.job.data, shard.number, shard.rows, stats.rows or len(self.examples))
+        shard.order = BatchOrder(self.job.train.seed, shard.number, batches)
 
     def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> Batch:  # noqa: ARG002
         """Return `data.validation` or `data.test` as one batch."""

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paramserver.models.loading.access import Access
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.shared_memory import Location, SharedVector, mapped_vectors
@@ -23,8 +24,8 @@ class Setup(NamedTuple):
 
     job_json: str
     access: Access
-    #: The serialised `DatasetStats`, and the moments; None before they are known.
-    statistics: tuple[bytes, Moments | None] | None
+    #: The dataset statistics and the moments; None before they are known.
+    statistics: tuple[pb.DatasetStats, Moments | None] | None
     #: See `JobData.site_digest`.
     site_digest: str = ""
 

@@ -17,7 +17,6 @@ from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.processes import inherited_connection
 from paramserver.system.signals import exit_now
-from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import errors
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
@@ -63,8 +62,7 @@ class Callee:
             computation.forget(shard)
         if setup.statistics is not None and not self._is_prepared:
             user_warnings.collect(is_shown=True)
-            stats, moments = setup.statistics
-            computation.prepare(pb.DatasetStats.FromString(stats), moments)
+            computation.prepare(*setup.statistics)
             self._is_prepared = True
         if call.method == "gradient":
             return _packed_gradient(computation, *call.arguments)
@@ -72,11 +70,6 @@ class Callee:
             theta, shard, step, forms = call.arguments
             out = {name: np.empty(*form) for name, form in forms.items()}
             return _packed_gradient(computation, theta, shard, step, out), out
-        if call.method == "shard_stats":
-            message, moments = computation.shard_stats(*call.arguments)
-            return message.SerializeToString(), moments
-        if call.method == "platform":
-            return computation.platform.SerializeToString()
         member = getattr(computation, call.method)
         return member(*call.arguments) if callable(member) else member
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from multiprocessing import Pipe
-from typing import Any
+from typing import Any, cast
 
 from paramserver.models.loading.access import Access
 from paramserver.system.linux.malloc import WITHOUT_GAPS
@@ -181,7 +181,7 @@ class _RemoteComputation(GradientComputation):
 
     def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
         # Each process prepares its shards at its next call.
-        self._setup = self._setup._replace(statistics=(stats.SerializeToString(), moments))
+        self._setup = self._setup._replace(statistics=(stats, moments))
 
     @cached_property
     def tables(self) -> dict[str, Table]:
@@ -189,7 +189,7 @@ class _RemoteComputation(GradientComputation):
 
     @cached_property
     def platform(self) -> pb.Platform:
-        return pb.Platform.FromString(self.call(0, "loading the model", "platform"))
+        return cast(pb.Platform, self.call(0, "loading the model", "platform"))
 
     def site_digests(self) -> Digests:
         digests: Digests = self.call(0, "reading the data", "site_digests")
@@ -200,8 +200,7 @@ class _RemoteComputation(GradientComputation):
         return tuple(self.call(0, f"reading the {key} data", "read_held_out", key))
 
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
-        stats, moments = self.call(shard, f"reading shard {shard}", "shard_stats", shard)
-        return pb.ShardStats.FromString(stats), moments
+        return tuple(self.call(shard, f"reading shard {shard}", "shard_stats", shard))
 
     def initial(self, shard: int) -> dict[str, Array]:
         return dict(self.call(shard, "the first θ", "initial", shard))
