@@ -164,8 +164,8 @@ def checksum_of(chunks: Sequence[bytes]) -> str:
 
 def _write_files(file: Path, state: SavedState, chunks: Sequence[bytes]) -> None:
     file.parent.mkdir(mode=0o700, exist_ok=True)
-    # A killed server may have left a partial file.
-    for partial in file.parent.glob(".*"):
+    # A killed server may have left a partial file. Other hidden files stay, because the folder may be a link.
+    for partial in file.parent.glob(f".{'[0-9]' * 10}[.-]*"):
         partial.unlink()
     text = state.model_dump_json(indent=1).encode()
     with atomically(file, PRIVATE) as opened:

@@ -93,3 +93,12 @@ def test_another_key_never_gets_a_state(tmp_path: Path) -> None:
     assert rounds(states, run_of("b", continue_from="a")) == [1]
     for run in (run_of(key="bob"), run_of("b", "bob", continue_from="a")):
         assert states.find(run) == ([], "", False)
+
+
+def test_saving_removes_partial_files_and_no_other_hidden_ones(tmp_path: Path) -> None:
+    (home := tmp_path / "home").mkdir()
+    for name in (".bashrc", ".0000000007.safetensors.ab12", ".0000000007-cd34.json.ab12"):
+        (home / name).touch()
+    (tmp_path / LOOPS).symlink_to(home)
+    restarted(tmp_path, [(run_of(), 1)])
+    assert [file.name for file in home.glob(".*")] == [".bashrc"]
