@@ -93,7 +93,7 @@ class StateDirectory:
     def __init__(self, path: Path, kept_jobs: int = KEPT_JOBS) -> None:
         self.path = path
         self.kept_jobs = kept_jobs
-        with self._as_state_error():
+        with _as_state_error(self.path):
             _make(path)
             self._lock = disk.open_folder(path)
         # Held while a file is written: by a thread for snapshots, by the event loop when a job is submitted.
@@ -113,7 +113,7 @@ class StateDirectory:
         self._damaged: dict[Path, str] = {}
         self._newest: Snapshot | None = None
         try:
-            with self._as_state_error():
+            with _as_state_error(self.path):
                 #: The lease terms of this process are above this number; those of earlier ones are not.
                 self.first_term = self._open() * TERMS_PER_START
         except StateError:
@@ -186,7 +186,7 @@ class StateDirectory:
             StateError: if it cannot be written.
         """
         partial = self.path / f"{name}.partial"
-        with self._as_state_error():
+        with _as_state_error(self.path):
             try:
                 self._write(partial, pieces)
                 disk.replace(partial, self.path / name)
@@ -240,7 +240,7 @@ class StateDirectory:
         Raises:
             StateError: if that fails.
         """
-        with self._as_state_error():
+        with _as_state_error(self.path):
             if files := [file for file, about in self.finished() if about["job_id"] == job_id]:
                 for file in files:
                     file.unlink()
@@ -287,7 +287,7 @@ class StateDirectory:
         Raises:
             StateError: if an acknowledged gradient cannot be read, or every snapshot with parameters is damaged.
         """
-        with self._as_state_error():
+        with _as_state_error(self.path):
             files = sorted((file.name, file.stat().st_size) for file in self.path.iterdir())
         if files != self._seen:
             newest_first: list[Reach] = []
@@ -337,13 +337,13 @@ class StateDirectory:
         if beginning.job_id != self._job_id:
             self._archive()
         self._begin(beginning)
-        with self._as_state_error():
+        with _as_state_error(self.path):
             remove_segments(self.path)
             self.sync()
 
     def _remove(self, is_obsolete: Callable[[Path], bool]) -> None:
         """Remove snapshots durably."""
-        with self._writing, self._as_state_error():
+        with self._writing, _as_state_error(self.path):
             self._good = [file for file in self._good if not is_obsolete(file)]
             for file in filter(is_obsolete, _snapshots(self.path)):
                 file.unlink()
@@ -430,13 +430,6 @@ class StateDirectory:
             # The last server may have died before it had done so.
             self._erase_secret(self._newest)
         return starts
-
-    @contextmanager
-    def _as_state_error(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise StateError(f"state directory {self.path}: {error.strerror}") from None
 
     def _erase_secret(self, newest: Snapshot) -> None:
         """Remove the earlier snapshots of a private job that is done, because they hold the secret of its noise."""
@@ -547,25 +540,21 @@ def rewrite(
     if not (files := _snapshots(path) if path.is_dir() else []):
         return
     tag, partial = _tag_of(files[-1]), path / _PARTIAL
-    try:
-        with _opened_folder(path) as folder:
-            _lock(folder, path)
-            snapshots = {file: snapshot for file in files if _tag_of(file) == tag and (snapshot := _read(file)[0])}
-            # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
-            changed = {file: new for file, old in reversed(snapshots.items()) if (new := change(old)) is not old}
-            for name, file in segments(path, tag):
-                if (train := policy_of(name, file)) is not None and (policy := change_policy(train)) != train:
-                    StateDirectory._write(partial, with_policy(name, file, policy))
-                    disk.replace(partial, file)
-                    os.fsync(folder)
-            for file, snapshot in changed.items():
-                sha256 = StateDirectory._write(partial, snapshot.pieces(snapshot.theta_sha256))
-                disk.replace(partial, path / f"{file.name[:10]}-{tag}-{sha256}.safetensors")
+    with _locked(path) as folder:
+        snapshots = {file: snapshot for file in files if _tag_of(file) == tag and (snapshot := _read(file)[0])}
+        # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
+        changed = {file: new for file, old in reversed(snapshots.items()) if (new := change(old)) is not old}
+        for name, file in segments(path, tag):
+            if (train := policy_of(name, file)) is not None and (policy := change_policy(train)) != train:
+                StateDirectory._write(partial, with_policy(name, file, policy))
+                disk.replace(partial, file)
                 os.fsync(folder)
-                file.unlink()
-                os.fsync(folder)
-    except OSError as error:
-        raise StateError(f"state directory {path}: {error.strerror}") from None
+        for file, snapshot in changed.items():
+            sha256 = StateDirectory._write(partial, snapshot.pieces(snapshot.theta_sha256))
+            disk.replace(partial, path / f"{file.name[:10]}-{tag}-{sha256}.safetensors")
+            os.fsync(folder)
+            file.unlink()
+            os.fsync(folder)
 
 
 def keep_only_snapshots(path: Path, kept: re.Pattern[str] = _HARMLESS) -> None:
@@ -579,28 +568,34 @@ def keep_only_snapshots(path: Path, kept: re.Pattern[str] = _HARMLESS) -> None:
     # `path` may be a link to any folder. A server refuses a folder without this file.
     if not (path / _MARK).exists():
         return
+    with _locked(path):
+        for entry in path.iterdir():
+            if kept.fullmatch(entry.name):
+                continue
+            if entry.is_dir() and not entry.is_symlink():
+                shutil.rmtree(entry)
+            else:
+                entry.unlink()
+
+
+@contextmanager
+def _as_state_error(path: Path) -> Iterator[None]:
     try:
-        with _opened_folder(path) as folder:
-            _lock(folder, path)
-            for entry in path.iterdir():
-                if kept.fullmatch(entry.name):
-                    continue
-                if entry.is_dir() and not entry.is_symlink():
-                    shutil.rmtree(entry)
-                else:
-                    entry.unlink()
+        yield
     except OSError as error:
         raise StateError(f"state directory {path}: {error.strerror}") from None
 
 
 @contextmanager
-def _opened_folder(path: Path) -> Iterator[int]:
-    """Yield the descriptor of a folder, to sync or to lock it."""
-    folder = disk.open_folder(path)
-    try:
-        yield folder
-    finally:
-        os.close(folder)
+def _locked(path: Path) -> Iterator[int]:
+    """Lock a state directory, and yield its descriptor. Every `OSError` in the block becomes a `StateError`."""
+    with _as_state_error(path):
+        folder = disk.open_folder(path)
+        try:
+            _lock(folder, path)
+            yield folder
+        finally:
+            os.close(folder)
 
 
 def _lock(folder: int, path: Path) -> None:
