@@ -1,4 +1,4 @@
-"""Chooses the files that travel with a job, and fetches those that the job has written."""
+"""Chooses the files that travel with a job."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ from contextlib import suppress
 from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
-from typing import Protocol
 
-from paramserver.models.files.archive import can_return, can_travel, pack, unpack
+from paramserver.models.files.archive import can_travel, pack
 from paramserver.models.loading.imported_files import sources_of
-from paramserver.wire.errors import ProtocolError, RequestError
+from paramserver.wire.errors import RequestError
 from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
@@ -32,14 +31,6 @@ LARGE_BYTES = 10**7
 _KEYS = ("key", "*[._-]key", "*.pem", "id_rsa*", "id_ecdsa*", "id_ed25519*")
 #: A folder with one of these sets of entries is an environment of Python, the state of a server, or a run directory.
 _MARKS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "port"), ("job.json", "lock"))
-
-
-class Client(Protocol):
-    """What `fetch_results` needs of `paramserver.Client`, which imports this module."""
-
-    address: str
-
-    def returned_files(self, job: str) -> bytes: ...
 
 
 def with_project(job: Job) -> Job:
@@ -192,22 +183,3 @@ def _why_stays(path: Path, folder: Path) -> str:
     ):
         return "it may be a key"
     return f"it is larger than {LARGE_BYTES // 10**6} MB" if path.stat().st_size > LARGE_BYTES else ""
-
-
-def fetch_results(client: Client, job_id: str, folder: Path) -> list[Path]:
-    """Write the files that a job has returned below a folder, and return their paths.
-
-    Raises:
-        ProtocolError: if a worker has returned code, or a name that leaves the folder. Nothing is written then.
-        RequestError: if a file cannot be written.
-    """
-    if not (data := client.returned_files(job_id)):
-        return []
-    archive = unpack(data)
-    if code := [name for name in archive.files if not can_return(name)]:
-        raise ProtocolError(f"the files of job {job_id} are refused, because {code[0]} could be run as code")
-    try:
-        return archive.write(folder)
-    except (OSError, RequestError) as error:
-        again = f"paramserver export {job_id} --server {client.address} --out FOLDER"
-        raise RequestError(f"the job's files cannot be written: {error}. Fetch them with: {again}") from None

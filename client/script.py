@@ -1,4 +1,4 @@
-"""Submits a script as a job, shows its output, and ends as it does."""
+"""Submits a script as a job, shows its output, fetches the files that it has written, and ends as it does."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.client.connection.client import ENDED, Client
-from paramserver.client.project import fetch_results
+from paramserver.models.files.archive import can_return, unpack
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobFailed, JobLost, ParamserverError, RequestError, ScriptFailed
+from paramserver.wire.errors import JobFailed, JobLost, ParamserverError, ProtocolError, RequestError, ScriptFailed
 from paramserver.wire.job.identity import identity_of
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import to_word
@@ -109,6 +109,25 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
     folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
     if job.project and (files := fetch_results(client, job_id, folder)):
         log.warning("the script has written %s", ", ".join(map(str, files)))
+
+
+def fetch_results(client: Client, job_id: str, folder: Path) -> list[Path]:
+    """Write the files that a job has returned below a folder, and return their paths.
+
+    Raises:
+        ProtocolError: if a worker has returned code, or a name that leaves the folder. Nothing is written then.
+        RequestError: if a file cannot be written.
+    """
+    if not (data := client.returned_files(job_id)):
+        return []
+    archive = unpack(data)
+    if code := [name for name in archive.files if not can_return(name)]:
+        raise ProtocolError(f"the files of job {job_id} are refused, because {code[0]} could be run as code")
+    try:
+        return archive.write(folder)
+    except (OSError, RequestError) as error:
+        again = f"paramserver export {job_id} --server {client.address} --out FOLDER"
+        raise RequestError(f"the job's files cannot be written: {error}. Fetch them with: {again}") from None
 
 
 def _follow(client: Client, job: Job, job_id: str, after: int) -> pb.ReadOutputResponse:

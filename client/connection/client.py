@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import grpc
 import numpy as np
@@ -406,17 +406,11 @@ class Client(AbstractContextManager["Client"]):
 
     def jobs(self) -> list[JobSummary]:
         """Return the finished jobs of the server, then its current job, then the waiting ones in their order."""
-        return [*map(JobSummary, self._list_jobs().jobs)]
+        return [*map(JobSummary, self._ask("ListJobs", pb.ListJobsRequest()).jobs)]
 
     def keeps_results(self) -> bool:
         """Return whether the server keeps results after the next job has started, which needs `serve --state`."""
-        return self._list_jobs().keeps_results
-
-    def _list_jobs(self) -> pb.ListJobsResponse:
-        request = pb.ListJobsRequest()
-        reply: pb.ListJobsResponse = self._retry().call(lambda left_s: self._control.ListJobs(request, timeout=left_s))
-        make_printable(reply)
-        return reply
+        return bool(self._ask("ListJobs", pb.ListJobsRequest()).keeps_results)
 
     def follow(self, job: str) -> None:
         """Make all further calls refer to a job that was submitted earlier, by its name or its id."""
@@ -624,22 +618,17 @@ class Client(AbstractContextManager["Client"]):
             JobLost: if the server does not know the job.
         """
         request = pb.ReadOutputRequest(job_id=job or self._job_id, after=after, all=all)
-        retry = self._retry(self.absent_s)
-        reply: pb.ReadOutputResponse = retry.call(lambda left_s: self._control.ReadOutput(request, timeout=left_s))
-        make_printable(reply)
-        return reply
+        return cast(pb.ReadOutputResponse, self._ask("ReadOutput", request, self.absent_s))
 
     def overview(self, max_spans: int, max_points: int) -> tuple[Status, pb.TimelineResponse]:
         """Return the status without the dataset statistics, and the newest spans and the loss curve of its job.
 
         This costs the server little, so you can call it every second. The timeline is empty if there is no job.
         """
-        brief = pb.StatusRequest(without_data=True)
-        status = self._retry().call(lambda left_s: self._control.Status(brief, timeout=left_s))
+        status = self._ask("Status", pb.StatusRequest(without_data=True))
         request, timeline = pb.TimelineRequest(max_spans=max_spans, max_points=max_points), pb.TimelineResponse()
         with suppress(NotReady):
             timeline = self._retry().call(lambda left_s: self._control.Timeline(request, timeout=left_s))
-        make_printable(status)
         timeline.workers[:] = map(printable, timeline.workers)
         # The next job may have started between the two calls.
         return Status(status), timeline if timeline.job_id == status.job_id else pb.TimelineResponse()
@@ -661,6 +650,12 @@ class Client(AbstractContextManager["Client"]):
     def _call(self, method: str, request: Any) -> Any:
         """Call a method without a deadline, because it may wait minutes for the server's disk if the model is large."""
         return self._retry().call(lambda _: getattr(self._control, method)(request))
+
+    def _ask(self, method: str, request: Any, absent_s: float | None = None) -> Any:
+        """Call a method that answers at once, and return its reply with printable texts."""
+        reply = self._retry(absent_s).call(lambda left_s: getattr(self._control, method)(request, timeout=left_s))
+        make_printable(reply)
+        return reply
 
     def _retry(self, absent_s: float | None = None, check: Callable[[], None] | None = None) -> RetryPolicy:
         """Return the policy of one call. `absent_s` replaces `timeout_s` if the server is known to exist."""

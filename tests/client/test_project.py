@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from paramserver.client import project
-from paramserver.client.project import fetch_results, with_project
+from paramserver.client.project import with_project
+from paramserver.client.script import fetch_results
 from paramserver.models.files.archive import unpack
 from paramserver.server.controller.continuation import continued_snapshot
 from paramserver.server.storage.snapshot import Snapshot

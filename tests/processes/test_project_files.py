@@ -12,7 +12,8 @@ from unittest import mock
 import pytest
 
 from paramserver import Client
-from paramserver.client.project import fetch_results, with_project
+from paramserver.client.project import with_project
+from paramserver.client.script import fetch_results
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
 from paramserver.wire.errors import NotAllowed, RequestError

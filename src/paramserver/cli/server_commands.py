@@ -17,7 +17,7 @@ from paramserver.cli.status_json import job_summary, summary
 from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.terminal import progress_on_stderr
-from paramserver.client.project import fetch_results
+from paramserver.client.script import fetch_results
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
 from paramserver.wire.security.printable import printable
