@@ -81,7 +81,9 @@ class Worker(AbstractContextManager["Worker"]):
         self._setting = Setting(
             server, name, access, processes, is_automatic, restarts, key, command_line, self._pipes, self._reports
         )
-        self._once, (self._own_id, self._own_job) = command_line.once, job or ("", None)
+        self._once = command_line.once
+        self._own_id = "" if job is None else job[0]
+        self._own_job = None if job is None else job[1]
         self._job_process: JobProcess | None = None
         self._script: Script | None = None
         #: The last job and attempt that the server has named, and when it last named the job of the script.
