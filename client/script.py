@@ -28,6 +28,9 @@ log = logging.getLogger(__name__)
 
 _POLL_S = 0.1
 
+#: The output of the command itself is often written to such a file in the project.
+_LOGS = (".log", ".out")
+
 
 def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = False, **settings: object) -> Job:
     """Return the job of a script or a module, with the versions of its files. For `settings`, see `ScriptSection`.
@@ -64,10 +67,10 @@ def _module_file(module: str) -> Path:
     raise RequestError(f"there is no module {module!r} in {Path.cwd()}: start in the folder of the project")
 
 
-def script_job_id(job: Job, address: str) -> str:
-    """Return an id that is the same for the same command with the same key, on any machine."""
+def script_job_id(job: Job, address: str, project: str = "") -> str:
+    """Return an id that is the same for the same command with the same key and `project`, on any machine."""
     assert job.script is not None
-    text = json.dumps([identity_of(job), job.script.name], sort_keys=True)
+    text = json.dumps([identity_of(job), job.script.name, project], sort_keys=True)
     return hmac.new(own_key(address) or b"", text.encode(), "sha256").hexdigest()[:12]
 
 
@@ -82,10 +85,12 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
         JobFailed: if the job was stopped, or has failed for another reason.
     """
     assert job.script is not None
-    job_id, name, after, is_added = script_job_id(job, client.address), job.script.name, 0, False
-    with suppress(JobLost):
-        earlier = client.output(job_id)
-        after, is_added = earlier.newest, has_own_worker and to_word(pb.JobState, earlier.job.state) not in ENDED
+    job_id, name = script_job_id(job, client.address), job.script.name
+    after, is_active = _look_up(client, job_id)
+    if is_active and job.project and not has_own_worker and (changed := _changed_files(client, job_id, job)):
+        log.warning("this is another job, because %s has changed since the same command was submitted", changed[0])
+        after, is_active = _look_up(client, job_id := script_job_id(job, client.address, job.project))
+    is_added = has_own_worker and is_active
     try:
         client.submit(job, job_id, name=name)
         if detach:
@@ -100,6 +105,15 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
         error.add_note("the same command continues from the saved state" if is_stopped else "the job continues")
         raise
     state, reason = to_word(pb.JobState, reply.job.state), printable(reply.job.reason)
+    folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
+    # A script that has failed before `join` has returned nothing, so the files would be those of an earlier attempt.
+    only = "" if state == "done" else job.project
+    if (
+        job.project
+        and (state == "done" or reply.exit_status)
+        and (files := fetch_results(client, job_id, folder, only))
+    ):
+        log.warning("the script has written %s", ", ".join(map(str, files)))
     if reply.exit_status:
         raise ScriptFailed(reason, reply.exit_status)
     if state != "done":
@@ -107,21 +121,35 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
     if "join" in reason:
         where = f". Its files stay on the workers, and `paramserver logs {reply.job.name}` says where"
         log.warning("%s%s", reason, where if job.project else "")
-    folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
-    if job.project and (files := fetch_results(client, job_id, folder)):
-        log.warning("the script has written %s", ", ".join(map(str, files)))
 
 
-def fetch_results(client: Client, job_id: str, folder: Path) -> list[Path]:
+def _look_up(client: Client, job_id: str) -> tuple[int, bool]:
+    """Return the number of a job's newest output, and whether the job is waiting or running."""
+    with suppress(JobLost):
+        reply = client.output(job_id)
+        return reply.newest, to_word(pb.JobState, reply.job.state) not in ENDED
+    return 0, False
+
+
+def _changed_files(client: Client, job_id: str, job: Job) -> list[str]:
+    """Return the files in which a project differs from that of a submitted job, apart from logs."""
+    if not (data := client.files(job_id, returned=False)):
+        return []
+    before, now = unpack(data).files, unpack(job.archive).files
+    return sorted(name for name in {*before, *now} if before.get(name) != now.get(name) and not name.endswith(_LOGS))
+
+
+def fetch_results(client: Client, job_id: str, folder: Path, project: str = "") -> list[Path]:
     """Write the files that a job has returned below a folder, and return their paths.
+
+    With `project`, this is done only if the job has run with that `Job.project`.
 
     Raises:
         ProtocolError: if a worker has returned code, or a name that leaves the folder. Nothing is written then.
         RequestError: if a file cannot be written.
     """
-    if not (data := client.returned_files(job_id)):
+    if not (data := client.files(job_id, returned=True)) or project not in ("", (archive := unpack(data)).project):
         return []
-    archive = unpack(data)
     if code := [name for name in archive.files if not can_return(name)]:
         raise ProtocolError(f"the files of job {job_id} are refused, because {code[0]} could be run as code")
     try:

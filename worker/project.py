@@ -2,7 +2,7 @@
 
 CACHE/paramserver/projects/<hash of the job id>-<number>/
     lock        held while a worker uses the folder; a second worker on this machine takes the next number
-    given.json  the size and the time of each file that the job did not write, and the files that are missing
+    given.json  the size and the time of each file that the job did not write, the missing files, and `Job.project`
     files/      the project, links to what only the worker's base has, and what the job writes
 """
 
@@ -72,16 +72,19 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         write_text(folder.with_name("given.json"), json.dumps({"kept": [*kept]}))
         for name in _files(folder).keys() - kept:
             (folder / name).unlink()
-        # A finished script runs its last lines again, which may read what it wrote the first time.
         if returned:
-            _write_missing(unpack(returned), folder)
+            # A finished script runs its last lines again, which may read what it wrote the first time. If the user's
+            # folder has changed since, that folder counts: they may have replaced or deleted such a file.
+            earlier, stayed = unpack(returned), tuple(f"{name}/" for name in project.stayed)
+            _write_missing(earlier, folder, ("",) if earlier.project == job.project else stayed)
         written = _files(folder)
         _write_missing(project, folder)
         _link(base.resolve(), folder)
         _copy_small_files(folder, project.stayed)
         given = {name: version for name, version in _files(folder).items() if name not in written}
         missing = {name: why for name, why in project.stayed.items() if not os.path.exists(folder / name)}
-        write_text(folder.with_name("given.json"), json.dumps({"files": given, "missing": missing}))
+        about = {"files": given, "missing": missing, "project": job.project}
+        write_text(folder.with_name("given.json"), json.dumps(about))
     except OSError as error:
         raise RequestError(f"this worker cannot write the job's files: {error}. Set XDG_CACHE_HOME") from None
     return folder
@@ -117,15 +120,15 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
         sent = _smallest({name: version for name, version in written.items() if can_return(name)})
         why = f": code, hidden files and more than {MOST_BYTES // 10**6} MB are not returned"
         try:
-            if sent:
-                _call(
-                    server,
-                    lambda service: service.WriteResults(pieces(pb.WriteResultsRequest, job_id, pack(folder, sent))),
-                )
+            # Even an empty archive is sent, because it replaces that of an earlier attempt.
+            data = pack(folder, sent, project=_given(folder).get("project", ""))
+            _call(server, lambda service: service.WriteResults(pieces(pb.WriteResultsRequest, job_id, data)))
         except Unreachable:
             raise
         except (ParamserverError, OSError) as error:
             sent, why = [], f": {error}"
+    for name in sent:
+        (folder / name).unlink(missing_ok=True)
     if not (left := sorted(written.keys() - sent)):
         shutil.rmtree(folder, ignore_errors=True)
     if (lock := _locks.pop(folder, None)) is not None:
@@ -189,9 +192,9 @@ def _lock(place: Path) -> BinaryIO | None:
     return None
 
 
-def _write_missing(archive: Archive, folder: Path) -> None:
-    files = {name: file for name, file in archive.files.items() if not (folder / name).exists()}
-    archive._replace(files=files).write(folder)
+def _write_missing(archive: Archive, folder: Path, prefixes: tuple[str, ...] = ("",)) -> None:
+    names = (name for name in archive.files if f"{name}/".startswith(prefixes) and not (folder / name).exists())
+    archive._replace(files={name: archive.files[name] for name in names}).write(folder)
 
 
 def _link(source: Path, folder: Path) -> None:

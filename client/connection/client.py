@@ -370,9 +370,9 @@ class Client(AbstractContextManager["Client"]):
                 log.warning("%s", error)
         return job
 
-    def returned_files(self, job: str) -> bytes:
-        """Return a ZIP archive of the files that a script has written; empty if there are none."""
-        retry, request = self._retry(self.absent_s), pb.ReadFilesRequest(job_id=job, returned=True)
+    def files(self, job: str, returned: bool) -> bytes:
+        """Return a ZIP archive of the files that a job has written or was sent with; empty if there are none."""
+        retry, request = self._retry(self.absent_s), pb.ReadFilesRequest(job_id=job, returned=returned)
         return retry.call(lambda left_s: joined(replies(self._files.ReadFiles(request), left_s, self.address)))
 
     def read_snapshot(self, job_id: str) -> Any:

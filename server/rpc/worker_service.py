@@ -21,6 +21,9 @@ _PAUSE_EACH_S, _LONGEST_PAUSE_S = 0.02, 2.0
 #: A worker that has fallen silent during a job counts as unaware of its end for this long.
 SILENT_S = 60.0
 
+#: After a longer silence of a worker, a client on its machine gets this long to find the server again.
+_GAP_S, _RECONNECT_S = 5.0, 15.0
+
 _ENDED = "done", "stopped", "failed"
 
 SERVICE = pb.DESCRIPTOR.services_by_name["WorkerService"].full_name
@@ -33,6 +36,7 @@ class WorkerService(rpc.WorkerServiceServicer):
         self._jobs = jobs
         #: Until when each worker counts as unaware.
         self._unaware: dict[str, float] = {}
+        self._heard_at: dict[str, float] = {}
 
     async def Report(self, request: pb.ReportRequest, context: Context) -> pb.ReportResponse:
         """Keep the output, pass the report to the running job, and name that job."""
@@ -67,6 +71,9 @@ class WorkerService(rpc.WorkerServiceServicer):
 
     def _note_awareness(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
         now = time.monotonic()
+        if request.worker and now > self._heard_at.get(request.worker, now) + _GAP_S:
+            self._unaware[f"the client on {request.host}"] = now + _RECONNECT_S
+        self._heard_at[request.worker] = now
         if not request.worker:
             response.unaware.extend(name for name, until in self._unaware.items() if until > now)
         elif response.job_id:

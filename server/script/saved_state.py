@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from paramserver.wire.job.identity import differences
+from paramserver.wire.job.identity import FILE, differences
 
 
 class Run(BaseModel, frozen=True):
@@ -32,6 +32,9 @@ class Run(BaseModel, frozen=True):
         found = differences(before.identity, self.identity)
         if not self.shares_attempt(before):
             found += differences(_common(before.origin, self.origin), _common(self.origin, before.origin))
+            # A file that the earlier start has written is a cache. Later loops depend on the result of the first.
+            new = () if self.loop or found else sorted(self.identity.keys() - {*before.identity, *before.origin})
+            found += [f"the script now reads {name.removeprefix(FILE)}" for name in new]
         return found
 
     def shares_attempt(self, other: Run) -> bool:

@@ -122,7 +122,7 @@ def test_other_files_do_not_make_another_job(folder: Path) -> None:
 
 @pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile", "compose.override.yml"])
 def test_a_worker_cannot_return_code(folder: Path, name: str) -> None:
-    client: Any = SimpleNamespace(returned_files=lambda _: archive_of("best.pt", name))
+    client: Any = SimpleNamespace(files=lambda *_, **__: archive_of("best.pt", name))
     with pytest.raises(ProtocolError, match="could be run as code"):
         fetch_results(client, "job", folder)
     assert not (folder / "best.pt").exists()

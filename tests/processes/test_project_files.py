@@ -13,7 +13,7 @@ import pytest
 
 from paramserver import Client
 from paramserver.client.project import with_project
-from paramserver.client.script import fetch_results
+from paramserver.client.script import fetch_results, script_job
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
 from paramserver.wire.errors import NotAllowed, RequestError
@@ -143,6 +143,27 @@ def test_written_files_outlast_an_interruption_and_return_up_to_the_limit(
     assert content(job.folder) == FILES | {"out/best.pt": "best", "rows.csv": "changed"}
     assert cluster.run("cli", "export", "mine", "--server", address, "--out", "later")[0] == 0
     assert content(cluster.folder / "later") == {"out/best.pt": "best", "rows.csv": "changed"}
+
+
+def test_returned_files_yield_to_those_of_a_changed_project(cluster: Cluster, job: Job) -> None:
+    address, base = cluster.server().address, cluster.folder / "none"
+    script = script_job(str(job.folder / "model.py"))
+    written = {"cache.pt": "old", "deleted.pt": "old", "out/best.pt": "old"}
+
+    def attempt(files: dict[str, str]) -> dict[str, str]:
+        sent = with_project(script)
+        with Client(address) as client:
+            client.submit(sent, "job")
+            found = content(folder := open_project(address, "job", sent, base))
+            write(folder, files)
+            assert close_project(address, "job", folder, was_main=True, returns=True) == ""
+            client.stop()
+        return {name: found[name] for name in written if name in found}
+
+    assert attempt(written) == {}
+    assert attempt({}) == written
+    write(job.folder, {"cache.pt": "new", "out/best.pt": "old", ".gitignore": "out/"})
+    assert attempt({}) == {"cache.pt": "new", "out/best.pt": "old"}
 
 
 def test_a_worker_keeps_few_folders_and_needs_no_home(

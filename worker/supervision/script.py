@@ -138,8 +138,8 @@ class Script:
         return pb.ReportRequest(job_id=self.job_id, attempt=self.attempt, processes=processes, refusal=self._refusal)
 
     def _shows_end(self, place: ScriptProcess) -> bool:
-        """Hide a successful end until the files are returned, or it is certain that the process is not the main one."""
-        if self._opening is None or place.process.returncode:
+        """Hide an end until the files are returned, or it is certain that the process is not the main one."""
+        if self._opening is None or (place.process.returncode or 0) < 0:
             return True
         return self._is_closed if place.id == self._main else place.ended_at < self._setting.reports.answered_at
 
@@ -199,7 +199,7 @@ class Script:
                     place.ended_at = time.monotonic()
                 if place.alive or place.ended_at < math.inf:
                     setting.reports.hurry()
-            if place.id == self._main and place.ended_at < math.inf and not place.process.returncode:
+            if place.id == self._main and place.ended_at < math.inf and place.process.returncode >= 0:
                 self._close(returns=True)
 
     def _close(self, returns: bool) -> None:

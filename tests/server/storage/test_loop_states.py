@@ -102,3 +102,15 @@ def test_saving_removes_partial_files_and_no_other_hidden_ones(tmp_path: Path) -
     (tmp_path / LOOPS).symlink_to(home)
     restarted(tmp_path, [(run_of(), 1)])
     assert [file.name for file in home.glob(".*")] == [".bashrc"]
+
+
+def test_a_new_file_of_settings_begins_another_run_unless_the_script_has_written_it(tmp_path: Path) -> None:
+    earlier = run_of().model_copy(update={"identity": {"file a.json": "1"}, "origin": {"file cache.json": "written"}})
+    states = restarted(tmp_path, [(earlier, 3)])
+
+    def reading(name: str) -> Run:
+        return run_of().model_copy(update={"attempt": 2.0, "identity": {f"file {name}": "2"}})
+
+    assert rounds(states, reading("cache.json")) == [3]
+    assert rounds(states, reading("b.json")) == []
+    assert "because the script now reads b.json" in states.find(reading("b.json")).notice

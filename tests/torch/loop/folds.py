@@ -39,7 +39,7 @@ class Rows(TensorDataset):
 
 
 def main() -> None:
-    settings = json.loads(Path("settings.json").read_text(encoding="utf-8"))
+    settings = json.loads(Path(os.environ.get("SETTINGS", "settings.json")).read_text(encoding="utf-8"))
     # Late on purpose: the settings belong to the run even if they were read before this import.
     from paramserver.torch import join
 

@@ -108,6 +108,9 @@ def test_a_finished_run_is_reused_only_for_the_same_settings_data_and_length(tmp
     project.set_scale(2)
     assert project.launch() != alone[:1]
     assert "settings.json has changed" in project.errors
+    (tmp_path / "other.json").write_text('{"folds": 1, "scale": 1}', encoding="utf-8")
+    assert project.launch(SETTINGS="other.json") == alone[:1]
+    assert "the script now reads other.json" in project.errors
 
 
 @pytest.mark.long
@@ -131,3 +134,43 @@ def test_a_worker_without_the_project_runs_it_and_the_files_come_back(tmp_path: 
     finally:
         cluster.end()
     assert (project.folder / "fold-1.txt").read_text(encoding="utf-8") == alone[1].split(maxsplit=2)[2]
+
+
+@pytest.mark.long
+def test_settings_that_are_edited_while_a_job_waits_make_another_job(tmp_path: Path, alone: list[str]) -> None:
+    project, cluster = Project(tmp_path / "project"), Cluster(tmp_path)
+    try:
+        launch = "-m", "paramserver.cli", "launch", "--server", (address := cluster.server().address)
+        project.set_scale(2)
+        project.run(*launch, "--detach")
+        (project.folder / "train.log").touch()
+        project.run(*launch, "--detach")
+        assert "another job" not in project.errors
+        project.set_scale(1)
+        project.run(*launch, "--detach")
+        assert "another job, because settings.json has changed" in project.errors
+        cluster.start("worker", "--server", address, "--accept-code", "--processes", "1")
+        assert project.run(*launch) == alone[:1]
+    finally:
+        cluster.end()
+
+
+@pytest.mark.long
+def test_the_files_of_a_failed_script_come_back_and_never_replace_newer_ones(tmp_path: Path) -> None:
+    project, cluster = Project(tmp_path / "project", folds=2), Cluster(tmp_path)
+    script, result = project.folder / "folds.py", project.folder / "fold-0.txt"
+    script.write_text(
+        script.read_text(encoding="utf-8").replace('disturb(f"after {fold}")', "assert not fold"), "utf-8"
+    )
+    try:
+        launch = "-m", "paramserver.cli", "launch", "--server", (address := cluster.server().address)
+        cluster.start("worker", "--server", address, "--accept-code", "--processes", "1")
+        [line] = project.run(*launch, status=1)
+        assert line.endswith(result.read_text(encoding="utf-8"))
+        result.write_text("newer", encoding="utf-8")
+        # Now the script fails before `join`, so it returns nothing.
+        (project.folder / "settings.json").write_text("{", encoding="utf-8")
+        project.run(*launch, status=1)
+        assert result.read_text(encoding="utf-8") == "newer"
+    finally:
+        cluster.end()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import signal
@@ -140,7 +141,7 @@ def test_processes_get_their_settings_and_may_save_before_their_children_are_kil
     until(lambda: not is_running(first["child"]) and not is_running(second["child"]), "the children to die")
 
 
-def test_the_files_that_a_script_reads_are_noted_and_another_sitecustomize_still_runs(
+def test_files_are_noted_as_a_script_has_first_read_them_and_another_sitecustomize_still_runs(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (own := stage.folder / "site").mkdir()
@@ -150,10 +151,17 @@ def test_the_files_that_a_script_reads_are_noted_and_another_sitecustomize_still
     stage.worker()
     process = stage.started(0)
     assert process["CUSTOMISED"] == str(process["pid"])
-    stage.order(process, "open('read.yaml'), open('out.json', 'w'), print(sys.modules['sitecustomize'].opened)")
+    edit = "os.system('echo edited | tee read.yaml >> layers.py')"
+    (stage.folder / "layers.py").touch()
+    stage.order(
+        process,
+        f"import layers; open('read.yaml'), open('out.json', 'w'), {edit}, open('read.yaml'), "
+        "print(json.dumps(sys.modules['sitecustomize'].opened))",
+    )
     assert stage.ended(0).exit_status == 0
-    opened = {str(stage.folder / "read.yaml"): True, str(stage.folder / "out.json"): False}
-    assert stage.text(pb.Output.STREAM_STDOUT).endswith(f"{opened}\n")
+    opened = json.loads(stage.text(pb.Output.STREAM_STDOUT).splitlines()[-1])
+    empty = hashlib.sha256().hexdigest()
+    assert [opened[str(stage.folder / name)] for name in ("read.yaml", "layers.py", "out.json")] == [empty, empty, ""]
 
 
 def test_only_a_death_by_a_signal_uses_up_a_restart(stage: Stage) -> None:

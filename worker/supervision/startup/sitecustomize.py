@@ -1,4 +1,4 @@
-"""Notes the folder in which a script has started, and which files of settings it reads.
+"""Notes the folder in which a script has started, and the versions of the modules and settings that it reads.
 
 A script may read its settings, or change its folder, before it imports this package. So this module
 runs first, and `paramserver.torch` takes its values. It uses only the standard library.
@@ -6,31 +6,56 @@ runs first, and `paramserver.torch` takes its values. It uses only the standard 
 
 from __future__ import annotations
 
+import hashlib
 import os
 import sys
+from contextlib import suppress
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
+from typing import Any
 
 _SETTINGS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".txt", ".xml", ".properties")
 
-#: A script that opens more such files of its project is reading data, such as one label for each image.
-_MOST_FILES = 200
+#: A script that opens more or larger files is reading data, such as one label for each image, or a corpus.
+_MOST_FILES, _MOST_BYTES = 1000, 10**7
+
+_STANDARD_LIBRARY = os.path.dirname(hashlib.__file__) + os.sep
 
 STARTED_IN = os.getcwd()
 
-#: The files of settings that this process has opened, and whether it has only read them.
-opened: dict[str, bool] = {}
+#: The SHA-256 of each module and file of settings when it was first read; empty if this process has written it. The
+#: user may edit a file while the script loads its data, and then the version at `join` is not the one that runs.
+opened: dict[str, str] = {}
 
 
-def _note_file(event: str, details: tuple[object, ...]) -> None:
-    if event == "open" and isinstance(details[0], str | os.PathLike) and (name := str(details[0])).endswith(_SETTINGS):
-        name, flags = os.path.abspath(name), details[2] if isinstance(details[2], int) else 0
-        if name in opened or (len(opened) < _MOST_FILES and "site-packages" not in name):
-            opened[name] = opened.get(name, True) and not flags & (os.O_WRONLY | os.O_RDWR)
+def version_of(name: str | os.PathLike[str]) -> str:
+    """Return the SHA-256 of a text file, the same on Windows; raises `OSError`."""
+    with open(name, "rb") as file:
+        return hashlib.sha256(file.read().replace(b"\r\n", b"\n")).hexdigest()
+
+
+def _note_event(event: str, details: tuple[Any, ...]) -> None:
+    if event == "exec" and (name := getattr(details[0], "co_filename", "")).endswith(".py"):
+        _note_file(os.path.abspath(name), is_written=False)
+    elif event == "open" and isinstance(details[0], str | os.PathLike) and str(details[0]).endswith(_SETTINGS):
+        _note_file(os.path.abspath(str(details[0])), bool(details[2] & (os.O_WRONLY | os.O_RDWR)))
+
+
+def _note_file(name: str, is_written: bool) -> None:
+    is_new = name not in opened and len(opened) < _MOST_FILES
+    if "site-packages" in name or name.startswith(_STANDARD_LIBRARY):
+        return
+    if is_written and (is_new or name in opened):
+        opened[name] = ""
+    elif is_new and os.path.isfile(name) and os.path.getsize(name) <= _MOST_BYTES:
+        # This comes first, because `version_of` opens the file too.
+        opened[name] = ""
+        with suppress(OSError):
+            opened[name] = version_of(name)
 
 
 if __name__ == "sitecustomize":
-    sys.addaudithook(_note_file)
+    sys.addaudithook(_note_event)
     sys.path[:] = [each for each in sys.path if each != os.path.dirname(__file__)]
     # The system or the user may have a module of the same name, which this one hides.
     if (_hidden := PathFinder.find_spec(__name__)) and _hidden.loader:

@@ -31,6 +31,8 @@ class Archive(NamedTuple):
     files: dict[str, tuple[bytes, bool]]
     #: Files and folders of the project that were not sent, each with the reason.
     stayed: dict[str, str]
+    #: For files that a job has written, the `Job.project` that it has run with.
+    project: str
 
     def write(self, folder: Path) -> list[Path]:
         """Write the files below a folder, and return their paths.
@@ -62,7 +64,7 @@ def can_return(name: str) -> bool:
     return can_travel(name) and not last.endswith(_CODE) and not _CODE_NAMES.fullmatch(last)
 
 
-def pack(folder: Path, names: Iterable[str], stayed: Mapping[str, str] | None = None) -> bytes:
+def pack(folder: Path, names: Iterable[str], stayed: Mapping[str, str] | None = None, project: str = "") -> bytes:
     """Return an archive of files in a folder. Its bytes do not depend on their times, owners or order.
 
     Raises:
@@ -76,7 +78,7 @@ def pack(folder: Path, names: Iterable[str], stayed: Mapping[str, str] | None = 
             archive.writestr(entry, (folder / name).read_bytes(), zipfile.ZIP_DEFLATED, compresslevel=1)
         # A comment has at most 64 kB.
         listed = [each for each in sorted((stayed or {}).items()) if len(json.dumps(each)) < 300][:200]
-        archive.comment = json.dumps(dict(listed)).encode()
+        archive.comment = json.dumps([dict(listed), project]).encode()
     return buffer.getvalue()
 
 
@@ -100,7 +102,8 @@ def unpack(data: bytes) -> Archive:
                     raise ValueError(f"{name!r} is not a plain file below the folder")
                 with archive.open(entry) as file:
                     files[name] = file.read(entry.file_size), bool(mode & stat.S_IXUSR)
-            return Archive(files, {name: str(why) for name, why in json.loads(archive.comment or "{}").items()})
+            stayed, project = json.loads(archive.comment or '[{}, ""]')
+            return Archive(files, {name: str(why) for name, why in stayed.items()}, str(project))
     except Exception as error:
         # A damaged archive can make `zipfile` raise almost any error.
         raise ProtocolError(f"the archive of the job's files is refused: {error}") from None

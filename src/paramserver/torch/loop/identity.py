@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Iterable
 from contextlib import suppress
-from hashlib import sha256
 from pathlib import Path
 
 import torch
@@ -16,6 +16,7 @@ from paramserver.torch.loop.digest import digest
 from paramserver.torch.loop.objects import Objects
 from paramserver.torch.loop.replica import process
 from paramserver.wire.job.identity import DIGEST, FILE
+from paramserver.worker.supervision.startup.sitecustomize import version_of
 
 #: Names in `Loop.origin` that are known only inside the loop.
 DATA, EPOCHS = "the data", "the number of epochs"
@@ -33,20 +34,28 @@ def of_script() -> dict[str, str]:
     if (script := process.script_file()) is None or not script.is_file():
         return {}
     files = {each.file for each in sources_of(script.name, script.parent).values()}
-    files.update(Path(name) for name, is_read in process.opened.items() if is_read)
+    files.update(Path(name) for name, version in process.opened.items() if version)
     # `getattr` would load the lazy modules of some libraries.
     names = (vars(each).get("__file__") for each in [*sys.modules.values()] if isinstance(each, type(sys)))
     files.update(Path(name) for name in names if isinstance(name, str) and "site-packages" not in name)
     identity = {"the command line": hashed(process.arguments())}
+    for file, name in _in_project(files).items():
+        with suppress(OSError):
+            identity[name] = DIGEST + (process.opened.get(str(file)) or version_of(file))
+    return identity
+
+
+def _in_project(files: Iterable[Path]) -> dict[Path, str]:
+    """Return the files that belong to the project, each with its name in an identity."""
+    script, names = process.script_file() or process.STARTED_IN / "notebook", {}
     for file in files:
         # Other machines have the project in another folder.
         folder = next((each for each in (process.STARTED_IN, script.parent) if file.is_relative_to(each)), None)
         if folder is not None and not is_installed(file):
             name = file.relative_to(folder).as_posix()
-            with suppress(OSError):
-                if file == script or not re.search(r"(^|/)\.", name):
-                    identity[FILE + name] = DIGEST + sha256(file.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
-    return identity
+            if file == script or not re.search(r"(^|/)\.", name):
+                names[file] = FILE + name
+    return names
 
 
 def of_objects(objects: Objects) -> dict[str, str]:
@@ -70,9 +79,14 @@ def of_objects(objects: Objects) -> dict[str, str]:
 
 
 def origin_of(objects: Objects) -> dict[str, str]:
-    """Return the seed and the first plain values of the other objects. Processes get those of the main process."""
+    """Return the seed, the first plain values of the other objects, and the files of settings that were written.
+
+    These may differ between the processes of a run, which get the values of the main process.
+    """
     # PyTorch chooses a seed of 64 bits by itself.
     origin = {"the seed": str(seed) if (seed := torch.initial_seed()) < 2**32 else "random"}
+    written = _in_project(Path(name) for name, version in process.opened.items() if not version)
+    origin |= dict.fromkeys(written.values(), "written")
     for each in objects.all:
         if (
             each not in objects.modules

@@ -21,6 +21,7 @@ from paramserver.tabular.saved_model import JOB
 from paramserver.training.directory.files import job_text, read_text
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.runs.launch import Launch, follow, invite, leading, write_run_key
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import run_key_for
@@ -141,5 +142,5 @@ def _save_output(client: Client, job_id: str, directory: RunDirectory) -> None:
         while pieces := client.output(job_id, after, True).output:
             for piece in pieces:
                 header = f"\n==> {piece.process} <==\n" * (piece.process != process)
-                file.write(header.encode() + piece.data)
+                file.write(header.encode() + piece.data + b"\n" * (piece.stream == pb.Output.STREAM_NOTICE))
                 after, process = piece.number, piece.process

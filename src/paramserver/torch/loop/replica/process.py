@@ -36,8 +36,8 @@ JOB_ID = os.environ.get(JOB_VARIABLE, "")
 
 learnt: dict[str, dict[str, Any]] = json.loads(os.environ.pop(_LEARNT_VARIABLE, "{}"))
 
-#: The files of settings that this process has opened, and whether it has only read them.
-opened: dict[str, bool] = getattr(_startup, "opened", {})
+#: The versions of the modules and files of settings that this process has read; empty for those that it has written.
+opened: dict[str, str] = getattr(_startup, "opened", {})
 
 #: The real standard output while it is hidden.
 _stdout: list[int] = []
