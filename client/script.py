@@ -106,13 +106,9 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
         raise
     state, reason = to_word(pb.JobState, reply.job.state), printable(reply.job.reason)
     folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
-    # A script that has failed before `join` has returned nothing, so the files would be those of an earlier attempt.
-    only = "" if state == "done" else job.project
-    if (
-        job.project
-        and (state == "done" or reply.exit_status)
-        and (files := fetch_results(client, job_id, folder, only))
-    ):
+    has_returned = job.project and (state == "done" or reply.exit_status)
+    # A script that has failed before `join` has returned nothing, so the files may be those of an earlier attempt.
+    if has_returned and (files := fetch_results(client, job_id, folder, "" if state == "done" else job.project)):
         log.warning("the script has written %s", ", ".join(map(str, files)))
     if reply.exit_status:
         raise ScriptFailed(reason, reply.exit_status)
