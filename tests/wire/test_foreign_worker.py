@@ -188,10 +188,12 @@ def test_a_foreign_worker_draws_the_same_batches_as_ours(
     job = linear_job(table, steps=13)
     job["data"]["batch_of"] = batch_of
     cluster.ours("ours")
-    ours, _ = cluster.train(job)
-    cluster.foreign("foreign", stubs, table)
+    foreign = cluster.foreign("foreign", stubs, table)
+    # This job comes first: after a job, our worker starts a new process, and might miss a second one that is so short.
     beside, status = cluster.train(job)
     assert {worker.name for worker in status.workers if worker.pushes} == {"ours", "foreign"}
+    foreign.communicate(timeout=DEADLINE_S)
+    ours, _ = cluster.train(job)
     np.testing.assert_allclose(flat(beside), flat(ours), rtol=1e-11)
 
 
