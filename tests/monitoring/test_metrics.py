@@ -55,6 +55,8 @@ def test_counters_add_up_over_jobs_and_workers(cluster: Cluster) -> None:
     assert 0 < sum(seconds) < time.monotonic() - began
     assert "snapshot_timestamp_seconds" not in first
 
+    # The process of the first job has left by itself, which is no death.
+    until(lambda: cluster.logs().count("worker w0 joined") == 2, "the worker's next process")
     kill(worker)
     until(lambda: not control.status().workers, "the end of the worker")
     cluster.worker(control, "w1", "--transport", "shm")
