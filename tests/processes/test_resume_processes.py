@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -162,6 +163,9 @@ def test_a_failed_job_continues_from_its_last_snapshot(cluster: Cluster, count: 
         assert client.resume(job, "j")
         assert finish_quickly(client, folder) == undisturbed(folder, 100)
         assert pushes(client) <= 2 * (100 - saved)
+    # The worker logs the traceback of the model. Any other one still fails the test.
+    [log] = folder.glob("*-worker.log")
+    log.write_text(re.sub(r"(the model fails \(.*\))\n  Traceback", r"\1", log.read_text("utf-8")), "utf-8")
 
 
 @pytest.mark.long

@@ -10,6 +10,7 @@ import ast
 import importlib
 import importlib.util
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.machinery import PathFinder
@@ -29,6 +30,9 @@ class CodeFile(NamedTuple):
 #: Cache of each file's import statements, by digest: a large library takes seconds to parse.
 _parsed: dict[str, list[tuple[int, str]]] = {}
 
+#: `importlib.invalidate_caches` may raise a `KeyError` if two threads call it at once.
+_invalidating = threading.Lock()
+
 
 def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
     """Return the user's files that run when a module is loaded: the module's own file, and the files it imports.
@@ -44,7 +48,8 @@ def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
         OSError: if a file cannot be read.
     """
     # New files would not be found otherwise.
-    importlib.invalidate_caches()
+    with _invalidating:
+        importlib.invalidate_caches()
     sources: dict[str, CodeFile] = {}
     if origin.endswith(".py"):
         if (file := folder / origin).is_file():
