@@ -73,6 +73,14 @@ def test_discarding_removes_only_what_the_run_created(tmp_path: Path, job: Job) 
     assert sorted(str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*")) == ["empty", "runs", "runs/earlier"]
 
 
+def test_what_a_server_writes_while_a_run_is_discarded_does_not_block_the_next_one(tmp_path: Path, job: Job) -> None:
+    with RunDirectory(tmp_path / "run") as directory:
+        directory.begin(job, tmp_path, 1)
+        directory.discard()
+        (directory.state / "output").mkdir(parents=True)
+    assert not (tmp_path / "run").exists()
+
+
 def test_discarding_leaves_the_files_of_the_user(tmp_path: Path, job: Job) -> None:
     mine = [tmp_path / name for name in ("logs/thesis.txt", "logs/server.log", "notes.txt", "logs/later.txt")]
     (tmp_path / "logs").mkdir()

@@ -103,12 +103,16 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         self._job_text = ""
         #: The job of this attempt, see `same_job`.
         self.identity = (self.origin or RunOrigin()).identity
+        self._was_discarded = False
 
     def __exit__(self, *_: object) -> None:
         """Release the directory. If no run was left in it, remove what was created for it."""
         if (self.path / ORIGIN).exists():
             self._lock.close()
         else:
+            if self._was_discarded:
+                # The server was still running then, and may have written to `state/` since.
+                self.delete_state()
             disk.delete_locked(self.path / LOCK, self._lock)
             remove_empty(self._made)
 
@@ -253,6 +257,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     def discard(self) -> None:
         """Delete the files of the run."""
+        self._was_discarded = True
         for name in (DATA_FOLDER, STATE):
             shutil.rmtree(self.path / name, ignore_errors=True)
         logs = self.logs.iterdir() if self.logs.exists() else ()
