@@ -28,9 +28,6 @@ log = logging.getLogger(__name__)
 
 _POLL_S = 0.1
 
-#: The output of the command itself is often written to such a file in the project.
-_LOGS = (".log", ".out")
-
 
 def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = False, **settings: object) -> Job:
     """Return the job of a script or a module, with the versions of its files. For `settings`, see `ScriptSection`.
@@ -85,12 +82,10 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
         JobFailed: if the job was stopped, or has failed for another reason.
     """
     assert job.script is not None
-    job_id, name = script_job_id(job, client.address), job.script.name
-    after, is_active = _look_up(client, job_id)
-    if is_active and job.project and not has_own_worker and (changed := _changed_files(client, job_id, job)):
-        log.warning("this is another job, because %s has changed since the same command was submitted", changed[0])
-        after, is_active = _look_up(client, job_id := script_job_id(job, client.address, job.project))
-    is_added = has_own_worker and is_active
+    job_id = _choose_id(client, job) if job.project and not has_own_worker else script_job_id(job, client.address)
+    name, after, is_added = job.script.name, 0, False
+    if (earlier := _look_up(client, job_id)) is not None:
+        after, is_added = earlier.newest, has_own_worker and to_word(pb.JobState, earlier.job.state) not in ENDED
     try:
         client.submit(job, job_id, name=name)
         if detach:
@@ -108,7 +103,7 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
     folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
     has_returned = job.project and (state == "done" or reply.exit_status)
     # A script that has failed before `join` has returned nothing, so the files may be those of an earlier attempt.
-    if has_returned and (files := fetch_results(client, job_id, folder, "" if state == "done" else job.project)):
+    if has_returned and (files := fetch_results(client, job_id, folder, unless_fetched=state != "done")):
         log.warning("the script has written %s", ", ".join(map(str, files)))
     if reply.exit_status:
         raise ScriptFailed(reason, reply.exit_status)
@@ -119,33 +114,44 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
         log.warning("%s%s", reason, where if job.project else "")
 
 
-def _look_up(client: Client, job_id: str) -> tuple[int, bool]:
-    """Return the number of a job's newest output, and whether the job is waiting or running."""
+def _look_up(client: Client, job_id: str) -> pb.ReadOutputResponse | None:
     with suppress(JobLost):
-        reply = client.output(job_id)
-        return reply.newest, to_word(pb.JobState, reply.job.state) not in ENDED
-    return 0, False
+        return client.output(job_id)
+    return None
 
 
-def _changed_files(client: Client, job_id: str, job: Job) -> list[str]:
-    """Return the files in which a project differs from that of a submitted job, apart from logs."""
-    if not (data := client.files(job_id, returned=False)):
-        return []
-    before, now = unpack(data).files, unpack(job.archive).files
-    return sorted(name for name in {*before, *now} if before.get(name) != now.get(name) and not name.endswith(_LOGS))
+def _choose_id(client: Client, job: Job) -> str:
+    """Return the id of the command, unless its job has other files and has yet to deliver its results."""
+    now = unpack(job.archive)
+    usual, other = script_job_id(job, client.address), script_job_id(job, client.address, now.version)
+    if _look_up(client, other) is not None:
+        return other
+    if (earlier := _look_up(client, usual)) is None or not (sent := client.files(usual)):
+        return usual
+    if to_word(pb.JobState, earlier.job.state) in ENDED:
+        results = client.files(usual, returned=True, unless_fetched=True, is_preview=True)
+        if not (results and unpack(results).files):
+            return usual
+    if not (changed := sorted(unpack(sent).digests.items() ^ now.digests.items())):
+        return usual
+    log.warning(
+        "this is another job, because %s has changed since job %s was submitted. `paramserver export` fetches the "
+        "files of that job once it has ended",
+        *(changed[0][0], earlier.job.name),
+    )
+    return other
 
 
-def fetch_results(client: Client, job_id: str, folder: Path, project: str = "") -> list[Path]:
+def fetch_results(client: Client, job_id: str, folder: Path, unless_fetched: bool = False) -> list[Path]:
     """Write the files that a job has returned below a folder, and return their paths.
-
-    With `project`, this is done only if the job has run with that `Job.project`.
 
     Raises:
         ProtocolError: if a worker has returned code, or a name that leaves the folder. Nothing is written then.
         RequestError: if a file cannot be written.
     """
-    if not (data := client.files(job_id, returned=True)) or project not in ("", (archive := unpack(data)).project):
+    if not (data := client.files(job_id, returned=True, unless_fetched=unless_fetched)):
         return []
+    archive = unpack(data)
     if code := [name for name in archive.files if not can_return(name)]:
         raise ProtocolError(f"the files of job {job_id} are refused, because {code[0]} could be run as code")
     try:

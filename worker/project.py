@@ -2,7 +2,7 @@
 
 CACHE/paramserver/projects/<hash of the job id>-<number>/
     lock        held while a worker uses the folder; a second worker on this machine takes the next number
-    given.json  the size and the time of each file that the job did not write, the missing files, and `Job.project`
+    given.json  the size and time of each file that the job did not write, the missing files, the project's version
     files/      the project, links to what only the worker's base has, and what the job writes
 """
 
@@ -73,17 +73,17 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         for name in _files(folder).keys() - kept:
             (folder / name).unlink()
         if returned:
-            # A finished script runs its last lines again, which may read what it wrote the first time. If the user's
-            # folder has changed since, that folder counts: they may have replaced or deleted such a file.
+            # A finished script runs its last lines again, which may read what it wrote the first time. If the project
+            # has changed, only files that cannot be sent are restored: the user may have replaced or deleted others.
             earlier, stayed = unpack(returned), tuple(f"{name}/" for name in project.stayed)
-            _write_missing(earlier, folder, ("",) if earlier.project == job.project else stayed)
+            _write_missing(earlier, folder, ("",) if earlier.project == project.version else stayed)
         written = _files(folder)
         _write_missing(project, folder)
         _link(base.resolve(), folder)
         _copy_small_files(folder, project.stayed)
         given = {name: version for name, version in _files(folder).items() if name not in written}
         missing = {name: why for name, why in project.stayed.items() if not os.path.exists(folder / name)}
-        about = {"files": given, "missing": missing, "project": job.project}
+        about = {"files": given, "missing": missing, "project": project.version}
         write_text(folder.with_name("given.json"), json.dumps(about))
     except OSError as error:
         raise RequestError(f"this worker cannot write the job's files: {error}. Set XDG_CACHE_HOME") from None

@@ -370,9 +370,9 @@ class Client(AbstractContextManager["Client"]):
                 log.warning("%s", error)
         return job
 
-    def files(self, job: str, returned: bool) -> bytes:
-        """Return a ZIP archive of the files that a job has written or was sent with; empty if there are none."""
-        retry, request = self._retry(self.absent_s), pb.ReadFilesRequest(job_id=job, returned=returned)
+    def files(self, job: str, **which: bool) -> bytes:
+        """Return a ZIP archive of a job's files; empty if there are none. For `which`, see `ReadFilesRequest`."""
+        retry, request = self._retry(self.absent_s), pb.ReadFilesRequest(job_id=job, **which)
         return retry.call(lambda left_s: joined(replies(self._files.ReadFiles(request), left_s, self.address)))
 
     def read_snapshot(self, job_id: str) -> Any:

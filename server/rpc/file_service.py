@@ -2,6 +2,7 @@
 
     files/<hash of the owner's key and the job id>.project
     files/<the same hash>.returned
+    files/<the same hash>.fetched    empty; the owner has read the returned files
 
 A client sends its files before it submits the job. Because the name includes the key, nobody can plant files for a job
 that somebody else is about to submit. Without a state directory, the files are in a temporary folder.
@@ -65,6 +66,8 @@ class FileService(rpc.FileServiceServicer):
             if not self._is_running(job_id):
                 raise NotAllowed(f"job {job_id} is not running, so it cannot return files")
             await self._write(self._name(job_id, context, "returned"), data, replace=True)
+            with suppress(OSError):
+                (self._folder() / self._name(job_id, context, "fetched")).unlink()
         return pb.WriteResultsResponse()
 
     async def ReadFiles(self, request: pb.ReadFilesRequest, context: Context) -> AsyncIterator[pb.ReadFilesResponse]:
@@ -73,13 +76,18 @@ class FileService(rpc.FileServiceServicer):
             record = self._jobs.job_list.get(job_id := self._jobs.job_list.id_of(request.job_id))
             if record is None:
                 raise NotReady(f"the server does not know job {job_id}: `paramserver jobs` lists all jobs")
-            if not self._is_running(job_id):
+            if not (is_running := self._is_running(job_id)):
                 check_owner(context, record.name, record.key)
-            name = self._name(job_id, context, "returned" if request.returned else "project")
             try:
-                with suppress(FileNotFoundError), (self._folder() / name).open("rb") as file:
+                path = self._folder() / self._name(job_id, context, "returned" if request.returned else "project")
+                if request.unless_fetched and path.with_suffix(".fetched").exists():
+                    return
+                with suppress(FileNotFoundError), path.open("rb") as file:
                     while piece := await asyncio.to_thread(file.read, 1 << 20):
                         yield pb.ReadFilesResponse(payload=piece)
+                    if request.returned and not (is_running or request.is_preview):
+                        with suppress(OSError):
+                            path.with_suffix(".fetched").touch(PRIVATE)
             except OSError as error:
                 raise StateError(f"the server cannot read the files of job {record.name}: {error.strerror}") from None
 

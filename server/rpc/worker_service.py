@@ -21,7 +21,7 @@ _PAUSE_EACH_S, _LONGEST_PAUSE_S = 0.02, 2.0
 #: A worker that has fallen silent during a job counts as unaware of its end for this long.
 SILENT_S = 60.0
 
-#: After a longer silence of a worker, a client on its machine gets this long to find the server again.
+#: If a worker was silent for more than `_GAP_S`, a client on its machine gets `_RECONNECT_S` to reconnect.
 _GAP_S, _RECONNECT_S = 5.0, 15.0
 
 _ENDED = "done", "stopped", "failed"

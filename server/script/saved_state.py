@@ -32,7 +32,8 @@ class Run(BaseModel, frozen=True):
         found = differences(before.identity, self.identity)
         if not self.shares_attempt(before):
             found += differences(_common(before.origin, self.origin), _common(self.origin, before.origin))
-            # A file that the earlier start has written is a cache. Later loops depend on the result of the first.
+            # A file that was not read before makes a new run, unless the earlier start wrote it, as with a cache.
+            # Only the first loop is checked, because later ones depend on its result.
             new = () if self.loop or found else sorted(self.identity.keys() - {*before.identity, *before.origin})
             found += [f"the script now reads {name.removeprefix(FILE)}" for name in new]
         return found

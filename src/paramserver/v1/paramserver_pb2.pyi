@@ -1087,12 +1087,16 @@ class WriteResultsResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ReadFilesRequest(_message.Message):
-    __slots__ = ("job_id", "returned")
+    __slots__ = ("job_id", "returned", "unless_fetched", "is_preview")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     RETURNED_FIELD_NUMBER: _ClassVar[int]
+    UNLESS_FETCHED_FIELD_NUMBER: _ClassVar[int]
+    IS_PREVIEW_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     returned: bool
-    def __init__(self, job_id: _Optional[str] = ..., returned: bool = ...) -> None: ...
+    unless_fetched: bool
+    is_preview: bool
+    def __init__(self, job_id: _Optional[str] = ..., returned: bool = ..., unless_fetched: bool = ..., is_preview: bool = ...) -> None: ...
 
 class ReadFilesResponse(_message.Message):
     __slots__ = ("payload",)

@@ -40,6 +40,8 @@ class Rows(TensorDataset):
 
 def main() -> None:
     settings = json.loads(Path(os.environ.get("SETTINGS", "settings.json")).read_text(encoding="utf-8"))
+    if Path("best.json").exists():
+        Path("best.json").read_bytes()
     # Late on purpose: the settings belong to the run even if they were read before this import.
     from paramserver.torch import join
 
@@ -61,6 +63,9 @@ def main() -> None:
                 optimizer.zero_grad()
                 if run.is_main:
                     print("step", fold, step.number)
+                    if os.environ.get("KEEPS_BEST"):
+                        Path("best.tmp").write_text("0", encoding="utf-8")
+                        Path("best.tmp").replace("best.json")
                     disturb(f"step {fold} {step.number}")
                 time.sleep(float(os.environ.get("PAUSE_S", "0")))
             if run.is_main:

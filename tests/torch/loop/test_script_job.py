@@ -68,7 +68,7 @@ def test_another_process_saves_if_the_main_one_dies_in_the_last_validation_or_af
 
 def test_ctrl_c_in_a_later_fold_saves_and_the_same_command_continues(tmp_path: Path, alone: list[str]) -> None:
     project = Project(tmp_path, folds=2)
-    project.launch(status=130, DISTURB="interrupt@step 1 1", PAUSE_S="0.3")
+    project.launch(status=130, DISTURB="interrupt@step 1 1", PAUSE_S="0.3", KEEPS_BEST="1")
     assert project.launch() == alone
     assert "1 1" not in project.steps
     assert all(each.startswith("1 ") for each in project.steps)
@@ -151,6 +151,14 @@ def test_settings_that_are_edited_while_a_job_waits_make_another_job(tmp_path: P
         assert "another job, because settings.json has changed" in project.errors
         cluster.start("worker", "--server", address, "--accept-code", "--processes", "1")
         assert project.run(*launch) == alone[:1]
+        # The first job has ended too, but its files are not replaced until somebody has fetched them.
+        project.run(*launch, "--detach")
+        assert "another job, because fold-0.txt has changed" in project.errors
+        assert cluster.run("cli", "export", "folds.py", "--server", address, "--out", "first")[0] == 0
+        assert (tmp_path / "first/fold-0.txt").read_text(encoding="utf-8") not in alone[0]
+        project.set_scale(3)
+        project.run(*launch, "--detach")
+        assert "another job" not in project.errors
     finally:
         cluster.end()
 

@@ -16,16 +16,17 @@ from typing import Any
 
 _SETTINGS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".txt", ".xml", ".properties")
 
-#: A script that opens more or larger files is reading data, such as one label for each image, or a corpus.
-_MOST_FILES, _MOST_BYTES = 1000, 10**7
+#: A script that reads more or larger configuration files is reading data, such as labels or a corpus.
+_MOST_FILES, _MOST_BYTES = 200, 10**7
 
 _STANDARD_LIBRARY = os.path.dirname(hashlib.__file__) + os.sep
 
 STARTED_IN = os.getcwd()
 
-#: The SHA-256 of each module and file of settings when it was first read; empty if this process has written it. The
+#: The SHA-256 of each module and configuration file when it was first read; empty if this process has written it. The
 #: user may edit a file while the script loads its data, and then the version at `join` is not the one that runs.
 opened: dict[str, str] = {}
+_counts = {"imported": 0, "read": 0, "written": 0}
 
 
 def version_of(name: str | os.PathLike[str]) -> str:
@@ -36,16 +37,19 @@ def version_of(name: str | os.PathLike[str]) -> str:
 
 def _note_event(event: str, details: tuple[Any, ...]) -> None:
     if event == "exec" and (name := getattr(details[0], "co_filename", "")).endswith(".py"):
-        _note_file(os.path.abspath(name), is_written=False)
-    elif event == "open" and isinstance(details[0], str | os.PathLike) and str(details[0]).endswith(_SETTINGS):
-        _note_file(os.path.abspath(str(details[0])), bool(details[2] & (os.O_WRONLY | os.O_RDWR)))
+        _note_file(os.path.abspath(name), "imported")
+    elif event in ("open", "os.rename") and isinstance(path := details[event != "open"], str | os.PathLike):
+        is_written = event != "open" or details[2] & (os.O_WRONLY | os.O_RDWR)
+        if str(path).endswith(_SETTINGS):
+            _note_file(os.path.abspath(path), "written" if is_written else "read")
 
 
-def _note_file(name: str, is_written: bool) -> None:
-    is_new = name not in opened and len(opened) < _MOST_FILES
-    if "site-packages" in name or name.startswith(_STANDARD_LIBRARY):
+def _note_file(name: str, use: str) -> None:
+    if "site-packages" in name or "dist-packages" in name or name.startswith(_STANDARD_LIBRARY):
         return
-    if is_written and (is_new or name in opened):
+    is_new = name not in opened and (use == "imported" or _counts[use] < _MOST_FILES)
+    _counts[use] += is_new and (use == "written" or os.path.isfile(name))
+    if use == "written" and (is_new or name in opened):
         opened[name] = ""
     elif is_new and os.path.isfile(name) and os.path.getsize(name) <= _MOST_BYTES:
         # This comes first, because `version_of` opens the file too.

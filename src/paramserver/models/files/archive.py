@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import io
 import json
 import re
@@ -21,6 +22,9 @@ from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 _CODE = (".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml")
 _CODE_NAMES = re.compile(r"(gnu)?makefile|dockerfile|(docker-)?compose(\.\w+)?\.ya?ml|requirements\.txt")
 
+#: The output of the command that submits a job is often written to such a file in the project.
+_LOGS = (".log", ".out")
+
 _CHUNK_BYTES = 1 << 20
 
 
@@ -31,8 +35,19 @@ class Archive(NamedTuple):
     files: dict[str, tuple[bytes, bool]]
     #: Files and folders of the project that were not sent, each with the reason.
     stayed: dict[str, str]
-    #: For files that a job has written, the `Job.project` that it has run with.
+    #: In an archive of results, the `version` of the project that the job ran with.
     project: str
+
+    @property
+    def digests(self) -> dict[str, str]:
+        """The SHA-256 of each file, except logs."""
+        files = sorted(each for each in self.files.items() if not each[0].endswith(_LOGS))
+        return {name: hashlib.sha256(content).hexdigest() for name, (content, _) in files}
+
+    @property
+    def version(self) -> str:
+        """A hash of `digests`."""
+        return hashlib.sha256(json.dumps(self.digests).encode()).hexdigest()
 
     def write(self, folder: Path) -> list[Path]:
         """Write the files below a folder, and return their paths.

@@ -30,11 +30,11 @@ def hashed(value: object) -> str:
 
 
 def of_script() -> dict[str, str]:
-    """Return the arguments, and the versions of the project's modules and files of settings that the script uses."""
+    """Return the arguments, and the versions of the project's modules and configuration files that the script uses."""
     if (script := process.script_file()) is None or not script.is_file():
         return {}
     files = {each.file for each in sources_of(script.name, script.parent).values()}
-    files.update(Path(name) for name, version in process.opened.items() if version)
+    files.update(Path(name) for name, version in [*process.opened.items()] if version)
     # `getattr` would load the lazy modules of some libraries.
     names = (vars(each).get("__file__") for each in [*sys.modules.values()] if isinstance(each, type(sys)))
     files.update(Path(name) for name in names if isinstance(name, str) and "site-packages" not in name)
@@ -43,6 +43,12 @@ def of_script() -> dict[str, str]:
         with suppress(OSError):
             identity[name] = DIGEST + (process.opened.get(str(file)) or version_of(file))
     return identity
+
+
+def written_files() -> dict[str, str]:
+    """Return the project's configuration files that this process has written, for `Loop.origin`."""
+    names = _in_project(Path(name) for name, version in [*process.opened.items()] if not version)
+    return dict.fromkeys(names.values(), "written")
 
 
 def _in_project(files: Iterable[Path]) -> dict[Path, str]:
@@ -79,14 +85,9 @@ def of_objects(objects: Objects) -> dict[str, str]:
 
 
 def origin_of(objects: Objects) -> dict[str, str]:
-    """Return the seed, the first plain values of the other objects, and the files of settings that were written.
-
-    These may differ between the processes of a run, which get the values of the main process.
-    """
+    """Return the seed and the first plain values of the other objects. Processes get those of the main process."""
     # PyTorch chooses a seed of 64 bits by itself.
     origin = {"the seed": str(seed) if (seed := torch.initial_seed()) < 2**32 else "random"}
-    written = _in_project(Path(name) for name, version in process.opened.items() if not version)
-    origin |= dict.fromkeys(written.values(), "written")
     for each in objects.all:
         if (
             each not in objects.modules

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from paramserver.system.signals import Interruption
 from paramserver.torch.loop.batches import Batches, check_loader
 from paramserver.torch.loop.digest import digest
-from paramserver.torch.loop.identity import DATA, EPOCHS, hashed
+from paramserver.torch.loop.identity import DATA, EPOCHS, hashed, written_files
 from paramserver.torch.loop.objects import Objects
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import Alone, FellBehind, Peers
@@ -336,7 +336,7 @@ class Run:
     @property
     def origin(self) -> dict[str, str]:
         """What a later start must have in common with this one. The run uses this by itself."""
-        return {DATA: self._position.first_data or "unknown", EPOCHS: str(self._count)}
+        return {DATA: self._position.first_data or "unknown", EPOCHS: str(self._count)} | written_files()
 
     def save(self) -> bytes:
         """Return the state. The run calls this by itself."""

@@ -36,7 +36,7 @@ JOB_ID = os.environ.get(JOB_VARIABLE, "")
 
 learnt: dict[str, dict[str, Any]] = json.loads(os.environ.pop(_LEARNT_VARIABLE, "{}"))
 
-#: The versions of the modules and files of settings that this process has read; empty for those that it has written.
+#: The versions of the modules and configuration files that this process has read; empty for those that it has written.
 opened: dict[str, str] = getattr(_startup, "opened", {})
 
 #: The real standard output while it is hidden.
