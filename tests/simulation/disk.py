@@ -22,7 +22,7 @@ class Operation(NamedTuple):
     """One change of the disk, and the time at which it takes effect."""
 
     at: float
-    #: create, write, truncate, fsync (of a file), mkdir, rename, unlink, sync (of a directory).
+    #: create, write, overwrite, truncate, fsync (of a file), mkdir, rename, unlink, sync (of a directory).
     kind: str
     #: The directory and the name in it. Empty if the operation affects only the content of a file.
     place: tuple[str, str]
@@ -51,6 +51,8 @@ class Content:
         match op.kind:
             case "write":
                 self.files[op.inode] = self.files.get(op.inode, b"") + op.data
+            case "overwrite":
+                self.files[op.inode] = op.data + self.files[op.inode][len(op.data) :]
             case "truncate":
                 self.files[op.inode] = b""
             case "create":
@@ -144,7 +146,7 @@ class Disk:
         kept: list[Operation] = []
         torn: set[int] = set()
         for i, op in enumerate(done):
-            if op.kind in ("write", "truncate"):
+            if op.kind in ("write", "overwrite", "truncate"):
                 if i < synced_files.get(op.inode, -1):
                     kept.append(op)
                 elif op.inode not in torn:
@@ -153,7 +155,7 @@ class Disk:
                         kept.append(op)
                     else:
                         torn.add(op.inode)
-                        if fate < 0.7 and op.data:
+                        if fate < 0.7 and op.kind == "write" and op.data:
                             # Draw a fraction, so that the length of the data does not affect later random numbers.
                             cut = int(rng.random() * len(op.data))
                             kept.append(op._replace(data=op.data[:cut] + bytes(rng.choice((0, len(op.data) - cut)))))
@@ -185,6 +187,8 @@ class File:
     def __init__(self, disk: Disk, inode: int, descriptor: int) -> None:
         self._disk, self._inode, self._descriptor = disk, inode, descriptor
         self._position = 0
+        #: Whether a write replaces the first bytes. Otherwise it appends.
+        self.overwrites = False
 
     def __enter__(self) -> Self:
         return self
@@ -201,7 +205,9 @@ class File:
         return self._descriptor
 
     def write(self, data: bytes | memoryview) -> int:
-        self._disk.do("write", inode=self._inode, data=bytes(data))
+        # An overwrite is kept whole or not at all, which disks guarantee only for one sector.
+        assert not self.overwrites or len(data) <= 512
+        self._disk.do("overwrite" if self.overwrites else "write", inode=self._inode, data=bytes(data))
         return len(data)
 
     def flush(self) -> None:
@@ -253,7 +259,9 @@ class Path(PurePosixPath):
         return (path for path in (self.iterdir() if self.exists() else ()) if path.match(pattern))
 
     def open(self, mode: str = "r", buffering: int = -1) -> File:  # noqa: ARG002 (pathlib's)
-        return self.disk.open(str(self), write="w" in mode)
+        file = self.disk.open(str(self), write="w" in mode)
+        file.overwrites = "+" in mode
+        return file
 
     def stat(self) -> os.stat_result:
         size = 0 if self.is_dir() else len(self.read_bytes())
