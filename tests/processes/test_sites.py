@@ -198,6 +198,8 @@ def test_a_site_that_is_gone_is_named_with_a_way_on_and_its_changed_rows_are_ref
     control.submit(job)
     control.when(lambda status: status.version == 10)
     workers["c"].kill()
+    # The job's process outlives its worker for a moment, and could finish the step.
+    control.when(lambda status: all(each.state == "died" for each in status.workers if each.name == "c"))
     cluster.gate.open()
     status = control.when(lambda status: "waits for site c to come back" in waits(status))
     assert "To continue without it, run `paramserver set --backup-workers 1`" in waits(status)
