@@ -10,28 +10,30 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.controller import Action, Controller
 from paramserver.server.controller.history import History
 from paramserver.server.controller.script_watch import ScriptWatch
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.partition import delivery
+from paramserver.server.partition.intake import header_of
 from paramserver.server.partition.partition import Partition
 from paramserver.server.partition.store import Store
-from paramserver.server.partition.update import mean_loss
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.script.blocks import Blocks
 from paramserver.server.script.loops import Admit, Begin, Effect, Loops, Refuse, Request
-from paramserver.server.script.processes import Process, Processes
+from paramserver.server.script.processes import SETTLE_S, Process, Processes
 from paramserver.server.script.saved_state import Run, SavedState
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import NotReady, ParamserverError, RequestError
+from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError
 from paramserver.wire.job.methods import BUILT_IN, load_nothing
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import Ending
 from paramserver.wire.tensors.layout import Layout
+from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
 from paramserver.wire.transport.framing import encode
 
 log = logging.getLogger(__name__)
@@ -46,6 +48,8 @@ class ScriptController(Controller):
     The leases, the sums and the transports are those of every job. The vector on the server is the sum of the last
     round, not θ. The engine hears of a process only once `Loops` has admitted it, and each loop of the script gets a
     new engine, whose version is the number of the open round.
+
+    Each shard also attaches some bytes to a round, which all processes receive. A round may consist of these alone.
 
     Args:
         record: names the owner of the job.
@@ -73,10 +77,11 @@ class ScriptController(Controller):
             attempt=record.submitted_at,
             continue_from=script.continue_from,
         )
-        self._home = record.submitted_by.rpartition("@")[2]
+        self.owner, self._home = record.key, record.submitted_by.rpartition("@")[2]
         self._states = states
         self.processes = Processes(is_restored)
         self.loops = Loops(self.processes, states.find, self._is_alive)
+        self.loops.expected, self.blocks = script.expected, Blocks(self.loops)
         self.watch = ScriptWatch(self.loops, start.job, lambda text: self.notify(text), clock())
         #: For each process, the key with which it has joined, and the state that it may load.
         self._keys: dict[str, str] = {}
@@ -103,6 +108,8 @@ class ScriptController(Controller):
         self.engine = Engine.of_script(job.model_copy(update={"server": server}), self.engine.term, round, self.clock())
         self.partition, self.history = Partition(0, job, BUILT_IN, self.sessions), History()
         self._round = pb.Round(number=round)
+        #: Those of the open round, by shard.
+        self._attachments: dict[int, pb.Attachment] = {}
         self.add_to(self._totals)
 
     def _is_alive(self, name: str) -> bool:
@@ -120,7 +127,7 @@ class ScriptController(Controller):
             return
         loop = session.join.loop
         try:
-            self._loop_job(loop)
+            self._loop_job(loop, loop.shards or 1)
         except ParamserverError as error:
             self._refuse_worker(session, str(error))
             return
@@ -133,7 +140,7 @@ class ScriptController(Controller):
         )
         self._carry_out_all()
 
-    def _loop_job(self, loop: pb.Loop) -> tuple[Job, Layout]:
+    def _loop_job(self, loop: pb.Loop, shards: int) -> tuple[Job, Layout]:
         """Return the job with the settings of a loop, and the loop's vector.
 
         Raises:
@@ -142,14 +149,33 @@ class ScriptController(Controller):
         if loop.round >= MAX_STEPS or not loop.save_every_s > 0:
             raise RequestError(f"round {loop.round} or save_every_s = {loop.save_every_s:g} is out of range")
         sections = self.submitted.model_dump()
-        sections["data"]["shards"], sections["train"]["dtype"] = loop.shards, loop.dtype
+        sections["data"]["shards"], sections["train"]["dtype"] = shards, loop.dtype
         sections["wire"] |= {"push": loop.codec, "pull": loop.codec}
-        return Job.from_dict(sections), Layout.from_proto(loop.tensors, loop.dtype)
+        return Job.from_dict(sections), _layout(loop.size, loop.dtype)
 
     def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """See `Controller.take`. A process that is not in the open loop may still send what it has computed."""
-        if self.loops.open is not None and session.name in self.loops.open.admitted:
+        if self.loops.open is None or session.name not in self.loops.open.admitted:
+            return
+        if session.has_begun and message.HasField("attachment"):
+            self._take_attachment(session, message.attachment)
+        else:
             super().take(session, message, payload)
+
+    def _take_attachment(self, session: Session, attachment: pb.Attachment) -> None:
+        if len(attachment.data) * self.job.data.shards > MAX_ATTACHED_BYTES:
+            raise ProtocolError(f"an attachment of {len(attachment.data)} bytes is too large")
+        if self.engine.check(session.name, attachment.shard, attachment.term, attachment.step) is None:
+            self._attachments[attachment.shard] = attachment
+        if attachment.HasField("push"):
+            self._do(self._handle(ev.Pushed((header_of(session.name, attachment.push),), attachment.push.pull)))
+
+    def _carry_out(self, effect: ev.Effect) -> Action[ev.Event | None]:
+        if isinstance(effect, ev.Accept) and effect not in self._received:
+            # The shard has no vector to hold.
+            self.timeline.ended(self.engine.shards[effect.shard].holder or "", *effect, self._now)
+            return None
+        return (yield from super()._carry_out(effect))
 
     def feed(self, event: ev.Event) -> None:
         """See `Controller.feed`."""
@@ -176,16 +202,16 @@ class ScriptController(Controller):
             if is_current or not each.HasField("exit_status")
         ]
         refusal = report.refusal if is_current else ""
-        self.processes.report(report.worker, processes, refusal, report.host == self._home, self.clock())
+        planned, self.loops.pause_s = report.planned if is_current else 0, answer.pause_s
+        self.processes.report(report.worker, processes, refusal, planned, report.host == self._home, self.clock())
         self._carry_out_all()
         if (outcome := self.processes.outcome(self._idle())) is not None:
             self.watch.name_failures(outcome)
             self.exit_status = outcome.exit_status
             self.feed(ev.Finished(Ending("steps", outcome.reason)) if outcome.is_done else ev.Broken(outcome.reason))
-        answer.main, answer.shards = (
-            self.processes.main,
-            max((each.shards for each in self.loops.all.values()), default=0),
-        )
+        answer.main = self.processes.main
+        if self.loops.open is not None and self.processes.clock >= SETTLE_S and (counts := self.processes.planned):
+            answer.further = max(0, math.ceil((self.loops.open.shards - sum(counts)) / len(counts)))
         answer.restart.update({each.name: why for each in processes if (why := self.processes.restart.get(each.name))})
 
     def _idle(self) -> list[str]:
@@ -214,21 +240,28 @@ class ScriptController(Controller):
         log.info("job %s continues at round %d of loop %d", self.job_id, begin.round, loop.number)
         for name in begin.dropped:
             self.sessions[name].close()
-        job, layout = self._loop_job(loop)
+        job, layout = self._loop_job(loop, self.loops.all[loop.number].shards)
         self._begin_engine(job, begin.round)
-        self.partition.store = Store(job, BUILT_IN, layout, [np.zeros(layout.size, layout.dtype)], MAX_STEPS)
-        self.partition.store.restore(begin.round, {})
+        self._new_vector(layout, begin.round)
         self._save_every_s = loop.save_every_s
         # The processes may have the only copy of this round's state.
         self.save_at = -math.inf if loop.HasField("round") else self.clock() + loop.save_every_s
+
+    def _new_vector(self, layout: Layout, round: int) -> None:
+        self.partition.store = Store(self.job, BUILT_IN, layout, [np.zeros(layout.size, layout.dtype)], MAX_STEPS)
+        self.partition.store.restore(round, {})
+        for name in self.engine.workers.keys() & self.sessions.keys():
+            self.sessions[name].knows_layout, self.sessions[name].slots = False, {}
 
     def _admit(self, session: Session, admit: Admit) -> None:
         admission = pb.Admission(is_behind=admit.round < 0, round=max(admit.round, 0), notice=admit.notice)
         admission.is_main, admission.takes_over = self.processes.tell(session.name), admit.takes_over
         if admit.state is not None:
             self._loadable[session.name] = admit.state
+            admission.shards = admit.state.shards
             admission.loads, admission.is_earlier = True, not admit.state.run.shares_attempt(self._run)
         if not admit.is_finished:
+            admission.shards, admission.saves = self.job.data.shards, admission.is_main and self.loops.needs_state
             self._start(session, admission)
             return
         if admission.is_behind:
@@ -241,16 +274,28 @@ class ScriptController(Controller):
     def _apply(self, update: ev.Apply) -> ev.Event | None:
         self.loops.close_round()
         self.watch.close_round(self._now)
-        parts = ev.addends(update.gradients)
+        attachments, store = [self._attachments.pop(shard) for shard in range(self.job.data.shards)], self.store
         self._round = pb.Round(
             number=update.version,
-            has_sum=True,
-            loss=mean_loss(parts),
-            weight=math.fsum(c.weight for c in parts),
-            samples=sum(c.samples for c in parts),
+            has_sum=not any(each.HasField("push") for each in attachments),
+            attachments=[each.data for each in attachments],
             saves=self.loops.needs_state or self._now >= self.save_at,
         )
-        return super()._apply(update)
+        if self._round.has_sum:
+            return super()._apply(update)
+        assert store is not None
+        self._totals.examples += sum(c.samples for c in ev.addends(update.gradients))
+        store.incoming.held.clear()
+        store.restore(update.version, {})
+        if size := max(each.size for each in attachments):
+            self._new_vector(_layout(size, self.job.train.dtype), update.version)
+        return None
+
+    def send_work(self, session: Session, grant: ev.Grant) -> None:
+        """See `Controller.send_work`. A vector that is no sum is left out."""
+        if not self._round.has_sum:
+            session.held = grant.version
+        super().send_work(session, grant)
 
     def _work_message(self, grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
         message = delivery.work_message(grant, in_step)
@@ -303,7 +348,7 @@ class ScriptController(Controller):
             raise NotReady("the job has continued without this process")
         run = loop.run.model_copy(update={"origin": loop.run.origin | dict(offer.origin)})
         state = SavedState(run=run, round=offer.round, is_last=offer.is_last, digest=offer.digest[:64].hex())
-        state, began = state.model_copy(update={"checksum": checksum}), self.clock() - took_s
+        state, began = state.model_copy(update={"checksum": checksum, "shards": loop.shards}), self.clock() - took_s
         self.save_at = math.inf
         self._states.add(state, chunks).add_done_callback(lambda done: self._note_written(done.result(), began))
         self._carry_out_all(self.loops.save(state))
@@ -349,3 +394,7 @@ class ScriptController(Controller):
 
     def confirm_end(self) -> None:
         """Do nothing: there are no parameters to check."""
+
+
+def _layout(size: int, dtype: str) -> Layout:
+    return Layout.from_proto([pb.Tensor(name="sum", shape=[size])], dtype)

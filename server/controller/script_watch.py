@@ -71,8 +71,9 @@ class ScriptWatch:
         for worker_name, refusal in self._processes.refusals.items() if running else ():
             self._say(worker_name, f"worker {worker_name} takes no part: {refusal}")
         if loop is not None and len(self._loops.present) >= loop.shards and self._loops.waiting:
-            advice = f"call join(…, shards={len(running)}) to use all {len(running)}"
-            self._say("idle", f"processes are idle, because a batch has only {loop.shards} parts; {advice}")
+            parts = f"{loop.shards} part{'s' * (loop.shards > 1)}"
+            advice = f"to use all {len(running)}, begin a new run with --shards {len(running)}"
+            self._say("idle", f"processes are idle, because a batch of this run has only {parts}; {advice}")
         if running and now - self._processes.reported_at < SETTLE_S:
             self._running_at = now
         elif now - self._running_at > NOTABLE_S / 3:

@@ -75,7 +75,7 @@ def receive_push(
     """
     session.received += payload.nbytes
     session.totals.received += payload.nbytes
-    c = _header(session.name, push)
+    c = header_of(session.name, push)
     name = (c.shard, c.term, c.step)
     if push.offset == 0:
         session.discarding, session.push = None, PushInProgress(c)
@@ -112,7 +112,8 @@ def receive_push(
     return received
 
 
-def _header(worker: str, push: pb.Push) -> ev.GradientHeader:
+def header_of(worker: str, push: pb.Push) -> ev.GradientHeader:
+    """Return what the engine needs to know of a push."""
     step, version = push.step, push.version
     c = ev.GradientHeader(worker, push.shard, push.term, step, version, push.samples, push.loss, _denominator(push))
     if not push.rest:

@@ -43,6 +43,7 @@ PERMISSIONS: dict[str, tuple[Role, ...]] = {
     "/paramserver.v1.FileService/ReadFiles": _COMPUTE,
     "/paramserver.v1.ScriptService/SaveState": _COMPUTE,
     "/paramserver.v1.ScriptService/LoadState": _COMPUTE,
+    "/paramserver.v1.ScriptService/RunBlock": _COMPUTE,
     "/paramserver.v1.KeyService/AddKey": _ADMINISTER,
     "/paramserver.v1.KeyService/ListKeys": _ADMINISTER,
     "/paramserver.v1.KeyService/RevokeKey": _ADMINISTER,

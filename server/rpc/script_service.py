@@ -1,4 +1,4 @@
-"""The service with which the processes of a script save, compare and load their state."""
+"""The service with which the processes of a script save, compare and load their state, and wait for each other."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.script_controller import ScriptController
 from paramserver.server.rpc.caller import AbortOnError, Context
-from paramserver.server.rpc.permissions import identity_of
+from paramserver.server.rpc.permissions import check_may_run, identity_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotReady, Unreachable
@@ -32,13 +32,28 @@ class ScriptService(rpc.ScriptServiceServicer):
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
 
-    def _run(self, caller: pb.Caller, context: Context) -> ScriptController:
-        """Return the job of a process. Call this again after every wait, because another job may have begun."""
+    def _job(self, caller: pb.Caller) -> ScriptController:
         run = self._jobs.run
         if not isinstance(run, ScriptController) or run.job_id != caller.job_id:
             raise NotReady(f"the script {caller.job_id!r} is not running")
+        return run
+
+    def _run(self, caller: pb.Caller, context: Context) -> ScriptController:
+        """Return the job of a process. Call this again after every wait, because another job may have begun."""
+        run = self._job(caller)
         run.check_caller(caller.process, identity_of(context).name)
         return run
+
+    async def RunBlock(self, request: pb.RunBlockRequest, context: Context) -> pb.RunBlockResponse:
+        """Let the main process run a block before the others."""
+        async with AbortOnError(context):
+            run, caller = self._job(request.caller), request.caller
+            check_may_run(context, run.job_id, run.owner)
+            run.watch.note_waiting(caller.process, run.clock())
+            if not request.is_done:
+                return pb.RunBlockResponse(value=run.blocks.enter(caller.process, caller.loop, request.block))
+            run.blocks.leave(caller.process, caller.loop, request.block, request.value)
+            return pb.RunBlockResponse(value=b"")
 
     async def SaveState(
         self, requests: AsyncIterator[pb.SaveStateRequest], context: Context

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from paramserver.server.script.processes import Processes
 from paramserver.server.script.saved_state import Choice, Run, SavedState
-from paramserver.wire.job.identity import differences
+from paramserver.wire.job.identity import SHARDS, differences
 
-#: How long the other processes wait for the one that should be the main process, at a start and after a restart.
+#: How long the processes wait for each other at the start of a loop, and for the main process after a restart.
 HEAD_START_S = 5.0
 
 
@@ -18,10 +18,16 @@ class Request(NamedTuple):
     """A process wants to take part in a loop; see `Loop` in the protocol."""
 
     run: Run
+    #: 0 if the server chooses.
     shards: int
     #: None if the process has no state yet.
     round: int | None = None
     is_longer: bool = False
+
+    @property
+    def required_shards(self) -> int:
+        """The number of shards that the user has set, or with which the process has trained; otherwise 0."""
+        return self.shards if SHARDS in self.run.origin or self.round is not None else 0
 
 
 class Admit(NamedTuple):
@@ -92,7 +98,7 @@ class Loops:
 
     A process can only take part in a round if it has the state of that round:
 
-    - The main process opens a loop, from its saved state if there is one.
+    - The main process opens a loop, from its saved state if there is one. A new loop gets one shard for each process.
     - A new process waits until the main process has saved the state of the open round.
     - A process that has a state says in which round it is. If it is ahead, because the server was restarted, the loop
       moves forward to its round. If no such process is left, the loop moves back to its saved state.
@@ -119,6 +125,8 @@ class Loops:
         self.open: Loop | None = None
         #: What `find` has returned for the waiting processes.
         self._found: dict[str, Choice] = {}
+        #: See `ScriptSection.expected`, and the time between two reports of a worker.
+        self.expected, self.pause_s = 0, 0.0
 
     def request(self, name: str, request: Request) -> None:
         """Let a process wait for its admission."""
@@ -251,6 +259,10 @@ class Loops:
             return self._open(name, request, effects)
         if differing := differences(loop.run.identity, request.run.identity):
             return Refuse(name, f"this process differs from the running job: {'; '.join(differing)}")
+        if request.required_shards not in (0, loop.shards):
+            # With a state, it has been away while a server without its disk has begun the loop again.
+            reason = f"this process has {request.shards} shards, but the running job has {loop.shards}"
+            return Refuse(name, reason) if request.round is None else Admit(name, -1, is_finished=True)
         if loop.is_finished:
             return self._finished(name, Choice([loop.saved] if loop.saved else []))
         if loop is not self.open:
@@ -263,17 +275,27 @@ class Loops:
         choice = self._found[name] = self._found.get(name) or self._find(run)
         saved = next(iter(choice.states), None)
         is_earlier = saved is not None and not saved.run.shares_attempt(run)
+        if saved is not None and not is_earlier and request.round is not None and request.shards != saved.shards:
+            return Admit(name, -1, is_finished=True)
         if request.round is not None and (saved is None or is_earlier):
             choice, saved = Choice([]), None
         if saved is not None and saved.is_last and not (is_earlier and request.is_longer):
             if not is_earlier:
-                self.all[run.loop] = Loop(saved.run, request.shards, saved, saved.round, is_finished=True)
+                self.all[run.loop] = Loop(saved.run, saved.shards, saved, saved.round, is_finished=True)
             return self._finished(name, choice)
         if not is_main and request.round is None:
             return None
         if run.continue_from and saved is None and request.round is None and not run.loop:
             return Refuse(name, f"--continue-from {run.continue_from}: the server has no saved state of such a run")
-        return self._reopen(name, request, Loop(run, request.shards, saved, choice=choice), effects)
+        planned, is_patient = self.processes.planned, self.processes.clock < self._asked_at[name] + HEAD_START_S
+        if not (shards := request.required_shards or (saved.shards if saved else request.shards)):
+            if is_patient and (not all(planned) or self.processes.clock < 2 * self.pause_s):
+                return None
+            shards = max(sum(planned), self.expected, 1)
+        if request.round is None and is_patient and len(self.waiting) < min(shards, sum(planned)):
+            # A process that joins later skips steps, and its plain variables would differ.
+            return None
+        return self._reopen(name, request, Loop(run, shards, saved, choice=choice), effects)
 
     def _reopen(self, name: str, request: Request, loop: Loop, effects: list[Effect]) -> Admit | None:
         """Make a loop the open one, unless processes are training in another."""

@@ -46,6 +46,7 @@ class _Worker:
     is_preferred: bool
     processes: Sequence[Process]
     refusal: str
+    planned: int
 
 
 class Processes:
@@ -87,11 +88,13 @@ class Processes:
         self._takeovers = 0
         self._has_had_main = False
 
-    def report(self, worker: str, processes: Sequence[Process], refusal: str, is_preferred: bool, now: float) -> None:
+    def report(
+        self, worker: str, processes: Sequence[Process], refusal: str, planned: int, is_preferred: bool, now: float
+    ) -> None:
         """Take a worker's report. The main process should be on a preferred worker, which is on the owner's machine."""
         self.clock += min(now - self.reported_at, _LONGEST_PAUSE_S) if self._workers else 0.0
         self.reported_at = now
-        self._workers[worker] = _Worker(self.clock, is_preferred, processes, refusal)
+        self._workers[worker] = _Worker(self.clock, is_preferred, processes, refusal, planned)
         self._workers = {name: each for name, each in self._workers.items() if self.clock - each.seen_at < SILENT_S}
         if (main := self.get(self.main)) is None or (main.exit_status or 0) < 0:
             self.replace_main("its worker did not answer" if main is None else "")
@@ -118,6 +121,15 @@ class Processes:
     def running(self) -> Iterator[str]:
         """Yield the processes that have not ended and need not, those of preferred workers first."""
         return (each.name for each in self if each.exit_status is None and each.name not in self.restart)
+
+    def worker_of(self, name: str) -> str:
+        """Return the worker of a process; empty if none has reported it."""
+        return next((key for key, worker in self._workers.items() if any(p.name == name for p in worker.processes)), "")
+
+    @property
+    def planned(self) -> list[int]:
+        """The number of processes of each worker that has not refused the script; 0 if it has yet to say."""
+        return [worker.planned for worker in self._workers.values() if not worker.refusal]
 
     @property
     def refusals(self) -> dict[str, str]:

@@ -53,6 +53,8 @@ class SavedState(BaseModel, frozen=True):
     is_last: bool
     #: A hash of its values, in hexadecimal. Only processes compute it.
     digest: str
+    #: The number of parts of a batch.
+    shards: int = 1
     #: The SHA-256 of its bytes.
     checksum: str = ""
 

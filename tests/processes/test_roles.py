@@ -239,7 +239,7 @@ class _State:
 def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
     alice, bob = add(control, "alice", "member"), add(control, "bob", "member")
-    loop = pb.Loop(tensors=[pb.Tensor(name="w", shape=[3])], dtype="float32", shards=1, codec="full", save_every_s=60)
+    loop = pb.Loop(size=3, dtype="float32", shards=1, codec="full", save_every_s=60)
 
     @contextmanager
     def replica(key: str) -> Iterator[Replica]:
@@ -259,6 +259,8 @@ def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(clus
                 next(states.LoadState(pb.LoadStateRequest(caller=own._caller)))
             with pytest.raises(grpc.RpcError, match="takes no part"):
                 next(states.SaveState(iter([pb.SaveStateRequest(caller=own._caller, is_last=True)])))
+            with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
+                states.RunBlock(pb.RunBlockRequest(caller=own._caller, is_done=True))
             join = pb.TrainRequest(join=pb.Join(protocol=PROTOCOL, worker="other", loop=loop))
             with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
                 next(TrainingServiceStub(channel).Train(iter([join])))  # type: ignore[no-untyped-call]

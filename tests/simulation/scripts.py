@@ -1,7 +1,8 @@
 """A script under faults, in virtual time: the real `ScriptController` with models of workers and processes.
 
 The models follow `worker.supervision` and `torch.loop.replica`. A state is a chain of hashes over the sums of the
-rounds, and each gradient depends on it, so one missed or repeated sum shows. `ScriptWorld(seed).run()` repeats a run.
+rounds, and each gradient depends on it, so one missed or repeated sum shows. Some rounds have only attachments.
+`ScriptWorld(seed).run()` repeats a run.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import zlib
 from collections import deque
 from collections.abc import Generator, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -42,7 +44,7 @@ KEEPALIVE_S = 30.0
 
 JOB_ID, JOB = "job", job_of("train.py")
 FAULTS = ("kill", "kill", "stall", "freeze", "cut", "lose", "join", "reset", "restart worker", "restart", "wipe")
-PLACES = ("start", "load", "step", "validation", "save", "after", "exit")
+PLACES = ("start", "load", "step", "validation", "save", "after", "block", "exit")
 
 
 class FellBehind(Exception):
@@ -98,6 +100,7 @@ class Process:
         self.world, self.machine, self.name = world, machine, world.new_name(f"{machine.name}/")
         self.exit_status: int | None = None
         self.number = self.state = 0
+        self.shards = world.shards
         self.round: int | None = None
         self.is_main = self.is_after_loop = self.is_in_loop = False
         self.stream: Session | None = None
@@ -137,9 +140,8 @@ class Process:
             if self.assigned is not None:
                 # The session notices a broken stream only when the loop has answered.
                 return
-            loop = pb.Loop(job_id=JOB_ID, number=self.number, round=self.round, shards=self.world.shards)
+            loop = pb.Loop(job_id=JOB_ID, number=self.number, round=self.round, shards=self.shards, size=1)
             loop.dtype, loop.codec, loop.save_every_s = "float32", JOB.wire.push, self.world.save_every_s
-            loop.tensors.add(name="w", shape=[1])
             self.stream = self.world.connect(pb.Join(worker=self.name, features=FEATURES, loop=loop))
         stream = self.stream
         self.send(pb.TrainRequest(heartbeat=pb.Heartbeat()))
@@ -164,6 +166,7 @@ class Process:
     def script(self) -> Code[None]:
         world = self.world
         yield from self.busy("start", world.start_s)
+        yield from self.main_first(0)
         for self.number, steps in enumerate(world.steps):
             yield from self.loop(steps)
             self.is_in_loop, self.is_after_loop = False, self.is_main
@@ -174,7 +177,23 @@ class Process:
             if self.is_main:
                 world.completed.add(self.number)
             self.is_after_loop = False
+        yield from self.main_first(len(world.steps))
         yield from self.busy("exit", 1)
+
+    def main_first(self, loop: int) -> Code[None]:
+        world = self.world
+        if not world.has_blocks:
+            return
+        while not (
+            self.machine.is_connected and world.server and world.server.blocks.enter(self.name, loop, "") == b""
+        ):
+            yield
+        assert not loop or self.is_main or loop in world.blocks, f"{self.name} runs a block before the main process"
+        yield from self.busy("block", 3)
+        world.blocks.add(loop)
+        while not (self.machine.is_connected and world.server):
+            yield
+        world.server.blocks.leave(self.name, loop, "", b"")
 
     def busy(self, place: str, longest_s: float) -> Code[None]:
         self.world.reach(place, self)
@@ -186,13 +205,16 @@ class Process:
     def loop(self, steps: int) -> Code[None]:
         self.round, self.state = None, self.number
         admission = yield from self.connect()
-        self.round = admission.round
+        self.round, self.shards = admission.round, admission.shards
         if admission.loads:
             yield from self.load()
         self.check_state()
         if admission.is_finished:
             return
         first = self.round
+        if admission.saves:
+            with suppress(NotReady):
+                yield from self.offer(is_last=False)
         while self.round < steps and (self.round == first or not self.world.breaks_now(self)):
             yield from self.step()
         yield from self.busy("validation", self.world.validation_s)
@@ -242,11 +264,21 @@ class Process:
             yield from self.until_connected()
             push = pb.Push(shard=shard.shard, term=shard.term, step=shard.step, version=work.version, samples=1)
             push.pull, self.assigned = shard == work.assignments[-1], None
+            value, has_vector = gradient(self.state, shard.shard), self.state % 3 > 0
+            attachment = pb.Attachment(shard=shard.shard, term=shard.term, step=shard.step, data=b"%d" % value)
+            if not has_vector:
+                attachment.push.CopyFrom(push)
+                attachment.size = self.state % 2
             if stream is self.stream:
-                self.send(pb.TrainRequest(push=push), np.float32(gradient(self.state, shard.shard)).tobytes())
-        if work.round.number - 1 != self.round or not work.round.has_sum:
+                self.send(pb.TrainRequest(attachment=attachment))
+            if stream is self.stream and has_vector:
+                self.send(pb.TrainRequest(push=push), np.float32(value).tobytes())
+        if work.round.number - 1 != self.round or not work.round.attachments:
             raise FellBehind("it has missed a sum")
-        self.state, self.round = updated(self.state, total), work.round.number
+        attached = sum(map(int, work.round.attachments))
+        assert work.round.has_sum == (self.state % 3 > 0), "a round has a sum only if all shards have a vector"
+        assert total == attached or not work.round.has_sum, "the attachments do not belong to the vectors"
+        self.state, self.round = updated(self.state, attached), work.round.number
         self.check_state()
         if work.round.saves:
             try:
@@ -295,7 +327,7 @@ class Process:
 
     def check_state(self) -> None:
         assert self.round is not None
-        expected = undisturbed(self.number, self.world.shards, self.round)
+        expected = undisturbed(self.number, self.shards, self.round)
         assert self.state == expected, f"{self.name} has a wrong state in round {self.round} of loop {self.number}"
 
 
@@ -338,7 +370,7 @@ class Machine:
         assert world.server is not None
         request, answer = pb.ReportRequest(worker=self.name, host=self.name), pb.ReportResponse(attempt=world.attempt)
         if last is not None:
-            request.job_id, request.attempt = JOB_ID, last.attempt
+            request.job_id, request.attempt, request.planned = JOB_ID, last.attempt, self.size
             for each in self.processes:
                 request.processes.add(name=each.name, exit_status=each.exit_status, is_main=each.name == last.main)
         world.server.instruct(request, answer)
@@ -363,7 +395,8 @@ class ScriptWorld:
         choice = self.random.choice
         self.now, self.names = 0.0, 0
         self.trace: list[str] = []
-        self.shards, self.save_every_s = choice((1, 2, 2, 3, 4)), choice((1.0, 600.0))
+        #: 0: the server counts the processes.
+        self.shards, self.save_every_s = choice((0, 0, 1, 2, 2, 3, 4)), choice((1.0, 600.0))
         self.steps = [choice((1, 3, 6)) for _ in range(choice((1, 1, 2, 3)))]
         self.start_s, self.validation_s, self.after_s = choice((1, 8)), choice((1, 4)), choice((1, 6, 20))
         #: Who leaves a loop early: the main process after its second step, or any process by chance.
@@ -375,6 +408,8 @@ class ScriptWorld:
         ]
         #: The loops after which a main process has run all code, and the processes that were ordered to restart.
         self.completed: set[int] = set()
+        #: Whether the script uses `main_first`, and before which loops a process has finished such a block.
+        self.has_blocks, self.blocks = choice((False, True)), set[int]()
         self.ordered: set[str] = set()
         self.machines = [Machine(self) for _ in range(choice((1, 2, 2, 3)))]
         self.states, self.attempt, self.term = States(), 1.0, 0
@@ -506,7 +541,8 @@ class ScriptWorld:
         if self.server is not None:
             self.ordered.update(self.server.processes.restart)
             present = self.server.loops.present
-            assert len(present) <= self.shards, f"{present} are admitted to {self.shards} shards"
+            shards = self.server.job.data.shards
+            assert len(present) <= shards, f"{present} are admitted to {shards} shards"
         heard = [each for machine in self.machines if not machine.is_silent for each in machine.processes]
         mains = [each.name for each in heard if each.is_after_loop and each.name not in self.ordered]
         assert len(mains) <= 1, f"{mains} run the code after a loop as the main process"

@@ -14,7 +14,9 @@ _CONTROLLER = "server.controller.script_controller:ScriptController."
 
 MUTATIONS = (
     Mutation("admit a process with an old state", _LOOPS + "_admit", "saved_round == loop.round", "True"),
-    Mutation("admit more processes than shards", _CONTROLLER + "_start", "loop.shards,", "loop.shards + 1,"),
+    Mutation("admit more processes than shards", _CONTROLLER + "_begin_loop", "].shards)", "].shards // 2 + 1)"),
+    Mutation("forget the number of shards", _CONTROLLER + "save", '"shards": loop.shards', '"shards": 1'),
+    Mutation("let any process run a block first", "server.script.blocks:Blocks.enter", "process == first and", ""),
     Mutation("tell every process that it is the main one", _PROCESSES + "tell", "return name == self.main", "return 1"),
     Mutation("keep the main process of a lost machine", _PROCESSES + "report", "< SILENT_S", "< math.inf"),
     Mutation("ignore the echo of the main process", _PROCESSES + "report", "if each.is_main and", "if False and"),

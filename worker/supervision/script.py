@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from paramserver.system.cores import script_processes, visible_gpus
 from paramserver.system.processes import start_command
 from paramserver.system.supervisor import ONE_THREAD, Supervisor, child_environment
 from paramserver.v1 import paramserver_pb2 as pb
@@ -26,9 +27,6 @@ from paramserver.worker.supervision.setting import Setting, in_background
 
 #: Time for a process to save its state after SIGTERM.
 GRACE_S = 10.0
-
-#: With `--processes auto`, the limit until the script has said how many processes it can use.
-FIRST_PROCESSES = 4
 
 _RETRY_S = 0.5
 
@@ -61,6 +59,7 @@ class ScriptProcess(Piped):
         rank = os.environ.get("LOCAL_RANK", "0") if setting.processes == 1 else str(self._number)
         own = {"PARAMSERVER_SERVER": setting.server, "PARAMSERVER_JOB": self._job_id, "PARAMSERVER_PROCESS": self.id}
         own |= {"LOCAL_RANK": rank, **dict.fromkeys(ONE_THREAD, str(script.threads)), **setting.environment}
+        own["PARAMSERVER_SHARDS"] = str(script.shards)
         own["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP, os.environ.get("PYTHONPATH")]))
         folder, file = self._folder, self._job.task.use
         if not (setting.access.is_restricted or script.module) and folder == setting.access.base != Path.cwd():
@@ -105,7 +104,9 @@ class Script:
         self._setting, self.job_id, self.attempt, self._job = setting, job_id, attempt, job
         self._supervisor = Supervisor(restarts=setting.restarts, report=partial(setting.notify, job_id))
         self._places: list[ScriptProcess] = []
-        self._main, self._shards, self._refusal = "", 0, ""
+        self._main, self._further, self._refusal = "", 0, ""
+        count = script_processes(setting.processes, visible_gpus() > 0) if setting.is_automatic else setting.processes
+        self._planned = 0 if job.script.is_running else count
         #: When the processes are killed; infinite until they were asked to end.
         self._deadline = math.inf
         #: Where the processes run; None if none may start.
@@ -135,7 +136,9 @@ class Script:
         """Describe the processes. One that the worker has ended is left out: its status says nothing of the job."""
         places = [each for each in self._places if each.alive or not self.is_ending]
         processes = [each.report(self._main, self._shows_end(each)) for each in places]
-        return pb.ReportRequest(job_id=self.job_id, attempt=self.attempt, processes=processes, refusal=self._refusal)
+        return pb.ReportRequest(
+            job_id=self.job_id, attempt=self.attempt, processes=processes, refusal=self._refusal, planned=self._planned
+        )
 
     def _shows_end(self, place: ScriptProcess) -> bool:
         """Hide an end until the files are returned, or it is certain that the process is not the main one."""
@@ -153,7 +156,7 @@ class Script:
                 # The worker begins again with a new `Script`.
                 self.end()
             return
-        self.attempt, self._main, self._shards = response.attempt, response.main, response.shards
+        self.attempt, self._main, self._further = response.attempt, response.main, response.further
         for place in self._places:
             reason, has_ended = response.restart.get(place.id, ""), place.ended_at < math.inf
             if has_ended and (reason or is_new):
@@ -187,8 +190,7 @@ class Script:
 
     def _keep_running(self, folder: Path) -> None:
         setting = self._setting
-        count = min(setting.processes, self._shards or FIRST_PROCESSES) if setting.is_automatic else setting.processes
-        for number in range(len(self._places), count):
+        for number in range(len(self._places), min(setting.processes, self._planned + self._further)):
             self._places.append(ScriptProcess(setting, self.job_id, self._job, folder, number))
             setting.reports.hurry()
         for place in self._places:

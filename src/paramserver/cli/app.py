@@ -13,7 +13,7 @@ import typer
 from typer.core import TyperGroup
 
 from paramserver.cli.key_command import key_app
-from paramserver.cli.launch_command import launch
+from paramserver.cli.launch_command import check, launch
 from paramserver.cli.local_commands import dashboard, demo, plan, serve, train, work
 from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.server_commands import checkpoint, export, jobs, logs, resume, set_policy, status, stop, watch
@@ -72,11 +72,11 @@ def _root(
 #: `serve` and `work` parse their arguments themselves.
 _FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 #: The options of `launch` end at the file, so that a script can have the same ones.
-_SETTINGS: dict[object, dict[str, Any]] = {launch: {"allow_interspersed_args": False}}
+_SETTINGS: dict[object, dict[str, Any]] = {each: {"allow_interspersed_args": False} for each in (launch, check)}
 _SETTINGS |= dict.fromkeys((serve, work), _FORWARD_ARGUMENTS)
 
 # In the order of --help: to begin with, separate processes, a shared server, and results.
-for _command in (demo, train, launch, serve, work, jobs, status, watch, logs, dashboard, stop, resume):
+for _command in (demo, train, launch, check, serve, work, jobs, status, watch, logs, dashboard, stop, resume):
     app.command(context_settings=_SETTINGS.get(_command))(_command)
 app.command("set")(set_policy)
 for _other in (checkpoint, predict, evaluate, export, plan):

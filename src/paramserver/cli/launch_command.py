@@ -1,4 +1,7 @@
-"""The command `launch`: starts a server, one worker on each machine, and the client, for a script or a job file."""
+"""The command `launch`: starts a server, one worker on each machine, and the client, for a script or a job file.
+
+`check` launches a script in several ways.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +50,9 @@ def launch(
     name: Annotated[str, _option("TEXT", "The name of the job. Another name is another run.")] = "",
     detach: Annotated[bool, typer.Option("--detach", help="With --server: submit the job and return.")] = False,
     restarts: Annotated[int, typer.Option(min=0, help="How often a killed process is started again.")] = MAX_RESTARTS,
+    shards: Annotated[
+        int, typer.Option(min=0, metavar="N", help="Scripts: parts of a batch.", show_default="one for each process")
+    ] = 0,
     threads: Annotated[int, typer.Option(min=1, help="Scripts: threads of each process. The bits depend on it.")] = 1,
     continue_from: Annotated[str, _option("RUN", "Scripts: continue from this earlier run, although it differs.")] = "",
     hang_limit: Annotated[
@@ -72,7 +78,12 @@ def launch(
 
     arguments, is_job_file = arguments or [], not module and file.endswith(".toml")
     group = None if server else find_group(os.environ)
-    of_scripts = {"--threads": threads > 1, "--continue-from": continue_from, "--hang-limit": hang_limit}
+    of_scripts = {
+        "--shards": shards,
+        "--threads": threads > 1,
+        "--continue-from": continue_from,
+        "--hang-limit": hang_limit,
+    }
     of_job_files = {"--server-per-machine": server_per_machine, "--json": as_json}
     if is_job_file and arguments:
         raise RequestError(f"a job file takes no arguments, but {arguments[0]!r} follows it: options come before it")
@@ -105,7 +116,7 @@ def launch(
         # Mark this command's lines, which appear among those of the script.
         logging.basicConfig(format="paramserver: %(message)s")
         settings = {"name": name, "threads": threads, "continue_from": continue_from, "hang_s": hang_limit}
-        job = script_job(file, arguments, module=module, **settings)
+        job = script_job(file, arguments, module=module, shards=shards, **settings)
         try:
             if server:
                 submit_script(plan, job, server, bool(processes), detach)
@@ -114,6 +125,30 @@ def launch(
         except ScriptFailed as error:
             print(f"error: {error}", file=sys.stderr)
             raise typer.Exit(error.status) from None
+
+
+def check(
+    file: Annotated[str, typer.Argument(metavar="FILE", help="A script that calls join.")],
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGUMENTS", help="Those of the script.")] = None,
+    shards: Annotated[int, typer.Option(min=2, metavar="N", help="Parts of a batch, and so processes.")] = 2,
+    steps: Annotated[int, typer.Option(min=2, metavar="N", help="Steps in all, spread over three epochs.")] = 18,
+    module: Annotated[bool, typer.Option("-m", "--module", help="FILE is a module, as with python -m.")] = False,
+) -> None:
+    """Find mistakes in a PyTorch script that calls join.
+
+    It runs some steps of the first loop in one process, in several, and with a kill, each time in a copy of this
+    folder. It names the first object that differs, and says how far the parts are from one whole batch. The exit status
+    is 1 if something differs, or if there is a warning about the script.
+    """
+    from paramserver.client.script import script_job
+    from paramserver.training.runs.script_check import check_script
+
+    script_job(file, module=module)
+    if not module and Path(file).is_relative_to(Path.cwd()):
+        file = os.path.relpath(file)
+    if not check_script([*["-m"] * module, file, *(arguments or [])], shards, steps, partial(print, flush=True)):
+        raise typer.Exit(1)
+    print("The result does not depend on the processes or on a kill, as far as these steps show.")
 
 
 def _default_run(file: str, arguments: list[str], name: str) -> Path:

@@ -73,6 +73,14 @@ def automatic_processes() -> int:
     return visible_gpus() or usable_cores()
 
 
+def script_processes(possible: int, has_gpus: bool) -> int:
+    """Return with how many of its possible processes a machine begins a script, unless the user has said how many.
+
+    Each process has its own model and data, and more of them make the parts of a batch smaller.
+    """
+    return possible if has_gpus else min(possible, 4)
+
+
 def _quotas() -> Iterator[float]:
     """Yield the CPU quota, in cores, of each control group that limits this process."""
     if sys.platform != "linux":

@@ -19,10 +19,11 @@ from paramserver.wire.errors import RequestError
 
 if TYPE_CHECKING:
     from paramserver.torch.loop.join import join
-    from paramserver.torch.loop.objects import Variables
+    from paramserver.torch.loop.main_first import main_first
     from paramserver.torch.loop.outer_step import LocalSteps
+    from paramserver.torch.loop.parts.step import Step
     from paramserver.torch.loop.run import Run
-    from paramserver.torch.loop.step import Step
+    from paramserver.torch.loop.state.variables import Variables
     from paramserver.torch.model.arguments import Model
     from paramserver.torch.on_server import load
 
@@ -30,16 +31,17 @@ if TYPE_CHECKING:
 # threads again in each of them, and have crashed there. gRPC reads this when it opens its first connection.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
-__all__ = ["LocalSteps", "Model", "Run", "Step", "Variables", "join", "load"]
+__all__ = ["LocalSteps", "Model", "Run", "Step", "Variables", "join", "load", "main_first"]
 
 _MODULES = {
     "LocalSteps": "loop.outer_step",
     "Model": "model.arguments",
     "Run": "loop.run",
-    "Step": "loop.step",
-    "Variables": "loop.objects",
+    "Step": "loop.parts.step",
+    "Variables": "loop.state.variables",
     "join": "loop.join",
     "load": "on_server",
+    "main_first": "loop.main_first",
 }
 
 

@@ -16,8 +16,8 @@ UNEVEN = "the loss is a cross entropy with class weights, ignored labels or a va
 _MAX_DISTANCE = 6
 
 
-def backward_is_uneven(loss: torch.Tensor, rows: int) -> bool:
-    """Call `loss.backward()`, and return whether it has a cross entropy in which the rows do not count equally."""
+def backward_is_uneven(loss: torch.Tensor, rows: int, **options: Any) -> bool:
+    """Call `loss.backward`, and return whether it has a cross entropy in which the rows do not count equally."""
     is_uneven = False
 
     def look(of_scores: tuple[torch.Tensor | None, ...], of_result: tuple[torch.Tensor | None, ...]) -> None:
@@ -32,7 +32,7 @@ def backward_is_uneven(loss: torch.Tensor, rows: int) -> bool:
     for node in _near(loss):
         if node.name().startswith("NllLoss"):
             node.register_hook(look)
-    loss.backward()
+    loss.backward(**options)
     return is_uneven
 
 

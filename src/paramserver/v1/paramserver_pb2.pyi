@@ -96,7 +96,7 @@ WORKER_ACTIVITY_WAITS: WorkerActivity
 WORKER_ACTIVITY_FINISHED: WorkerActivity
 
 class TrainRequest(_message.Message):
-    __slots__ = ("join", "pull", "shard_stats", "initial", "push", "heartbeat", "leave", "failure", "share", "slot", "pushes", "pull_rows", "push_rows", "move", "scores", "filler", "payload")
+    __slots__ = ("join", "pull", "shard_stats", "initial", "push", "heartbeat", "leave", "failure", "share", "slot", "pushes", "pull_rows", "push_rows", "move", "scores", "attachment", "filler", "payload")
     JOIN_FIELD_NUMBER: _ClassVar[int]
     PULL_FIELD_NUMBER: _ClassVar[int]
     SHARD_STATS_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +112,7 @@ class TrainRequest(_message.Message):
     PUSH_ROWS_FIELD_NUMBER: _ClassVar[int]
     MOVE_FIELD_NUMBER: _ClassVar[int]
     SCORES_FIELD_NUMBER: _ClassVar[int]
+    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     FILLER_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     join: Join
@@ -129,9 +130,10 @@ class TrainRequest(_message.Message):
     push_rows: PushRows
     move: Move
     scores: Scores
+    attachment: Attachment
     filler: bytes
     payload: bytes
-    def __init__(self, join: _Optional[_Union[Join, _Mapping]] = ..., pull: _Optional[_Union[PullWork, _Mapping]] = ..., shard_stats: _Optional[_Union[ShardStats, _Mapping]] = ..., initial: _Optional[_Union[Initial, _Mapping]] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., share: _Optional[_Union[Share, _Mapping]] = ..., slot: _Optional[_Union[Slot, _Mapping]] = ..., pushes: _Optional[_Union[Pushes, _Mapping]] = ..., pull_rows: _Optional[_Union[PullRows, _Mapping]] = ..., push_rows: _Optional[_Union[PushRows, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., scores: _Optional[_Union[Scores, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, join: _Optional[_Union[Join, _Mapping]] = ..., pull: _Optional[_Union[PullWork, _Mapping]] = ..., shard_stats: _Optional[_Union[ShardStats, _Mapping]] = ..., initial: _Optional[_Union[Initial, _Mapping]] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., share: _Optional[_Union[Share, _Mapping]] = ..., slot: _Optional[_Union[Slot, _Mapping]] = ..., pushes: _Optional[_Union[Pushes, _Mapping]] = ..., pull_rows: _Optional[_Union[PullRows, _Mapping]] = ..., push_rows: _Optional[_Union[PushRows, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., scores: _Optional[_Union[Scores, _Mapping]] = ..., attachment: _Optional[_Union[Attachment, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class TrainResponse(_message.Message):
     __slots__ = ("welcome", "job", "stats", "layout", "work", "refusal", "ended", "rows", "moved", "acknowledged", "filler", "payload")
@@ -288,7 +290,7 @@ class JobStarted(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ...) -> None: ...
 
 class Loop(_message.Message):
-    __slots__ = ("job_id", "number", "round", "identity", "tensors", "dtype", "shards", "codec", "save_every_s", "origin", "is_longer")
+    __slots__ = ("job_id", "number", "round", "identity", "size", "dtype", "shards", "codec", "save_every_s", "origin", "is_longer")
     class IdentityEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -307,7 +309,7 @@ class Loop(_message.Message):
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
-    TENSORS_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     CODEC_FIELD_NUMBER: _ClassVar[int]
@@ -318,17 +320,17 @@ class Loop(_message.Message):
     number: int
     round: int
     identity: _containers.ScalarMap[str, str]
-    tensors: _containers.RepeatedCompositeFieldContainer[Tensor]
+    size: int
     dtype: str
     shards: int
     codec: str
     save_every_s: float
     origin: _containers.ScalarMap[str, str]
     is_longer: bool
-    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., dtype: _Optional[str] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ..., origin: _Optional[_Mapping[str, str]] = ..., is_longer: bool = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., size: _Optional[int] = ..., dtype: _Optional[str] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ..., origin: _Optional[_Mapping[str, str]] = ..., is_longer: bool = ...) -> None: ...
 
 class Admission(_message.Message):
-    __slots__ = ("round", "loads", "is_main", "is_finished", "is_earlier", "takes_over", "is_behind", "notice")
+    __slots__ = ("round", "loads", "is_main", "is_finished", "is_earlier", "takes_over", "is_behind", "notice", "shards", "saves")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LOADS_FIELD_NUMBER: _ClassVar[int]
     IS_MAIN_FIELD_NUMBER: _ClassVar[int]
@@ -337,6 +339,8 @@ class Admission(_message.Message):
     TAKES_OVER_FIELD_NUMBER: _ClassVar[int]
     IS_BEHIND_FIELD_NUMBER: _ClassVar[int]
     NOTICE_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    SAVES_FIELD_NUMBER: _ClassVar[int]
     round: int
     loads: bool
     is_main: bool
@@ -345,25 +349,57 @@ class Admission(_message.Message):
     takes_over: bool
     is_behind: bool
     notice: str
-    def __init__(self, round: _Optional[int] = ..., loads: bool = ..., is_main: bool = ..., is_finished: bool = ..., is_earlier: bool = ..., takes_over: bool = ..., is_behind: bool = ..., notice: _Optional[str] = ...) -> None: ...
+    shards: int
+    saves: bool
+    def __init__(self, round: _Optional[int] = ..., loads: bool = ..., is_main: bool = ..., is_finished: bool = ..., is_earlier: bool = ..., takes_over: bool = ..., is_behind: bool = ..., notice: _Optional[str] = ..., shards: _Optional[int] = ..., saves: bool = ...) -> None: ...
+
+class Attachment(_message.Message):
+    __slots__ = ("shard", "term", "step", "data", "push", "size")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    PUSH_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    term: int
+    step: int
+    data: bytes
+    push: Push
+    size: int
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., data: _Optional[bytes] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., size: _Optional[int] = ...) -> None: ...
+
+class RunBlockRequest(_message.Message):
+    __slots__ = ("caller", "block", "is_done", "value")
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_FIELD_NUMBER: _ClassVar[int]
+    IS_DONE_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    caller: Caller
+    block: str
+    is_done: bool
+    value: bytes
+    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ..., block: _Optional[str] = ..., is_done: bool = ..., value: _Optional[bytes] = ...) -> None: ...
+
+class RunBlockResponse(_message.Message):
+    __slots__ = ("value",)
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    value: bytes
+    def __init__(self, value: _Optional[bytes] = ...) -> None: ...
 
 class Round(_message.Message):
-    __slots__ = ("number", "has_sum", "loss", "weight", "samples", "saves", "is_main")
+    __slots__ = ("number", "has_sum", "attachments", "saves", "is_main")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     HAS_SUM_FIELD_NUMBER: _ClassVar[int]
-    LOSS_FIELD_NUMBER: _ClassVar[int]
-    WEIGHT_FIELD_NUMBER: _ClassVar[int]
-    SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    ATTACHMENTS_FIELD_NUMBER: _ClassVar[int]
     SAVES_FIELD_NUMBER: _ClassVar[int]
     IS_MAIN_FIELD_NUMBER: _ClassVar[int]
     number: int
     has_sum: bool
-    loss: float
-    weight: float
-    samples: int
+    attachments: _containers.RepeatedScalarFieldContainer[bytes]
     saves: bool
     is_main: bool
-    def __init__(self, number: _Optional[int] = ..., has_sum: bool = ..., loss: _Optional[float] = ..., weight: _Optional[float] = ..., samples: _Optional[int] = ..., saves: bool = ..., is_main: bool = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., has_sum: bool = ..., attachments: _Optional[_Iterable[bytes]] = ..., saves: bool = ..., is_main: bool = ...) -> None: ...
 
 class Caller(_message.Message):
     __slots__ = ("job_id", "process", "loop")
@@ -419,7 +455,7 @@ class LoadStateRequest(_message.Message):
     def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
-    __slots__ = ("worker", "host", "job_id", "attempt", "processes", "refusal", "output")
+    __slots__ = ("worker", "host", "job_id", "attempt", "processes", "refusal", "output", "planned")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
@@ -427,6 +463,7 @@ class ReportRequest(_message.Message):
     PROCESSES_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_FIELD_NUMBER: _ClassVar[int]
     worker: str
     host: str
     job_id: str
@@ -434,7 +471,8 @@ class ReportRequest(_message.Message):
     processes: _containers.RepeatedCompositeFieldContainer[ProcessReport]
     refusal: str
     output: _containers.RepeatedCompositeFieldContainer[Output]
-    def __init__(self, worker: _Optional[str] = ..., host: _Optional[str] = ..., job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., processes: _Optional[_Iterable[_Union[ProcessReport, _Mapping]]] = ..., refusal: _Optional[str] = ..., output: _Optional[_Iterable[_Union[Output, _Mapping]]] = ...) -> None: ...
+    planned: int
+    def __init__(self, worker: _Optional[str] = ..., host: _Optional[str] = ..., job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., processes: _Optional[_Iterable[_Union[ProcessReport, _Mapping]]] = ..., refusal: _Optional[str] = ..., output: _Optional[_Iterable[_Union[Output, _Mapping]]] = ..., planned: _Optional[int] = ...) -> None: ...
 
 class ProcessReport(_message.Message):
     __slots__ = ("name", "exit_status", "is_main", "error")
@@ -449,7 +487,7 @@ class ProcessReport(_message.Message):
     def __init__(self, name: _Optional[str] = ..., exit_status: _Optional[int] = ..., is_main: bool = ..., error: _Optional[str] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
-    __slots__ = ("job_id", "attempt", "job_json", "ended", "main", "restart", "shards", "pause_s", "unaware")
+    __slots__ = ("job_id", "attempt", "job_json", "ended", "main", "restart", "further", "pause_s", "unaware")
     class RestartEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -463,7 +501,7 @@ class ReportResponse(_message.Message):
     ENDED_FIELD_NUMBER: _ClassVar[int]
     MAIN_FIELD_NUMBER: _ClassVar[int]
     RESTART_FIELD_NUMBER: _ClassVar[int]
-    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    FURTHER_FIELD_NUMBER: _ClassVar[int]
     PAUSE_S_FIELD_NUMBER: _ClassVar[int]
     UNAWARE_FIELD_NUMBER: _ClassVar[int]
     job_id: str
@@ -472,10 +510,10 @@ class ReportResponse(_message.Message):
     ended: JobEnded
     main: str
     restart: _containers.ScalarMap[str, str]
-    shards: int
+    further: int
     pause_s: float
     unaware: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., job_json: _Optional[str] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., main: _Optional[str] = ..., restart: _Optional[_Mapping[str, str]] = ..., shards: _Optional[int] = ..., pause_s: _Optional[float] = ..., unaware: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., job_json: _Optional[str] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., main: _Optional[str] = ..., restart: _Optional[_Mapping[str, str]] = ..., further: _Optional[int] = ..., pause_s: _Optional[float] = ..., unaware: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Output(_message.Message):
     __slots__ = ("number", "process", "stream", "data")

@@ -829,6 +829,11 @@ class ScriptServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.FromString,
                 _registered_method=True)
+        self.RunBlock = channel.unary_unary(
+                '/paramserver.v1.ScriptService/RunBlock',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.RunBlockRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RunBlockResponse.FromString,
+                _registered_method=True)
 
 
 class ScriptServiceServicer(object):
@@ -851,6 +856,14 @@ class ScriptServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RunBlock(self, request, context):
+        """Outside its loops, a process asks whether it may run a block that the main process runs first, or says that it has
+        run it. The server answers at once, and the call may be repeated.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ScriptServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -863,6 +876,11 @@ def add_ScriptServiceServicer_to_server(servicer, server):
                     servicer.LoadState,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.SerializeToString,
+            ),
+            'RunBlock': grpc.unary_unary_rpc_method_handler(
+                    servicer.RunBlock,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RunBlockRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.RunBlockResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -921,6 +939,33 @@ class ScriptService(object):
             '/paramserver.v1.ScriptService/LoadState',
             paramserver_dot_v1_dot_paramserver__pb2.LoadStateRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.LoadStateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunBlock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.ScriptService/RunBlock',
+            paramserver_dot_v1_dot_paramserver__pb2.RunBlockRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.RunBlockResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -34,7 +34,9 @@ def _run(script: str, folder: Path, log: Path, environment: dict[str, str]) -> N
         importlib.import_module("tests.torch.loop.instruments").install()
     # As from a notebook, so that the test starts and kills the processes, and no worker does.
     package, join = importlib.import_module("paramserver.torch"), importlib.import_module("paramserver.torch.loop.join")
-    vars(package)["join"] = partial(join.join, server=os.environ.pop("SERVER"))
+    vars(package)["join"] = partial(
+        join.join, server=os.environ.pop("SERVER"), shards=int(environment.get("SHARDS", 4))
+    )
     runpy.run_path(script, run_name="__main__")
     # `multiprocessing` would skip this.
     atexit._run_exitfuncs()

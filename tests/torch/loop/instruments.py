@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler
 
-from paramserver.torch.loop.step import Step
+from paramserver.torch.loop.parts.step import Step
 
 
 def install() -> None:
@@ -39,7 +39,9 @@ def install() -> None:
 
     Step.backward = disturbed  # type: ignore[method-assign, assignment]
     if "RECORD" in os.environ:
-        BatchSampler.__iter__ = recorded
+        Path(os.environ["RECORD"]).touch()
+        # The sampler of a stream has no end.
+        BatchSampler.__iter__ = lambda each: recorded(each) if hasattr(each.sampler, "__len__") else batches(each)
     if "REPLAY" in os.environ:
         epochs = map(json.loads, Path(os.environ["REPLAY"]).read_text(encoding="utf-8").splitlines())
-        BatchSampler.__iter__ = lambda _sampler: iter(next(epochs))
+        BatchSampler.__iter__ = lambda each: iter(next(epochs, None) or batches(each))

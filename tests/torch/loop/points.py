@@ -65,7 +65,7 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), float(os.environ.get("RATE", "0.05")))
     plateau = ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.2)
     seen = Variables(best=np.float64(math.inf), epochs=0)
-    run = join(model, optimizer, plateau, average, seen, local_steps=int(os.environ.get("LOCAL_STEPS", "1")))
+    run = join(model, optimizer, plateau, average, seen, shards=4, local_steps=int(os.environ.get("LOCAL_STEPS", "1")))
     for epoch in run.epochs(EPOCHS):
         model.train()
         seen.epochs += 1

@@ -18,8 +18,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paramserver.torch import LocalSteps, join
-from paramserver.torch.loop.objects import Objects
 from paramserver.torch.loop.outer_step import OuterStep
+from paramserver.torch.loop.state.objects import Objects
 from paramserver.wire.errors import NotFinite, RequestError
 from paramserver.wire.tensors.codecs import Origin, codec_named, round_in_place
 
@@ -88,7 +88,7 @@ def test_break_returns_to_the_last_exchange(caplog: pytest.LogCaptureFixture) ->
     for rows in (16, 32):
         model, optimizer, _ = regression(32)
         loader = DataLoader(TensorDataset(*regression(32)[2].dataset[:rows]), batch_size=8)
-        for step in join(model, optimizer, local_steps=2).steps(loader):
+        for step in join(model, optimizer, shards=4, local_steps=2).steps(loader):
             learn(step, model, optimizer)
             if step.number == 2:
                 break
@@ -100,7 +100,7 @@ def test_break_returns_to_the_last_exchange(caplog: pytest.LogCaptureFixture) ->
 def test_a_part_without_weight_adds_nothing_and_a_short_batch_leaves_no_shard_empty() -> None:
     model, optimizer, loader = regression(10)
     sizes = []
-    for step in join(model, optimizer, local_steps=2).steps(loader):
+    for step in join(model, optimizer, shards=4, local_steps=2).steps(loader):
         for x, _ in step:
             step.backward(model(x).sum() / 0, weight=0)
             sizes.append(len(x))
@@ -122,7 +122,7 @@ def test_divergence_and_wrong_settings_are_named() -> None:
 def test_running_statistics_survive_the_rounding_exactly(codec: str) -> None:
     model = nn.Sequential(nn.Linear(3, 50), nn.BatchNorm1d(50, momentum=1.0))
     model.register_buffer("mask", torch.full((2, 2), -torch.inf))
-    outer = OuterStep(Objects([model]), LocalSteps(2), shards=1)
+    outer = OuterStep(Objects([model]), LocalSteps(2))
     outer.begin_round()
     model(torch.randn(8, 3) / 100)
     expected = [buffer.clone() for buffer in model.buffers()]
@@ -130,7 +130,7 @@ def test_running_statistics_survive_the_rounding_exactly(codec: str) -> None:
     outer.pack(outer.layout.views(vector), shard=0)
     assert round_in_place(codec_named(codec), vector, Origin(0, 0, 0, 0))
     model[1].reset_running_stats()
-    outer.apply(outer.layout.views(vector))
+    outer.apply(outer.layout.views(vector), shards=1)
     assert all(map(torch.equal, model.buffers(), expected))
 
 

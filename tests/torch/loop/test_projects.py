@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import difflib
+import re
 import signal
 from pathlib import Path
 
 import pytest
 
 from tests.torch.loop.conftest import Scripts
+from tests.torch.loop.test_check import check
 from tests.torch.loop.test_recovery import release_step, waiting_at
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
@@ -17,6 +19,7 @@ FOLDER = Path(__file__).with_name("projects")
 
 #: Whether a step draws no random numbers and has no batch normalisation.
 PROJECTS = {"transformer": True, "lora": True, "mixup": False, "one_cycle": True, "gan": False, "early_stopping": True}
+PROJECTS |= {"language_model": False, "stream": True, "distillation": True, "reinforcement": False}
 
 
 @pytest.mark.parametrize("name", PROJECTS)
@@ -45,7 +48,7 @@ def test_a_project_trains_as_its_plain_loop_on_any_number_of_processes(
     assert second.result() == late.result() == alone.result()
     assert first.wait() == -signal.SIGKILL
     assert all("17" in each.lines("computes") for each in (first, second, late))
-    assert "differed" not in first.output + second.output + late.output
+    assert not re.search(r"differed|line \d+:|does not include", first.output + second.output + late.output)
 
     plain = scripts.script(FOLDER / f"{name}_plain.py", INSTRUMENTED="yes", REPLAY="batches")
     score, expected = (float(each.result().split()[0]) for each in (alone, plain))
@@ -54,3 +57,12 @@ def test_a_project_trains_as_its_plain_loop_on_any_number_of_processes(
     if is_exact:
         ours, theirs = (torch.load(scripts.folder / f"weights-{each.process.pid}.pt") for each in (alone, plain))
         torch.testing.assert_close(ours, theirs, rtol=0, atol=1e-4)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("name", PROJECTS)
+def test_the_check_accepts_a_project(tmp_path: Path, name: str) -> None:
+    status, output = check(tmp_path, FOLDER / f"{name}.py")
+    assert (status, output.count("the same bits")) == (0, 2), output
+    assert ("the same first gradient" in output) == (name not in ("mixup", "gan")), output

@@ -27,7 +27,7 @@ from torch.utils.data import (  # noqa: E402
 )
 
 from paramserver.torch import Variables, join  # noqa: E402
-from paramserver.torch.loop.batches import part_sizes  # noqa: E402
+from paramserver.torch.loop.data.batch import part_sizes  # noqa: E402
 
 X = torch.arange(48.0).reshape(16, 3).sin()
 LOADER = DataLoader(TensorDataset(X, X.sum(1, keepdim=True)), batch_size=16)
@@ -54,7 +54,7 @@ def test_an_unused_parameter_has_no_gradient_and_a_partly_used_one_has_the_corre
         is_first = (x == X[0]).all(1)
         return (layers[0](x).sum() + (layers[1](x[is_first]).sum() if is_first.any() else 0)) / len(x)
 
-    for step in join(model).steps(LOADER):
+    for step in join(model, shards=4).steps(LOADER):
         for x, _ in step:
             step.backward(loss(model, x))
     (expected := loss(plain, X)).backward()
@@ -105,7 +105,7 @@ def test_an_uneven_cross_entropy_is_asked_for_its_weight_and_is_right_with_it(lo
 def test_a_cross_entropy_over_rows_needs_no_weight(loss: Any) -> None:
     model = nn.Linear(3, 3)
     plain = copy.deepcopy(model)
-    for step in join(model).steps(DataLoader(TensorDataset(X, LABELS), batch_size=16)):
+    for step in join(model, shards=4).steps(DataLoader(TensorDataset(X, LABELS), batch_size=16)):
         for x, y in step:
             step.backward(loss(model(x), y))
     loss(plain(X), LABELS).backward()
@@ -114,7 +114,7 @@ def test_a_cross_entropy_over_rows_needs_no_weight(loss: Any) -> None:
 
 def test_the_loader_decides_which_rows_are_trained_on() -> None:
     def rows_seen(**options: Any) -> list[int]:
-        steps = join(nn.Linear(3, 1)).steps(DataLoader(range(70), **options))
+        steps = join(nn.Linear(3, 1), shards=4).steps(DataLoader(range(70), **options))
         return [row for step in steps for part in step for row in part.tolist()]
 
     assert sorted(rows_seen(batch_size=8, sampler=SubsetRandomSampler(range(30)))) == [*range(30)]
@@ -126,7 +126,7 @@ def test_the_loader_decides_which_rows_are_trained_on() -> None:
 def test_a_grad_scaler_skips_a_step_in_which_one_part_overflows() -> None:
     model, optimizer = model_and_optimizer()
     scaler, weights = torch.amp.GradScaler("cpu", init_scale=4.0), [model.weight.detach().clone()]
-    run = join(model, optimizer, scaler)
+    run = join(model, optimizer, scaler, shards=4)
     for epoch in run.epochs(2):
         for step in run.steps(LOADER):
             for number, (x, y) in enumerate(step):
@@ -137,20 +137,21 @@ def test_a_grad_scaler_skips_a_step_in_which_one_part_overflows() -> None:
             scaler.update()
             optimizer.zero_grad()
             weights.append(model.weight.detach().clone())
-            assert math.isnan(step.loss) == (epoch == 0)
+            assert math.isinf(step.loss) == (epoch == 0)
     assert scaler.get_scale() == 2
     assert torch.equal(weights[0], weights[1])
     assert 0 < (weights[2] - weights[1]).abs().max() < 1
 
 
 def test_frozen_parameters_are_not_saved_and_a_damaged_state_is_refused() -> None:
+    torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 100_000).requires_grad_(False), nn.Linear(1, 1))
-    run = join(model, Variables(text="marker"))
-    data = run.save()
+    state = join(model, Variables(text="marker"))._loop.state
+    data = state.save()
     assert len(data) < 10_000
-    run.load(data)
+    state.load(data)
     with pytest.raises(StateError, match="the saved state cannot be read"):
-        run.load(data[:-1])
+        state.load(data[:-1])
 
 
 def test_data_with_its_own_generator_is_reported(caplog: pytest.LogCaptureFixture) -> None:
@@ -180,37 +181,29 @@ class Stream(IterableDataset):
 @pytest.mark.parametrize(
     ("loader", "words"),
     [
-        (DataLoader(Stream(), batch_size=4), "Stream is a stream"),
+        ([(X, X[:5])], r"different numbers of rows, \[5, 16\]"),
+        ([Stream()], "holds a Stream"),
         (DataLoader(X, sampler=DistributedSampler(X, 2, 0)), "has a DistributedSampler"),
-        ([X], "got a list"),
+        (1.5, "got a float"),
     ],
 )
 def test_a_loader_that_cannot_be_shared_is_refused(loader: Any, words: str) -> None:
     with pytest.raises(RequestError, match=words):
-        next(join(nn.Linear(3, 1)).steps(loader))
+        list(join(nn.Linear(3, 1), shards=2).steps(loader))
 
 
 def test_mistakes_in_the_loop_are_named() -> None:
     model, optimizer = model_and_optimizer()
     with pytest.raises(RequestError, match="got a dict"):
         join(model, {"best": 1})
-    with pytest.raises(RequestError, match="in none of the modules"):
-        join(nn.Linear(3, 1), optimizer)
+    with pytest.raises(RequestError, match="shards is 0"):
+        join(model, shards=0)
     with pytest.raises(RequestError, match="holds a Stream"):
         join(model, Variables(function=Stream()))
-    steps = join(model, optimizer).steps(LOADER)
+    steps = iter(join(model, optimizer).steps(LOADER))
     parts = iter(next(steps))
     next(parts)
     with pytest.raises(RequestError, match=r"optimizer.step\(\) belongs after"):
         optimizer.step()
     with pytest.raises(RequestError, match="must run to its end"):
         next(steps)
-
-
-def test_a_parameter_that_is_unfrozen_after_join_is_refused() -> None:
-    model, optimizer = model_and_optimizer()
-    model.bias.requires_grad_(False)
-    steps = join(model, optimizer).steps(LOADER)
-    model.bias.requires_grad_(True)
-    with pytest.raises(RequestError, match="'bias' was frozen when join was called"):
-        list(next(steps))

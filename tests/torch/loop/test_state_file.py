@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 def test_nested_values_keep_their_types_and_bits() -> None:
     from safetensors.torch import load
 
-    from paramserver.torch.loop.state_file import dumps, loads
+    from paramserver.torch.loop.state.state_file import dumps, loads
 
     weight = torch.randn(3, 4)
     state = {
@@ -27,7 +27,7 @@ def test_nested_values_keep_their_types_and_bits() -> None:
 
 
 def test_an_object_that_could_run_code_is_refused_by_its_type() -> None:
-    from paramserver.torch.loop.state_file import dumps
+    from paramserver.torch.loop.state.state_file import dumps
 
     with pytest.raises(TypeError, match="Linear"):
         dumps({"best": torch.nn.Linear(1, 1)})

@@ -18,9 +18,10 @@ from paramserver.client.connection.client import Client
 from paramserver.launch.local.processes import START_S, ServerProcess, local_host, stop_processes, wait_until
 from paramserver.launch.ranks import rendezvous
 from paramserver.launch.ranks.rank import SERVERS, disk_of, worker_name
-from paramserver.launch.ranks.roles import Member, plan_followers
+from paramserver.launch.ranks.roles import Member, plan_followers, plan_workers
 from paramserver.launch.ranks.roster import SILENT_S, Roster, ServerLost
 from paramserver.server.storage.state_directory import folders_of
+from paramserver.system.cores import script_processes
 from paramserver.system.supervisor import MAX_RESTARTS, Supervisor
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
@@ -157,6 +158,13 @@ class Leader:
                 "%d of this machine through",
                 *(_named(ranks), START_S, port),
             )
+
+    def count_processes(self) -> int:
+        """Return with how many processes the ranks begin a script. A late rank counts like the average one."""
+        members = self.roster.members()
+        plans = plan_workers(members.values(), None).values()
+        count = sum(script_processes(p.processes, bool(p.gpus)) if p.is_automatic else p.processes for p in plans)
+        return count + len(self._missed - members.keys()) * count // max(len(members), 1)
 
     def _wait_for_ranks(self, patience_s: float, others: Callable[[], int] = lambda: 0) -> None:
         """Wait until all ranks have reported, and name those that do not in time."""

@@ -2,34 +2,43 @@
 
 from __future__ import annotations
 
+import logging
 import os
+from functools import partial
 from typing import Any
 
+import torch
+
 from paramserver.client.script import job_of
-from paramserver.launch.ranks.environment import is_one_of_several
 from paramserver.torch.arithmetic import ask_for_determinism, sample
-from paramserver.torch.loop import identity
-from paramserver.torch.loop.local_run import LocalRun
-from paramserver.torch.loop.objects import Objects
+from paramserver.torch.loop.checked_loop import CheckedLoop
+from paramserver.torch.loop.local_loop import LocalLoop
+from paramserver.torch.loop.loop import Loop
+from paramserver.torch.loop.main_first import last_loop
 from paramserver.torch.loop.outer_step import LocalSteps, OuterStep
+from paramserver.torch.loop.parts.vector import GradientVector
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import Alone, Peers
-from paramserver.torch.loop.replica.replica import Replica
+from paramserver.torch.loop.replica.replica import Replica, find_server, replicas
 from paramserver.torch.loop.run import Run
-from paramserver.torch.loop.vector import GradientVector
+from paramserver.torch.loop.state import identity
+from paramserver.torch.loop.state.objects import Objects
+from paramserver.training.runs.script_check import CHECK_VARIABLE
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import RequestError
+from paramserver.wire.job.identity import SHARDS
+from paramserver.wire.logs import warn_once
 from paramserver.wire.transport.address import Server
 
-#: The last run of this process, if a worker has started it. Earlier ones may free their memory.
-_last: list[Run] = []
+log = logging.getLogger(__name__)
 
-#: The connections of all its runs.
-_replicas: list[Replica] = []
+#: The number of parts that the server has chosen for this script. Later loops keep it, even if processes have died.
+_chosen: list[int] = []
 
 
 def join(
     *objects: Any,
-    shards: int = 4,
+    shards: int | None = None,
     local_steps: int | LocalSteps = 1,
     server: Server | None = None,
     name: str = "",
@@ -38,7 +47,7 @@ def join(
     """Make your training loop a run that any number of processes can share, and return it.
 
     Every process runs your script with its own optimizer. Processes may die and join at any time, and the result keeps
-    the same bits. Without a server, the loop runs alone.
+    the same bits. Without a server, the loop runs alone, and computes what the plain loop does.
 
     Example:
         >>> import torch
@@ -61,8 +70,9 @@ def join(
     Args:
         objects: everything that the loop changes: modules, optimizers, schedulers, a `GradScaler`, a moving average,
             `Variables`, or any object with `state_dict` and `load_state_dict`. A late process gets their state.
-        shards: the number of parts of a batch, and so the most processes that can help. Batch normalisation and
-            `collate_fn` see one part at a time, so this number affects the result. The number of processes does not.
+        shards: the number of parts of a batch, and so the most processes that can help. By default it is the number
+            of processes at the start of the run. If you set it, the bits are the same on any number of processes.
+            `launch --shards` overrides it.
         local_steps: for a slow network, the steps between two exchanges, such as 25; or `LocalSteps` with further
             settings. Each shard then trains by itself, and only the change of the model is sent, in 4 bits. The bits
             of the result then depend on which process has computed what. See docs/local-steps.md.
@@ -76,47 +86,53 @@ def join(
         RequestError: if an object cannot be used, or this process differs from the running job.
         Unreachable: if the server does not answer for ten minutes.
     """
-    tracked = Objects(objects)
+    if shards is not None and not (isinstance(shards, int) and shards >= 1):
+        raise RequestError(f"shards is {shards!r}; a whole number of 1 or more is expected")
+    server, tracked = find_server(server), Objects(objects)
     local = (
         None if local_steps == 1 else local_steps if isinstance(local_steps, LocalSteps) else LocalSteps(local_steps)
     )
-    vector = GradientVector(tracked) if local is None else OuterStep(tracked, local, shards)
-    device = next(iter(tracked.trained.values())).device
     if local is None:
-        ask_for_determinism(device)
-    peers: Peers = Alone(vector.layout, shards)
-    number = len(_replicas) if process.JOB_ID else None
-    if server := _find_server(server):
-        loop = pb.Loop(number=number, shards=shards, codec=local.codec if local else "full")
-        loop.tensors.extend(vector.layout.to_proto())
-        loop.dtype = vector.layout.dtype.name
-        loop.save_every_s = save_every_s or (30.0 if local is None else 300.0)
-        loop.origin.update(identity.origin_of(tracked))
-        loop.identity.update(identity.of_objects(tracked) | ({"the name": name} if name else identity.of_script()))
-        loop.identity.update({"shards": str(shards), "local_steps": str(local or 1)})
-        peers = _replica(server, loop, name, sample(device))
-        _replicas.append(peers)
-    if isinstance(vector, OuterStep):
-        run: Run = LocalRun(tracked, vector, peers, shards, number)
-    else:
-        run = Run(tracked, vector, peers, shards, number)
-    _last[:] = [run] if process.JOB_ID else []
-    return run
+        ask_for_determinism(tracked.device)
+    elif CHECK_VARIABLE in os.environ:
+        raise RequestError("with local_steps, the bits depend on the processes. Check the script without that argument")
+    for each in objects:
+        if isinstance(each, torch.amp.GradScaler):
+            # It starts lazily, which would look like a change inside the first part.
+            each.scale(torch.zeros((), device=tracked.device))
+    settings = pb.Loop(shards=int(os.environ.get(process.SHARDS_VARIABLE, "0")) or shards)
+    settings.codec, settings.save_every_s = local.codec if local else "full", save_every_s or (300 if local else 30)
+    return Run(partial(_open_loop, tracked, OuterStep(tracked, local) if local else None, settings, server, name))
 
 
-def _find_server(given: Server | None) -> Server:
-    """Return the server of this process; empty if it trains alone. A rank of torchrun or srun becomes `launch` here."""
-    named = os.environ.get(process.SERVER_VARIABLE)
-    if process.JOB_ID and named:
-        return named
-    if not given and process.script_file() is not None and (named or (named is None and is_one_of_several(os.environ))):
-        process.launch(*(["--server", named] if named else []))
-    return given or named or ""
+def _open_loop(
+    objects: Objects, outer: OuterStep | None, settings: pb.Loop, server: Server, name: str, first_step: int
+) -> Loop:
+    size = outer.layout.size if outer else GradientVector(objects).size
+    dtype = "float64" if not outer and any(p.dtype == torch.float64 for p in objects.exchanged) else "float32"
+    peers: Peers = Alone(size, dtype, settings.shards or 1)
+    number = len(replicas) if process.JOB_ID else None
+    if server:
+        request = pb.Loop(number=number, size=size, dtype=dtype, shards=next(iter(_chosen), 0))
+        request.MergeFrom(settings)
+        request.origin.update(identity.origin_of(objects) | ({SHARDS: str(settings.shards)} if settings.shards else {}))
+        request.identity.update(identity.of_objects(objects) | ({"the name": name} if name else identity.of_script()))
+        request.identity["local_steps"] = str(outer.settings if outer else 1)
+        replicas.append(peers := _replica(server, request, name, sample(objects.device)))
+    kind = partial(LocalLoop, outer) if outer else CheckedLoop if CHECK_VARIABLE in os.environ else Loop
+    loop = kind(objects, peers, number, first_step)
+    last_loop[:] = [loop] if process.JOB_ID else []
+    if server and not settings.shards:
+        _chosen[:] = [loop.state.shards]
+    if server and peers.is_main:
+        count = loop.state.shards
+        warn_once(log, f"each batch has {count} part{'s' * (count > 1)} in this run (--shards {count})")
+    return loop
 
 
 def _replica(server: Server, loop: pb.Loop, name: str, arithmetic: Any) -> Replica:
     # In a notebook, the call after an interrupted loop continues that loop.
-    number = sum(bool(process.JOB_ID) or each.is_finished for each in _replicas)
+    number = sum(bool(process.JOB_ID) or each.is_finished for each in replicas)
     if not process.JOB_ID:
         script = (process.script_file() or process.STARTED_IN / "notebook").name
         # Each loop is a job here, so its place in the program and its files go into the id.
@@ -124,7 +140,7 @@ def _replica(server: Server, loop: pb.Loop, name: str, arithmetic: Any) -> Repli
         loop.identity["the number of this call of join"] = "any" if name else str(number + 1)
         return Replica(server, loop, arithmetic, job_of(script, arguments=which, name=name, is_running=True))
     process.report_to_worker()
-    for earlier in _last:
+    for earlier in last_loop:
         earlier.leave()
         # This loop may start from the model of that one.
         loop.identity["the result of the loop before"] = identity.hashed(earlier.result)

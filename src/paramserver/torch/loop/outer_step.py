@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from paramserver.torch.loop.objects import Objects
+from paramserver.torch.loop.state.objects import Objects
 from paramserver.wire.errors import NotFinite, RequestError
 from paramserver.wire.tensors.codecs.int8 import BUCKET
 from paramserver.wire.tensors.layout import Array, Layout, is_finite
@@ -71,8 +71,16 @@ class OuterStep:
     copied exactly from shard 0, as `DistributedDataParallel` copies them from rank 0. Matrices are averaged.
     """
 
-    def __init__(self, objects: Objects, settings: LocalSteps, shards: int) -> None:
-        self._objects, self.settings, self._shards = objects, settings, shards
+    def __init__(self, objects: Objects, settings: LocalSteps) -> None:
+        self._objects, self.settings = objects, settings
+        self._places = {
+            name: (layer, key)
+            for name, (layer, key) in objects.tensors().buffers.items()
+            if key not in layer._non_persistent_buffers_set and getattr(layer, key).dtype != torch.bool
+        }
+        # A module without trained parameters, such as a moving average, belongs to each process.
+        owners = {name.partition(".")[0] for name in objects.trained}
+        self._places = {name: each for name, each in self._places.items() if name.partition(".")[0] in owners}
         bits = 8 * sum(each.numel() * each.element_size() for each in self._copied())
         shapes = [(str(number), (each.numel(),)) for number, each in enumerate(self._averaged().values())]
         self.layout = Layout([(EXACT, (-(-bits // BUCKET) * BUCKET,)), *shapes], "float32")
@@ -84,7 +92,7 @@ class OuterStep:
         self._momenta: list[float] = []
 
     def _buffers(self, is_averaged: bool) -> dict[str, torch.Tensor]:
-        buffers = {key: getattr(module, name) for key, (module, name) in self._objects.buffers.items()}
+        buffers = {key: getattr(module, name) for key, (module, name) in self._places.items()}
         return {
             key: b for key, b in buffers.items() if b.numel() and (b.ndim > 1 and b.is_floating_point()) == is_averaged
         }
@@ -130,7 +138,13 @@ class OuterStep:
 
         Raises:
             NotFinite: if they have diverged.
+            RequestError: if they train other parameters than at the start.
         """
+        if not self._objects.trainable() <= {*self._objects.trained.values()}:
+            raise RequestError(
+                "with local_steps, parameters cannot be added or unfrozen during a run. Call join first and freeze "
+                "them afterwards, or call join again"
+            )
         for number, (name, tensor) in enumerate(self._averaged().items()):
             before, now = self._before[number].view(-1), tensor.detach().cpu().reshape(-1)
             wide = torch.promote_types(now.dtype, torch.float32)
@@ -149,10 +163,10 @@ class OuterStep:
             data = torch.cat([each.detach().cpu().contiguous().view(-1).view(torch.uint8) for each in copied])
             out[EXACT][: 8 * data.numel()] = np.unpackbits(data.numpy())
 
-    def apply(self, total: dict[str, Array]) -> None:
+    def apply(self, total: dict[str, Array], shards: int) -> None:
         """End the round with the sum of all shards' vectors."""
         for number, tensor in enumerate(self._averaged().values()):
-            change = torch.from_numpy(total[str(number)] / np.float32(self._shards))
+            change = torch.from_numpy(total[str(number)] / np.float32(shards))
             if number < len(self._velocity):
                 change = self._velocity[number] = self._ahead(number) + change * self.settings.outer_rate
             self._move(tensor, number, change)

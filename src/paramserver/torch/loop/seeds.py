@@ -14,6 +14,11 @@ def seed_of(*position: object) -> int:
     return int.from_bytes(hashlib.blake2s(repr(position).encode(), digest_size=4).digest(), "little")
 
 
+def is_seeded() -> bool:
+    """Return whether the script has set a seed. PyTorch chooses one of 64 bits by itself."""
+    return bool(torch.initial_seed() < 2**32)
+
+
 def seed_all(seed: int) -> None:
     """Seed the global generators of Python, numpy and PyTorch."""
     random.seed(seed)

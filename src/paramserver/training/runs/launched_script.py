@@ -63,6 +63,9 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
         stack.callback(_save_output, client, script_job_id(job, leader.address), directory)
         if has_ranks:
             leader.open(client)
+            assert job.script is not None
+            script = job.script.model_copy(update={"expected": leader.count_processes()})
+            sent = sent.model_copy(update={"script": script})
         else:
             leader.checks.append(stack.enter_context(_own_worker(launch, job, leader.address, leader.address)).check)
         try:

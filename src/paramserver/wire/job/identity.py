@@ -18,6 +18,9 @@ DIGEST = "sha256:"
 #: Starts the name of a file. A file counts only if both sides have it: if imports differ, so does the importing file.
 FILE = "file "
 
+#: The name in `Loop.origin` for the number of parts of a batch. A process sets it only if the user has.
+SHARDS = "shards"
+
 #: The value of a name that an identity does not have.
 NONE = "none"
 

@@ -403,6 +403,10 @@ class ScriptSection(Section):
     module: str = ""
     #: Threads of each process. The last bits of the result depend on this number.
     threads: int = Field(default=1, ge=1, le=1024)
+    #: The number of parts of a batch, in place of the argument of `join`. 0: that argument, or one for each process.
+    shards: int = Field(default=0, ge=0, le=65536)
+    #: The number of processes that a launcher has planned, including those of machines that are late.
+    expected: int = Field(default=0, ge=0, le=65536)
     #: The id of an earlier run. The script continues from its state, although it differs from that run.
     continue_from: str = Field(default="", max_length=64)
     #: The name that the user has given the job. Jobs with different names share no state.

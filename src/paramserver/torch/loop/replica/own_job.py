@@ -37,7 +37,8 @@ class OwnJob:
         self._client = Client(server, ABSENT_S)
         self.job_id = script_job_id(job, self._client.address)
         self._client.submit(job, self.job_id, name=self._job_name)
-        self._report = pb.ReportRequest(worker=name, host=socket.gethostname(), processes=[pb.ProcessReport(name=name)])
+        self._report = pb.ReportRequest(worker=name, host=socket.gethostname(), planned=1)
+        self._report.processes.add(name=name)
         self._status: int | None = None
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="paramserver-reports", daemon=True)

@@ -1,18 +1,18 @@
 """What a user's loop needs from the other processes, and the same for a loop that runs alone.
 
-In each round, every shard contributes one vector, and every process gets their sum. Any process can compute any shard.
+In each round, every shard contributes an attachment and usually a vector. Every process gets all attachments, and the
+sum of the vectors. Any process can compute any shard.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 import numpy as np
 
 from paramserver.wire.errors import ParamserverError
-from paramserver.wire.tensors.layout import Array, Layout
+from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.sum_tree import PartialSums, sum_tree
 
 
@@ -20,18 +20,28 @@ class FellBehind(ParamserverError):
     """This process has missed a sum, so its state is useless. It has to start again."""
 
 
-class Totals(NamedTuple):
-    """The numbers that travel beside a vector, for one shard or for all."""
+class Contribution(NamedTuple):
+    """What a shard gives a round; see `Attachment` in the protocol."""
 
-    #: The mean over `weight` things. It must be finite.
+    attachment: bytes
+    #: For the status: a finite mean over `weight` things.
     loss: float
-    weight: float
-    rows: int
+    weight: float = 1.0
+    rows: int = 0
+    #: The vector of `next_shard` is written, and all its values are finite.
+    has_vector: bool = False
+    #: Without a vector: its length from the next round on; 0 if that stays.
+    resize_to: int = 0
+
+
+#: Gets the sum of a round, or None if a shard had no vector, and the attachments in the order of their shards.
+UseSum = Callable[[Array | None, list[bytes]], None]
 
 
 class Start(NamedTuple):
     """How a process begins a loop; see `Admission` in the protocol."""
 
+    shards: int
     #: None if the process keeps its own.
     state: bytes | None = None
     is_finished: bool = False
@@ -52,8 +62,8 @@ class State(Protocol):
     def save(self) -> bytes:
         """Return the state."""
 
-    def load(self, data: bytes) -> None:
-        """Replace the state with one that `save` has returned."""
+    def load(self, data: bytes) -> str:
+        """Replace the state with one that `save` has returned, and name the first value that this changes."""
 
 
 class Peers(Protocol):
@@ -65,13 +75,13 @@ class Peers(Protocol):
     def enter(self) -> Start:
         """Wait until this process may take part."""
 
-    def next_shard(self) -> tuple[int, dict[str, Array]] | None:
-        """Return a shard to compute in this round and the tensors of its vector; None once the sum is known."""
+    def next_shard(self) -> tuple[int, Array] | None:
+        """Return a shard to compute in this round, and its vector; None once the sum is known."""
 
-    def push(self, totals: Totals) -> None:
-        """Contribute the vector that `next_shard` has returned. All its values must be written and finite."""
+    def push(self, contribution: Contribution) -> None:
+        """Finish the shard that `next_shard` has returned."""
 
-    def take_sum(self, use: Callable[[dict[str, Array], Totals], None]) -> None:
+    def take_sum(self, use: UseSum) -> None:
         """End the round: call `use` with the sum, which is valid only during the call."""
 
     def checkpoint(self, state: State, is_urgent: bool = False) -> None:
@@ -89,47 +99,45 @@ class Alone:
 
     is_main = True
 
-    def __init__(self, layout: Layout, shards: int) -> None:
-        self._layout, self._shards = layout, shards
-        self._free: list[tuple[Array, dict[str, Array]]] = []
+    def __init__(self, size: int, dtype: str, shards: int) -> None:
+        self._size, self._dtype, self._shards = size, dtype, shards
+        self._free: list[Array] = []
         self._begin_round()
 
     def _begin_round(self) -> None:
-        self._totals: list[Totals] = []
-        self._partial = PartialSums[tuple[Array, dict[str, Array]]](sum_tree(self._shards), range(self._shards))
+        self._given: list[Contribution] = []
+        self._partial = PartialSums[Array](sum_tree(self._shards), range(self._shards))
 
     def enter(self) -> Start:
         """See `Peers`."""
-        return Start()
+        return Start(self._shards)
 
-    def next_shard(self) -> tuple[int, dict[str, Array]] | None:
+    def next_shard(self) -> tuple[int, Array] | None:
         """See `Peers`."""
-        if len(self._totals) == self._shards:
+        if len(self._given) == self._shards:
             return None
-        if not self._free:
-            flat = np.empty(self._layout.size, self._layout.dtype)
-            self._free.append((flat, self._layout.views(flat)))
-        return len(self._totals), self._free[-1][1]
+        self._free = self._free or [np.empty(self._size, self._dtype)]
+        return len(self._given), self._free[-1]
 
-    def push(self, totals: Totals) -> None:
+    def push(self, contribution: Contribution) -> None:
         """See `Peers`."""
-        node, vector, tree = (len(self._totals), 1), self._free.pop(), sum_tree(self._shards)
-        self._totals.append(totals)
+        self._given.append(contribution)
+        if not contribution.has_vector:
+            return
+        node, vector, tree = (len(self._given) - 1, 1), self._free.pop(), sum_tree(self._shards)
         while node != tree.root:
             if (halves := self._partial.pair(node, vector)) is None:
                 return
             node, (vector, right) = tree.parent[node], halves
-            np.add(vector[0], right[0], out=vector[0])
+            np.add(vector, right, out=vector)
             self._free.append(right)
         self._free.append(vector)
 
-    def take_sum(self, use: Callable[[dict[str, Array], Totals], None]) -> None:
+    def take_sum(self, use: UseSum) -> None:
         """See `Peers`."""
-        # In the same order as the server's `mean_loss`.
-        loss, weight = 0.0, math.fsum(each.weight for each in self._totals)
-        for each in self._totals:
-            loss += each.weight * each.loss
-        use(self._free[-1][1], Totals(loss / (weight or 1.0), weight, sum(each.rows for each in self._totals)))
+        use(self._free[-1] if self._given[0].has_vector else None, [each.attachment for each in self._given])
+        if size := self._given[0].resize_to:
+            self._size, self._free = size, []
         self._begin_round()
 
     def checkpoint(self, state: State, is_urgent: bool = False) -> None:

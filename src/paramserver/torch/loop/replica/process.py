@@ -20,6 +20,9 @@ from paramserver.system.processes import kill, replace_process
 #: The variables with which a worker starts a script.
 SERVER_VARIABLE, JOB_VARIABLE, NAME_VARIABLE = "PARAMSERVER_SERVER", "PARAMSERVER_JOB", "PARAMSERVER_PROCESS"
 
+#: The option `--shards`; 0 if it was not given.
+SHARDS_VARIABLE = "PARAMSERVER_SHARDS"
+
 #: What this process has learnt about each of its loops before it started again, as JSON; see `start_again`.
 _LEARNT_VARIABLE = "PARAMSERVER_LEARNT"
 
@@ -38,6 +41,9 @@ learnt: dict[str, dict[str, Any]] = json.loads(os.environ.pop(_LEARNT_VARIABLE, 
 
 #: The versions of the modules and configuration files that this process has read; empty for those that it has written.
 opened: dict[str, str] = getattr(_startup, "opened", {})
+
+#: Whether this process has skipped steps that the run had taken before it started.
+has_skipped = False
 
 #: The real standard output while it is hidden.
 _stdout: list[int] = []
@@ -119,6 +125,11 @@ def report_to_worker() -> None:
         if kind is RuntimeError and str(error).startswith("DataLoader worker (pid"):
             logger.warning("%s", str(error).partition("\n")[0].strip())
             kill(os.getpid())
+        if has_skipped and issubclass(kind, NameError | ZeroDivisionError | IndexError):
+            error.add_note(
+                "paramserver: this process has skipped the steps that were already done, so it lacks the variables "
+                "that they set. Keep such values in Variables, and pass those to join"
+            )
         earlier(kind, error, traceback)
 
     sys.excepthook = hook

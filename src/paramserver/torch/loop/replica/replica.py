@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
@@ -13,10 +13,11 @@ from typing import Any
 import grpc
 
 from paramserver.client.connection.retry import ABSENT_S, open_channel
+from paramserver.launch.ranks.environment import is_one_of_several
 from paramserver.models.framework_model import Sample
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.own_job import OwnJob
-from paramserver.torch.loop.replica.peers import FellBehind, Start, State, Totals
+from paramserver.torch.loop.replica.peers import Contribution, FellBehind, Start, State, UseSum
 from paramserver.torch.loop.replica.session import Assigned, ReplicaSession
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ScriptServiceStub
@@ -25,8 +26,8 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_word
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of
+from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
 from paramserver.worker.arithmetic import describe_platform
-from paramserver.worker.compute import Gradient
 from paramserver.worker.identity import Identity
 from paramserver.worker.options import new_name
 
@@ -35,17 +36,42 @@ log = logging.getLogger(__name__)
 _CHUNK_BYTES = 1 << 20
 
 DRIFTED = (
-    "the state of this process differed from that of the main process, and was replaced by it. Check that you have "
-    "passed everything to `join` that changes during training, such as schedulers and counters: otherwise the "
-    "processes train differently. If you have, the cause is another type of CPU or GPU, library version or number of "
-    "threads. The run continues, but cannot be repeated bit for bit"
+    "%s differed between the processes, so the result may be wrong. They continue with the state of the main process. "
+    "Pass everything that changes during training to join, and change none of it under `if run.is_main` or by the "
+    "clock; `paramserver check` finds such mistakes. Otherwise the cause is another type of CPU or GPU, library "
+    "version or number of threads. Then the run is fine, but cannot be repeated bit for bit"
 )
+
+
+#: The connections of all loops of this process.
+replicas: list[Replica] = []
+
+
+def find_server(given: Server | None) -> Server:
+    """Return the server of this process; empty if it trains alone. A rank of torchrun or srun becomes `launch` here."""
+    named = os.environ.get(process.SERVER_VARIABLE)
+    if process.JOB_ID and named:
+        return named
+    if not given and process.script_file() is not None and (named or (named is None and is_one_of_several(os.environ))):
+        process.launch(*(["--server", named] if named else []))
+    return given or named or ""
 
 
 @cache
 def _identity() -> Identity:
     """Return the name that the worker has given this process. It stays the same in all loops."""
     return Identity(os.environ[process.NAME_VARIABLE])
+
+
+@contextmanager
+def script_service(server: Server) -> Iterator[Any]:
+    """Yield a stub of `ScriptService`, and translate its errors."""
+    address = addresses_of(server)[0]
+    try:
+        with open_channel(address) as channel:
+            yield ScriptServiceStub(channel)  # type: ignore[no-untyped-call]
+    except grpc.RpcError as error:
+        raise from_rpc_error(error, address) from None
 
 
 class Replica:
@@ -71,8 +97,9 @@ class Replica:
         self._caller = pb.Caller(job_id=loop.job_id, process=self._identity.name, loop=loop.number)
         #: The shard that the loop computes, or the first one of the next round.
         self._assigned: Assigned | None = None
-        self._checked_round = -1
-        self._has_drifted = self.is_finished = False
+        #: The names of the values that have differed from those of the main process.
+        self._drifted: set[str] = set()
+        self._is_save_due = self.is_finished = False
 
     def _interrupt(self, error: Exception) -> None:
         self._session.events.put(error)
@@ -87,9 +114,10 @@ class Replica:
         admission = self._connect()
         if admission.notice:
             log.warning("%s", admission.notice)
+        self._loop.shards, self._is_save_due = admission.shards, admission.saves
         self.is_finished, self._session.round = admission.is_finished, admission.round
         state = self._download() if admission.loads else None
-        return Start(state, admission.is_finished, admission.is_earlier, admission.takes_over)
+        return Start(admission.shards, state, admission.is_finished, admission.is_earlier, admission.takes_over)
 
     def _connect(self) -> pb.Admission:
         self._session.start(lambda: addresses_of(self._server), ABSENT_S)
@@ -115,7 +143,7 @@ class Replica:
         self.is_main = event.round.is_main if isinstance(event, Assigned) else event.is_main
         return event
 
-    def next_shard(self) -> tuple[int, dict[str, Array]] | None:
+    def next_shard(self) -> tuple[int, Array] | None:
         """See `Peers`.
 
         Raises:
@@ -130,31 +158,38 @@ class Replica:
         round = self._assigned.round
         if round.number == own:
             return self._assigned.shard, self._assigned.out
-        if round.number - 1 != own or not round.has_sum:
+        if round.number - 1 != own or not round.attachments:
             raise FellBehind(f"the others are in round {round.number}, and this process is in {own}")
         return None
 
-    def push(self, totals: Totals) -> None:
-        """See `Peers`."""
+    def push(self, contribution: Contribution) -> None:
+        """See `Peers`.
+
+        Raises:
+            RequestError: if the attachment is too large.
+        """
+        if (size := len(contribution.attachment)) > (most := MAX_ATTACHED_BYTES // self._loop.shards):
+            raise RequestError(
+                f"the values of run.add, run.broadcast or step.state take {size:,} bytes, but each of "
+                f"{self._loop.shards} parts may send only {most:,} at once. Send less, or use a file"
+            )
         assigned, self._assigned = self._assigned, None
         assert assigned is not None
-        assigned.result.set_result(Gradient(totals.loss, {}, totals.rows, totals.weight, is_packed=True))
+        assigned.result.set_result(contribution)
 
-    def take_sum(self, use: Callable[[dict[str, Array], Totals], None]) -> None:
+    def take_sum(self, use: UseSum) -> None:
         """See `Peers`."""
         assert self._assigned is not None
         round = self._assigned.round
-        use(self._assigned.vector, Totals(round.loss, round.weight, round.samples))
+        use(self._assigned.vector if round.has_sum else None, [*round.attachments])
         if not self._assigned.is_intact():
             raise FellBehind(f"the others have finished round {round.number} while this process was reading its sum")
-        self._session.round = round.number
+        self._session.round, self._is_save_due = round.number, round.saves
 
     def checkpoint(self, state: State, is_urgent: bool = False) -> None:
         """See `Peers`. If the server cannot take the state, training continues, and the server asks again."""
-        round = self._session.round
-        assert round is not None
-        if is_urgent or (self._assigned is not None and self._assigned.round.saves and round != self._checked_round):
-            self._checked_round = round
+        if is_urgent or self._is_save_due:
+            self._is_save_due = False
             with suppress(Unreachable, NotReady):
                 self._offer(state, is_last=False)
 
@@ -188,7 +223,7 @@ class Replica:
                 end = start + _CHUNK_BYTES
                 yield pb.SaveStateRequest(payload=data[start:end], last=end >= len(data))
 
-        with self._stub() as stub:
+        with script_service(self._server) as stub:
             replies = stub.SaveState(requests())
             try:
                 answer: pb.SaveStateResponse = next(replies)
@@ -198,28 +233,17 @@ class Replica:
             next(replies, None)
         if answer.is_behind:
             raise FellBehind("the others have continued without this process")
-        if answer.differs:
-            state.load(self._download())
-            if not self._has_drifted:
-                self._has_drifted = True
-                log.warning("%s", DRIFTED)
+        if answer.differs and (name := state.load(self._download())) not in self._drifted:
+            self._drifted.add(name)
+            log.warning(DRIFTED, name)
         return answer
 
     def _download(self) -> bytes:
         try:
-            with self._stub() as stub:
+            with script_service(self._server) as stub:
                 return b"".join(reply.payload for reply in stub.LoadState(pb.LoadStateRequest(caller=self._caller)))
         except (Unreachable, NotReady) as error:
             raise FellBehind(f"the saved state could not be loaded: {error}") from None
-
-    @contextmanager
-    def _stub(self) -> Iterator[Any]:
-        address = addresses_of(self._server)[0]
-        try:
-            with open_channel(address) as channel:
-                yield ScriptServiceStub(channel)  # type: ignore[no-untyped-call]
-        except grpc.RpcError as error:
-            raise from_rpc_error(error, address) from None
 
     def leave(self) -> None:
         """See `Peers`."""

@@ -8,14 +8,17 @@ import queue
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from itertools import dropwhile
 from typing import NamedTuple
 
 from paramserver.models.loading.access import Access
 from paramserver.system.sockets import new_event_loop
+from paramserver.torch.loop.replica.peers import Contribution
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
+from paramserver.worker.exchange.server import WorkGivenUp
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 from paramserver.worker.runner import Runner
@@ -28,11 +31,11 @@ class Assigned(NamedTuple):
     round: pb.Round
     shard: int
     #: The sum, read-only. It is valid only if `is_intact` returns True after it was read.
-    vector: dict[str, Array]
+    vector: Array
     is_intact: Callable[[], bool]
-    out: dict[str, Array]
+    out: Array
     #: The session waits for it.
-    result: Future[Gradient]
+    result: Future[Contribution]
 
 
 #: What the loop hears from the session. An error is the last event.
@@ -97,9 +100,28 @@ class ReplicaSession(WorkerSession):
     async def _hand_over(
         self, _computation: GradientComputation, theta: dict[str, Array], shard: int, _step: int, out: dict[str, Array]
     ) -> Gradient:
-        exchange, version, result = self._exchange, self.assigned_version, Future[Gradient]()
+        [total], [vector] = theta.values(), out.values()
+        # If the first shard has no vector, none has.
+        for assignment in dropwhile(lambda each: each.shard != shard, self.work.assignments):
+            given = await self._ask(assignment.shard, total, vector)
+            name = assignment.shard, assignment.term, assignment.step
+            attachment = pb.Attachment(data=given.attachment, size=given.resize_to)
+            attachment.shard, attachment.term, attachment.step = name
+            if not given.has_vector:
+                push = attachment.push
+                push.shard, push.term, push.step = name
+                push.samples, push.loss, push.denominator = given.rows, given.loss, given.weight
+                push.version, push.pull = self.work.version, assignment == self.work.assignments[-1]
+            await self.servers.send(pb.TrainRequest(attachment=attachment))
+            if given.has_vector:
+                return Gradient(given.loss, {}, given.rows, given.weight, is_packed=True)
+        # The turn has nothing left to push.
+        raise WorkGivenUp(asks_again=False)
+
+    async def _ask(self, shard: int, total: Array, out: Array) -> Contribution:
+        exchange, version, result = self._exchange, self.assigned_version, Future[Contribution]()
         assert exchange is not None
-        self.events.put(Assigned(self.work.round, shard, theta, lambda: exchange.is_at(version), out, result))
+        self.events.put(Assigned(self.work.round, shard, total, lambda: exchange.is_at(version), out, result))
         return await asyncio.wrap_future(result)
 
 

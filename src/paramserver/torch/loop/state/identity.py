@@ -12,9 +12,10 @@ import torch
 
 from paramserver.models.loading.import_path import is_installed
 from paramserver.models.loading.imported_files import sources_of
-from paramserver.torch.loop.digest import digest
-from paramserver.torch.loop.objects import Objects
 from paramserver.torch.loop.replica import process
+from paramserver.torch.loop.seeds import is_seeded
+from paramserver.torch.loop.state.digest import digest
+from paramserver.torch.loop.state.objects import Objects
 from paramserver.wire.job.identity import DIGEST, FILE
 from paramserver.worker.supervision.startup.sitecustomize import version_of
 
@@ -70,11 +71,11 @@ def of_objects(objects: Objects) -> dict[str, str]:
     count = sum(p.numel() for p in objects.trained.values())
     identity = {
         "the model": f"{count:,} parameters ({digest(shapes).hex()[:8]})",
-        "a layer of the model": hashed([re.sub("0x[0-9a-fA-F]+", "", repr(each)) for each in objects.modules]),
-        "a frozen parameter": hashed(objects.frozen),
-        "the list of objects": ", ".join(type(each).__name__ for each in objects.all),
+        "a layer of the model": hashed([re.sub("0x[0-9a-fA-F]+", "", repr(each)) for each in objects.modules.values()]),
+        "a frozen parameter (are its first values random?)": hashed(objects.frozen_digest),
+        "the list of objects": ", ".join(type(each).__name__ for each in objects.all.values()),
     }
-    for number, each in enumerate(objects.all):
+    for number, each in enumerate(objects.all.values()):
         owner = f"{type(each).__name__} (argument {number + 1} of join)"
         for place, group in enumerate(getattr(each, "param_groups", ())):
             where = f"group {place} of {owner}" if place else owner
@@ -86,16 +87,11 @@ def of_objects(objects: Objects) -> dict[str, str]:
 
 def origin_of(objects: Objects) -> dict[str, str]:
     """Return the seed and the first plain values of the other objects. Processes get those of the main process."""
-    # PyTorch chooses a seed of 64 bits by itself.
-    origin = {"the seed": str(seed) if (seed := torch.initial_seed()) < 2**32 else "random"}
-    for each in objects.all:
-        if (
-            each not in objects.modules
-            and each not in objects.optimizers
-            and isinstance(state := each.state_dict(), dict)
-        ):
+    origin = {"the seed": str(torch.initial_seed()) if is_seeded() else "random"}
+    for name, each in objects.others.items():
+        if name not in objects.optimizers and isinstance(state := each.state_dict(), dict):
             plain = {key: value for key, value in state.items() if isinstance(value, _PLAIN)}
-            origin |= {f"the first {key} of {type(each).__name__}": _text(value) for key, value in plain.items()}
+            origin |= {f"the first {key} of {name}": _text(value) for key, value in plain.items()}
     return origin
 
 

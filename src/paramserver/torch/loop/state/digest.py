@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections import deque
 from collections.abc import Mapping
 from typing import Any
@@ -21,11 +22,24 @@ def digest(value: object) -> bytes:
     return hasher.digest()
 
 
+def checksum(tensor: torch.Tensor) -> int:
+    """Return a number that changes with the shape or the bits of a tensor. It is faster than `digest`."""
+    return zlib.crc32(_bytes(tensor), zlib.crc32(f"{tensor.dtype}{[*tensor.shape]}".encode()))
+
+
+def _bytes(tensor: torch.Tensor) -> Any:
+    if tensor.layout != torch.strided:
+        sparse = tensor.detach().to_sparse_coo().coalesce()
+        return np.concatenate([_bytes(sparse.indices()), _bytes(sparse.values())])
+    flat = tensor.detach().cpu().reshape(-1).contiguous()
+    # A tensor with one element or none counts as contiguous with any stride.
+    return flat.as_strided(flat.shape, [1]).view(torch.uint8).numpy()
+
+
 def _update(hasher: Any, value: object, depth: int) -> None:
     if isinstance(value, torch.Tensor):
-        dense = value.detach() if value.layout == torch.strided else value.detach().to_dense()
         hasher.update(f"{value.dtype}{list(value.shape)}".encode())
-        hasher.update(dense.cpu().reshape(-1).contiguous().view(torch.uint8).numpy())
+        hasher.update(_bytes(value))
     elif isinstance(value, np.ndarray) and value.dtype != object:
         hasher.update(f"{value.dtype}{value.shape}".encode() + value.tobytes())
     elif isinstance(value, str | bytes | int | float | np.generic | None):

@@ -43,7 +43,10 @@ def dumps(state: object) -> bytes:
         if value is None or isinstance(value, bool | int | float | str):
             return value
         if isinstance(value, torch.Tensor) and value.layout == torch.strided:
-            return ["tensor", add(value)]
+            return ["tensor", add(value), value.device.type == "cpu"]
+        if isinstance(value, torch.Tensor) and value.layout in (torch.sparse_coo, torch.sparse_csr):
+            sparse = value.detach().to_sparse_coo()
+            return ["sparse", encode(sparse._indices()), encode(sparse._values()), value.shape, value.is_sparse]
         if isinstance(value, Mapping):
             return [kind if kind in _MAPPINGS else "dict", [[*map(encode, item)] for item in value.items()]]
         if isinstance(value, deque):
@@ -58,16 +61,19 @@ def dumps(state: object) -> bytes:
     return safetensors.torch.save(tensors, {"state": tree})
 
 
-def loads(data: bytes) -> Any:
-    """Return what `dumps` has written, with all tensors on the CPU."""
+def loads(data: bytes, device: torch.device | str = "cpu") -> Any:
+    """Return what `dumps` has written. Tensors that were not on the CPU are put on `device`."""
     tensors = safetensors.torch.load(data)
     header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
 
     def decode(value: Any) -> Any:
         match value:
-            case ["tensor", name]:
+            case ["tensor", name, is_on_cpu]:
                 # PyTorch aligns its own memory, and the last bits of its reductions may depend on that.
-                return tensors.pop(name).clone()
+                return tensors.pop(name).to("cpu" if is_on_cpu else device, copy=True)
+            case ["sparse", indices, values, shape, is_coo]:
+                sparse = torch.sparse_coo_tensor(decode(indices), decode(values), shape, check_invariants=True)
+                return sparse if is_coo else sparse.to_sparse_csr()
             case ["array" | "scalar" as kind, name, dtype, shape]:
                 array = np.frombuffer(tensors.pop(name).numpy().tobytes(), dtype).reshape(shape).copy()
                 return array if kind == "array" else array[()]

@@ -1,0 +1,86 @@
+"""The loop of a script under `paramserver check`: it is short, and writes down its state at every step."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Generator, Iterator
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from paramserver.system.processes import kill
+from paramserver.system.signals import exit_now
+from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.source import Source
+from paramserver.torch.loop.loop import Loop
+from paramserver.torch.loop.parts.step import Step
+from paramserver.training.runs.script_check import CHECK_VARIABLE, GRADIENT, WARNINGS, Trial
+
+#: Many mistakes show only in a later epoch, so the steps are spread over this many.
+_EPOCHS = 3
+
+
+class CheckedLoop(Loop):
+    """Does one `Trial`, and then ends the process, so that the code after the loop does not run."""
+
+    def epochs(self, count: int) -> Generator[int, None, None]:
+        """See `Loop`. All trials begin from the objects and the seed of the first."""
+        self._trial = Trial(*json.loads(os.environ[CHECK_VARIABLE]))
+        self._folder = Path(self._trial.folder)
+        for name in ("guards", "resume"):
+            handler = logging.FileHandler(self._folder / WARNINGS, encoding="utf-8")
+            logging.getLogger(f"{__package__}.{name}").addHandler(handler)
+        if not (first := self._folder.with_name("first.safetensors")).exists():
+            first.write_bytes(self.state.save())
+        elif not self._resume.is_pending:
+            self.state.restore(self.state.read(first.read_bytes()))
+        return super().epochs(count)
+
+    def _steps(self, source: Source, batch: Batch | None, is_counted: bool) -> Iterator[Step]:
+        position, trial = self.state.position, self._trial
+        most = max(2, trial.steps // min(self.state.epochs, _EPOCHS) // (1 if position.calls == 1 else 3))
+        for step in islice(super()._steps(source, batch, is_counted), most - position.index):
+            if not step.number:
+                step._parts = self._first_parts
+            yield step
+
+    def _first_parts(self, step: Step, batch: Batch) -> Iterator[object]:
+        """Write down the first gradient. Dropout is off for it, because it would hide every other difference."""
+        step._parts, layers = self.inner.parts, self.state.objects.layers.all().values()
+        kinds = torch.nn.modules.dropout._DropoutNd, torch.nn.MultiheadAttention
+        dropouts = [each.eval() for each in layers if isinstance(each, kinds) and each.training]
+        yield from self.inner.parts(step, batch)
+        for each in dropouts:
+            each.train()
+        if self.peers.is_main:
+            parameters = self.state.objects.tensors().parameters.values()
+            gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters if p.requires_grad]
+            np.save(
+                self._folder / GRADIENT,
+                torch.cat([each.detach().float().cpu().flatten() for each in gradients]).numpy(),
+            )
+
+    def _checkpoint(self, batch: Batch, is_counted: bool, is_urgent: bool = False) -> None:
+        number, killed = self.state.position.number, self._folder / "killed"
+        if number >= self._trial.steps:
+            self.leave()
+        self._write_state()
+        super()._checkpoint(batch, is_counted, is_urgent or number <= self._trial.kill_at)
+        if number == self._trial.kill_at and not killed.exists():
+            killed.touch()
+            kill(os.getpid())
+
+    def _write_state(self) -> None:
+        with (self._folder / f"{os.getpid()}.jsonl").open("a", encoding="utf-8") as file:
+            print(json.dumps([self.state.position.number, self.state.digests()]), file=file)
+
+    def _finish(self) -> None:
+        self._write_state()
+        super()._finish()
+        (self._folder / f"{os.getpid()}.done").touch()
+        self.close()
+        exit_now(0)

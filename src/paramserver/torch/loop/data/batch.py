@@ -1,0 +1,104 @@
+"""One batch, and how its rows are divided into parts."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections.abc import Callable, MutableMapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from paramserver.torch.loop.state.digest import digest
+from paramserver.wire.errors import RequestError
+
+_SCALAR = bool | int | float | str | bytes | np.generic | None
+
+_REMEDY = (
+    "Use a DataLoader, whose collate_fn gets one part at a time. Or loop over run.steps(count), and select the rows of "
+    "each part yourself, with step.part and run.shards"
+)
+
+
+class Batch(NamedTuple):
+    """A batch of which any part can be loaded."""
+
+    #: The rows of each part. A small batch has fewer parts than the run has shards.
+    sizes: list[int]
+    load: Callable[[int], Any]
+    #: Returns a text that must be equal in all processes.
+    digest: Callable[[], str]
+
+
+def short_digest(value: object) -> str:
+    """Return a hash that fits in a message."""
+    return digest(value).hex()[:12]
+
+
+def part_sizes(rows: int, full: int, shards: int) -> list[int]:
+    """Return the sizes of the parts of a batch, if full batches have `full` rows.
+
+    A short batch has fewer parts rather than smaller ones. Rows stay in pairs, because batch normalisation and mixup
+    need at least two.
+    """
+    count = max(1, min(rows // 2, shards, round(rows * shards / (full or 1))))
+    pairs, more = divmod(rows // 2, count)
+    sizes = [2 * (pairs + (number < more)) for number in range(count)]
+    sizes[-1] += rows % 2
+    return sizes
+
+
+def rows_of(sizes: list[int], part: int) -> slice:
+    """Return the place of a part in its batch."""
+    return slice(sum(sizes[:part]), sum(sizes[: part + 1]))
+
+
+def split(batch: Any, shards: int, dim: int = 0) -> Batch:
+    """Divide a finished batch along a dimension of its tensors. A number has no rows, so every part gets it.
+
+    Raises:
+        RequestError: if there are several shards, and it is not clear what the rows are.
+    """
+    lengths: set[int] = set()
+    try:
+        _map_rows(batch, lambda each: lengths.add(len(each) if isinstance(each, list | tuple) else each.shape[dim]))
+        if len(lengths) > 1:
+            raise TypeError(f"its entries have different numbers of rows, {sorted(lengths)}")
+    except (TypeError, IndexError) as error:
+        if shards > 1:
+            raise RequestError(f"the batch cannot be divided into parts: {error}. {_REMEDY}") from None
+    rows = max(lengths, default=1)
+    sizes = part_sizes(rows, rows, shards) if lengths else [1] * shards
+
+    def load(part: int) -> Any:
+        return batch if shards == 1 else _map_rows(batch, lambda each: _select(each, rows_of(sizes, part), dim))
+
+    return Batch(sizes, load, lambda: short_digest(batch))
+
+
+def _select(values: Any, rows: slice, dim: int) -> Any:
+    if isinstance(values, list | tuple):
+        return values[rows]
+    selected = values[(slice(None),) * (dim % values.ndim) + (rows,)]
+    # A copy, because the loop may change its part in place, and the part may be computed again.
+    return selected.clone() if isinstance(selected, torch.Tensor) else selected.copy()
+
+
+def _map_rows(value: Any, function: Callable[[Any], Any]) -> Any:
+    """Apply a function to everything in a batch that has rows: tensors, arrays, and lists of numbers or texts."""
+    if isinstance(value, torch.Tensor | np.ndarray):
+        return function(value) if value.ndim else value
+    if isinstance(value, _SCALAR):
+        return value
+    if isinstance(value, MutableMapping):
+        (mapped := copy.copy(value)).update({key: _map_rows(each, function) for key, each in value.items()})
+        return mapped
+    if dataclasses.is_dataclass(value):
+        vars(other := copy.copy(value)).update(_map_rows(vars(value), function))
+        return other
+    if not isinstance(value, list | tuple) or isinstance(value, torch.nn.utils.rnn.PackedSequence):
+        raise TypeError(f"it holds a {type(value).__name__}")
+    if value and all(isinstance(each, _SCALAR if isinstance(value, list) else str) for each in value):
+        return function(value)
+    return getattr(value, "_make", type(value))([_map_rows(each, function) for each in value])

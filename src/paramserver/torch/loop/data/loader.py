@@ -1,0 +1,160 @@
+"""The batches of a `DataLoader`. Its `collate_fn` gets one part at a time."""
+
+from __future__ import annotations
+
+import copy
+import operator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import tee
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from paramserver.torch.loop.data.batch import Batch, part_sizes, rows_of, short_digest, split
+from paramserver.torch.loop.data.source import Expected, Source
+from paramserver.torch.loop.seeds import seed_all, seed_of
+from paramserver.wire.errors import RequestError
+
+#: The index of a batch, a part, and its rows.
+Key = tuple[int, int, Sequence[Any]]
+
+
+def iterable_of(data: Any) -> Iterable[Any]:
+    """Return the argument of `run.steps`, with a range in place of a number.
+
+    Raises:
+        RequestError: if it is neither.
+    """
+    with suppress(TypeError):
+        return range(operator.index(data))
+    if not (isinstance(data, Iterable) or hasattr(data, "__getitem__")):
+        raise RequestError(f"got a {type(data).__name__}; a DataLoader, an iterable of batches or a number is expected")
+    return data  # type: ignore[no-any-return]
+
+
+def source_of(data: Any, shards: int, seed: int) -> Source:
+    """Return the batches of any iterable.
+
+    Raises:
+        RequestError: if it shows each process other data.
+    """
+    if isinstance(data, DataLoader):
+        samplers = data.sampler, data.batch_sampler, getattr(data.batch_sampler, "sampler", None)
+        if any(isinstance(each, DistributedSampler) for each in samplers):
+            raise RequestError(
+                "the DataLoader has a DistributedSampler, but every process must see all the data: use shuffle=True "
+                "instead, and the batch size of all processes together"
+            )
+        for each in (data, *samplers):
+            if isinstance(generator := getattr(each, "generator", None), torch.Generator):
+                generator.manual_seed(seed)
+    if not collates_parts(data):
+        return Source(data, lambda _, item: split(item, shards), seed)
+    if not isinstance(data.dataset, IterableDataset):
+        return _Indexed(data, shards, seed)
+    # Persistent workers would keep their random numbers from the epoch before, which a late process does not have.
+    collate = partial(_collate_parts, data.collate_fn, data.batch_size, shards)
+    vars(stream := copy.copy(data)).update(collate_fn=collate, persistent_workers=False)
+    return Source(stream, lambda _, item: Batch(item[0], item[1].__getitem__, partial(short_digest, item)), seed)
+
+
+def collates_parts(data: Any) -> bool:
+    """Return whether a batch can be divided before it is collated. A subclass may change its batches afterwards."""
+    return getattr(type(data), "__iter__", None) is DataLoader.__iter__ and data.batch_sampler is not None
+
+
+def _collate_parts(collate: Any, full: int, shards: int, examples: list[Any]) -> tuple[list[int], list[Any]]:
+    sizes = part_sizes(len(examples), full, shards)
+    return sizes, [collate(examples[rows_of(sizes, part)]) for part in range(len(sizes))]
+
+
+class _Indexed(Source):
+    """A dataset with row numbers, of which a process loads only its own parts."""
+
+    def __init__(self, loader: DataLoader[Any], shards: int, seed: int) -> None:
+        super().__init__(loader.batch_sampler, self._batch, seed)
+        # A sampler may reuse its list.
+        self._items = ((index, [*rows]) for index, rows in self._items)
+        self._loader, self._shards, self._parts = loader, shards, _Parts(loader, seed)
+        #: The parts that are being prefetched, and their keys. The first key has been taken out.
+        self._prefetched: Any = None
+        self._coming: Iterator[Key] = iter(())
+        self._next: Key | None = None
+
+    def _sizes(self, rows: Sequence[Any]) -> list[int]:
+        return part_sizes(len(rows), self._loader.batch_size or len(rows), self._shards)
+
+    def _key(self, index: int, rows: Sequence[Any], part: int) -> Key:
+        return index, part, rows[rows_of(self._sizes(rows), part)]
+
+    def _batch(self, index: int, rows: Sequence[Any]) -> Batch:
+        return Batch(self._sizes(rows), partial(self._load, index, rows), lambda: short_digest(repr(rows)))
+
+    def _load(self, index: int, rows: Sequence[Any], part: int) -> Any:
+        while (key := self._next) is not None and key[:2] <= (index, part):
+            loaded, self._next = next(self._prefetched), next(self._coming, None)
+            if key[:2] == (index, part):
+                return loaded
+        return self._parts[self._key(index, rows, part)]
+
+    def fingerprint(self, first: Batch) -> dict[str, Any]:
+        """See `Source`. The examples are unknown if they differ each time they are loaded."""
+
+        def examples() -> str:
+            found = [first.load(0)]
+            # Only the sampler knows which rows a dataset accepts.
+            with suppress(Exception):
+                found += len(dataset := self._loader.dataset), dataset[len(dataset) - 1]
+            return short_digest(found)
+
+        sample = examples()
+        return super().fingerprint(first) | {"first and last examples": sample if sample == examples() else None}
+
+    def prefetch(self, expected: Expected) -> None:
+        """See `Source`."""
+        if not (loader := self._loader).num_workers:
+            return
+        self.close()
+        self._items, ahead = tee(self._items)
+        keys, self._coming = tee(self._key(index, rows, part) for index, rows in ahead for part in expected(index))
+        parts = DataLoader(
+            self._parts,
+            batch_size=None,
+            sampler=keys,
+            collate_fn=_unchanged,
+            num_workers=loader.num_workers,
+            prefetch_factor=(loader.prefetch_factor or 2) * max(1, len(expected(0))),
+            pin_memory=loader.pin_memory,
+            timeout=loader.timeout,
+            worker_init_fn=loader.worker_init_fn,
+            multiprocessing_context=loader.multiprocessing_context,
+            # Otherwise it would draw from the global generator.
+            generator=torch.Generator(),
+        )
+        self._prefetched, self._next = iter(parts), next(self._coming, None)
+
+    def close(self) -> None:
+        """See `Source`."""
+        if (shut_down := getattr(self._prefetched, "_shutdown_workers", None)) is not None:
+            shut_down()
+        self._prefetched = self._next = None
+
+
+class _Parts:
+    def __init__(self, loader: DataLoader[Any], seed: int) -> None:
+        self._dataset, self._collate, self._seed = loader.dataset, loader.collate_fn, seed
+
+    def __getitem__(self, key: Key) -> Any:
+        index, part, rows = key
+        if not rows:
+            return None
+        seed_all(seed_of(self._seed, index, part))
+        several = getattr(self._dataset, "__getitems__", None)
+        return self._collate(several(list(rows)) if several else [self._dataset[row] for row in rows])
+
+
+def _unchanged(part: Any) -> Any:
+    return part

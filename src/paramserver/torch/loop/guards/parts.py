@@ -1,0 +1,165 @@
+"""Notices what an inner loop changes or passes on besides its gradient. Each process sees only some of the parts."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from paramserver.torch.loop.guards.bytecode import only_overwrites
+from paramserver.torch.loop.guards.variables import Watch, changed, summary, variable_of
+from paramserver.torch.loop.parts.step import Part
+from paramserver.torch.loop.state.layers import plain_attributes, version_of
+from paramserver.torch.loop.state.objects import Objects
+from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
+
+#: The guards take time, so they examine the first inner loops, and then one in a prime number of them.
+_FIRST, _EVERY = 6, 61
+
+_ADD = "with run.add(totals, name=value), where totals are Variables that you pass to join"
+
+
+class PartGuard:
+    """Examines some of the inner loops of a run that has several parts."""
+
+    def __init__(self, objects: Objects) -> None:
+        self._objects = objects
+        self._loops = self._equal_losses = 0
+        self._is_examining = False
+        #: In how many parts each variable has changed. Once may be a lazy initialisation.
+        self._changes = Counter[str]()
+
+    def begin(self, index: int, sizes: list[int], shards: int) -> None:
+        """Begin an inner loop in the step with this index."""
+        self._loops += 1
+        # A script may behave differently from some epoch on.
+        self._is_examining = self._loops <= _FIRST or not self._loops % _EVERY or not index
+        if not index and len(sizes) < shards:
+            warn_once(
+                log,
+                f"a batch of {sum(sizes)} rows fills only {len(sizes)} of {shards} parts, so processes are idle. "
+                "batch_size is the total for all processes, and a part has at least two rows",
+            )
+
+    def end(self, losses: list[float]) -> None:
+        """End an inner loop with the losses of all its parts."""
+        self._equal_losses += self._loops <= _FIRST and len({*losses}) == 1 and 0 < abs(losses[0]) < math.inf
+        if self._equal_losses == _FIRST // 2:
+            warn_once(
+                log,
+                "all parts have the same loss, so they probably have the same rows, which run.add and a sum then count "
+                "several times. Divide a batch of your own with `for x, y in step.split(batch):`",
+            )
+
+    @contextmanager
+    def examining(self, part: Part) -> Iterator[None]:
+        """Examine the part that the user's loop computes in this block.
+
+        Raises:
+            RequestError: if it changes the objects of `join`, or passes a tensor to the next part.
+        """
+        if not self._is_examining:
+            yield
+            return
+        gradients: list[object] = []
+        part.after_backward = lambda: gradients.append([_bits(p.grad) for p in part.parameters()])
+        watch, objects, attributes = Watch(self._objects), self._objects_summary(), self._attributes()
+        yield
+        self._check_objects(watch, objects, "Change it before or after the inner loop")
+        part.after_backward()
+        if len(gradients) > 1 and gradients[-1] != gradients[-2]:
+            warn_once(
+                log,
+                f"{watch.line}: the inner loop changes gradients after step.backward, where they are those of only one "
+                "part. Clip or scale them after the inner loop",
+            )
+        self._changes.update(paths := [*watch.changed(), *changed(attributes, self._attributes())])
+        for path in (each for each in paths if self._changes[each] > 1):
+            _report_carried(watch, path)
+        for name in sorted(watch.names.read_after):
+            if not isinstance(watch.values.get(name), int | str | None):
+                warn_once(
+                    log,
+                    f"{watch.line}: `{name}` is used after the inner loop, but it comes from only some parts of the "
+                    f"batch. Use step.loss for the loss, compute a tensor again in a second inner loop, and collect "
+                    f"other values {_ADD}",
+                )
+
+    @contextmanager
+    def examining_validation(self) -> Iterator[None]:
+        """Examine this process's share of `run.divide`.
+
+        Raises:
+            RequestError: if it changes the objects of `join`, or adds to a plain variable.
+        """
+        watch, objects = Watch(self._objects), self._objects_summary(has_buffers=True)
+        yield
+        self._check_objects(watch, objects, "Call model.eval() first, or use a plain loop", has_buffers=True)
+        for path in watch.changed():
+            text = f"{watch.line}: `{path}` sees only this process's batches of run.divide. Collect values {_ADD}"
+            if path in watch.names.assigned or isinstance(watch.values.get(path), list):
+                raise RequestError(text)
+            warn_once(log, text)
+
+    def _objects_summary(self, has_buffers: bool = False) -> dict[str, object]:
+        objects = self._objects
+        parameters, buffers = objects.tensors()
+        found: dict[str, object] = {name: _bits(p) for name, p in parameters.items()}
+        if has_buffers:
+            kept = {n: each for n, each in buffers.items() if each[1] not in each[0]._non_persistent_buffers_set}
+            found |= {name: _bits(getattr(*each)) for name, each in kept.items()}
+            found |= {f"{name}.grad": version_of(p.grad) + (p.grad is None) / 2 for name, p in parameters.items()}
+        for name, each in objects.others.items():
+            if name not in objects.optimizers:
+                own = each.state_dict()
+                found |= summary({f"{name}.{k}": v for k, v in own.items()} if isinstance(own, dict) else {name: own})
+        return found
+
+    def _check_objects(self, watch: Watch, before: dict[str, object], remedy: str, has_buffers: bool = False) -> None:
+        for path in changed(before, self._objects_summary(has_buffers)):
+            raise RequestError(
+                f"{watch.line}: this loop changes {path}, but each process runs only some of its iterations. "
+                + (f"Add up values {_ADD}" if path.startswith("Variables") else remedy)
+            )
+
+    def _attributes(self) -> dict[str, object]:
+        """Summarise the layers' plain attributes, except those that a forward pass or its hooks only write."""
+        return summary(
+            {
+                f"{path}.{name}": value
+                for path, layer in self._objects.layers.all().items()
+                if not layer._forward_pre_hooks
+                for name, value in plain_attributes(layer).items()
+                if not only_overwrites(type(layer), name)  # type: ignore[arg-type, unused-ignore]
+            }
+        )
+
+
+def _report_carried(watch: Watch, path: str) -> None:
+    text = (
+        f"{watch.line}: the inner loop changes `{path}`, which then has seen only this process's parts of the batch. "
+        f"Add up counts and metrics {_ADD}. Keep a hidden state in step.state, draw random numbers from the global "
+        "generators, and move anything else out of the inner loop"
+    )
+    value = watch.values.get(name := variable_of(path))
+    while isinstance(value, tuple | list) and value:
+        value = value[0]
+    if name in watch.names.assigned and isinstance(value, torch.Tensor) and value.dim() > 1:
+        raise RequestError(text)
+    warn_once(log, text)
+
+
+def _bits(tensor: Any) -> object:
+    """Return a sum of a tensor's bits, which its device computes in one pass. `_version` misses changes of `.data`."""
+    if tensor is None or tensor.layout != torch.strided:
+        return None
+    kind = {1: torch.int8, 2: torch.int16, 4: torch.int32}.get(tensor.element_size(), torch.int64)
+    return int(tensor.detach().view(kind).sum(dtype=kind))

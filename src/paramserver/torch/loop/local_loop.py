@@ -1,0 +1,155 @@
+"""A loop with `local_steps`: each shard trains by itself for some steps, and then the changes are averaged."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Generator, Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.source import Source
+from paramserver.torch.loop.loop import Loop
+from paramserver.torch.loop.outer_step import OuterStep
+from paramserver.torch.loop.parts.inner_loop import mean_loss
+from paramserver.torch.loop.parts.rounds import Values
+from paramserver.torch.loop.parts.step import Step
+from paramserver.torch.loop.replica.peers import Peers
+from paramserver.torch.loop.state.loop_state import LoopState, Position
+from paramserver.torch.loop.state.objects import Objects
+from paramserver.torch.loop.state.state_file import dumps, loads
+from paramserver.wire.errors import RequestError
+from paramserver.wire.tensors.layout import Array
+
+log = logging.getLogger(__name__)
+
+
+def round_length(left: int, most: int) -> int:
+    """Return the steps of the next round. All have nearly equal length, or nothing would correct the last momentum.
+
+    >>> round_length(7, 3), round_length(5, 3), round_length(3, 3)
+    (2, 2, 3)
+    """
+    return left // math.ceil(left / most) if left > 0 else most
+
+
+class LocalState(LoopState):
+    """Only the trained modules are exchanged. Other objects, such as Adam's moments, differ between processes."""
+
+    outer: OuterStep
+
+    def values(self) -> dict[str, Any]:
+        """See `LoopState`."""
+        return super().values() | {"outer step": self.outer.state_dict()}
+
+    def restore(self, saved: dict[str, Any]) -> None:
+        """See `LoopState`."""
+        super().restore(saved)
+        self.outer.load_state_dict(saved["outer step"])
+
+    def comparable(self) -> dict[str, Any]:
+        """See `LoopState`."""
+        return {"the position": self.position.number, "the model": [self.outer.shared(), self.outer.state_dict()]}
+
+
+class LocalLoop(Loop):
+    """A `Loop` in which a round has several steps.
+
+    For each of its shards, a process returns to its state at the beginning of the round, and runs the user's loop on
+    that shard's part of the batches. So schedulers and other counters advance once per step, however many shards a
+    process computes.
+    """
+
+    def __init__(self, outer: OuterStep, objects: Objects, peers: Peers, number: int | None, first_step: int) -> None:
+        self._outer = outer
+        #: The shards that this process has begun in the current round.
+        self._begun: list[int] = []
+        super().__init__(objects, peers, number, first_step)
+
+    def _new_state(self, objects: Objects, position: Position, shards: int) -> LoopState:
+        state = LocalState(objects, position, shards)
+        state.outer = self._outer
+        return state
+
+    def ask_is_main(self) -> bool:
+        """See `Loop`. It is False while this process repeats steps for a further shard, so each is logged once."""
+        return super().ask_is_main() and len(self._begun) < 2
+
+    def divide(self, data: Iterable[Any]) -> Iterator[Any]:
+        """See `Loop`."""
+        self._check_between_rounds()
+        return super().divide(data)
+
+    def broadcast(self, value: Any) -> Any:
+        """See `Loop`."""
+        self._check_between_rounds()
+        return super().broadcast(value)
+
+    def _check_between_rounds(self) -> None:
+        if self._begun:
+            raise RequestError(
+                "with local_steps, the processes can share something only outside the loop over run.steps"
+            )
+
+    def _steps(self, source: Source, batch: Batch | None, is_counted: bool) -> Iterator[Step]:
+        while batch is not None:
+            self._checkpoint(batch, is_counted)
+            length = round_length((source.length or 0) - self.state.position.index, self._outer.settings.steps)
+            first = self.state.position.number
+            try:
+                yield from self._round([batch, *islice(source, length - 1)])
+                # Prefetching for further shards would start new processes in every round.
+                source.expect(self._begun[:1])
+            except GeneratorExit:
+                self._outer.cancel()
+                log.warning("the loop was left between two exchanges: the model is as it was before step %d", first)
+                raise
+            finally:
+                self._begun = []
+            batch = next(source, None)
+
+    def _round(self, batches: list[Batch]) -> Iterator[Step]:
+        state, outer, layout = self.state, self._outer, self._outer.layout
+        first, parts = (state.position.index, state.position.number), state.parts
+        # In the computer's memory, because that of a GPU is scarce.
+        start, total = dumps(state.objects.state()), list[Array]()
+        outer.begin_round()
+
+        def compute(shard: int, out: Array | None) -> Generator[Step, None, Values]:
+            if self._begun:
+                state.objects.restore(loads(start, state.objects.device))
+            (state.position.index, state.position.number), state.parts = first, dict(parts)
+            values = yield from self._local_steps(batches, shard)
+            if out is not None:
+                outer.pack(layout.views(out), shard)
+            return values
+
+        place, data = f"the exchange after step {first[1]}", batches[0].digest()
+        results = yield from self._rounds.run(place, compute, data, layout.size, lambda s, _: total.append(s.copy()))
+        if not self._begun:
+            # A process that has just joined may get no shard, but its scheduler has to advance too.
+            yield from compute(0, None)
+        outer.apply(layout.views(total[0]), state.shards)
+        self.inner.apply(results)
+
+    def _local_steps(self, batches: list[Batch], shard: int) -> Generator[Step, None, Values]:
+        results: list[Values] = []
+
+        def part(step: Step, batch: Batch) -> Iterator[Any]:
+            self.inner.begin(step, batch)
+            results.append((yield from self.inner.compute(step, batch, shard, is_averaged=False)))
+            step.loss, self.state.parts[shard] = mean_loss(results[-1:]), results[-1]["state"]
+            if shard >= len(batch.sizes):
+                # Another shard has the same rows.
+                results[-1]["additions"] = []
+            self.inner.end()
+
+        self._begun.append(shard)
+        self._outer.begin_shard()
+        for batch in batches:
+            yield self._next_step(batch, part)
+            self._check_open()
+        numbers = {"part": shard, "loss": mean_loss(results), "rows": sum(each["rows"] for each in results)}
+        additions = [addition for each in results for addition in each["additions"]]
+        return numbers | {"additions": additions, "state": self.state.parts.get(shard)}

@@ -1,0 +1,223 @@
+"""One loop of a script: from the admission of this process, through the epochs and steps, to the last state."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import ExitStack, closing
+from typing import Any
+
+import torch
+
+from paramserver.system.signals import Interruption
+from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.loader import source_of
+from paramserver.torch.loop.data.source import Source
+from paramserver.torch.loop.guards.bytecode import is_left_on_purpose
+from paramserver.torch.loop.guards.optimizers import guard_optimizers
+from paramserver.torch.loop.guards.variables import Watch
+from paramserver.torch.loop.parts.inner_loop import InnerLoop
+from paramserver.torch.loop.parts.rounds import Rounds, restarting
+from paramserver.torch.loop.parts.step import Step
+from paramserver.torch.loop.replica.peers import Alone, FellBehind, Peers
+from paramserver.torch.loop.resume import Resume
+from paramserver.torch.loop.seeds import seed_of
+from paramserver.torch.loop.state.identity import hashed
+from paramserver.torch.loop.state.loop_state import LoopState, Position
+from paramserver.torch.loop.state.objects import Objects
+from paramserver.torch.loop.state.variables import copied
+from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
+
+UNREPEATABLE = (
+    "loading the same examples twice gave different results, although the generators of random, numpy.random and torch "
+    "had the same seeds. The dataset probably has a generator of its own. Training continues, but the result depends "
+    "on the number of processes, and cannot be repeated bit for bit"
+)
+
+
+class Loop:
+    """One call of `run.epochs`, or of `run.steps` outside of it. The server keeps a state for each.
+
+    Every process runs the whole loop with its own objects. They stay equal because each batch is divided into a fixed
+    number of parts, whose gradients are always added in the same order, and because random numbers follow from the
+    position in the run. So it does not matter which process computes a part.
+
+    A generator cannot skip the code after its loop, which would validate or save a stale model. So a process that has
+    missed a step starts its script again, and joins like a new one; see `Resume`.
+
+    Args:
+        number: the number of this loop in its script; None unless a worker has started the script.
+        first_step: the number of steps in the earlier loops of the run.
+    """
+
+    def __init__(self, objects: Objects, peers: Peers, number: int | None, first_step: int) -> None:
+        self.peers, self._rounds, self.is_alone = peers, Rounds(peers, objects.device), isinstance(peers, Alone)
+        self.has_begun = self.is_closed = self._is_in_steps = False
+        #: A digest of the last state; empty unless the loop has ended.
+        self.result = ""
+        #: The script has heard, since the top of this step, that another process is the main one.
+        self._has_skipped_main_code = False
+        self._interruption: Interruption | None = None
+        #: The plain variables that the earlier epochs have changed.
+        self._unsaved: set[str] = set()
+        with ExitStack() as stack, restarting():
+            stack.callback(peers.leave)
+            start = peers.enter()
+            self.state = self._new_state(objects, Position(torch.initial_seed(), first_step), start.shards)
+            self._resume = Resume(self.state, start, number, peers)
+            self._stack = stack.pop_all()
+        self.inner = InnerLoop(self.state, self._rounds)
+
+    def _new_state(self, objects: Objects, position: Position, shards: int) -> LoopState:
+        return LoopState(objects, position, shards)
+
+    def ask_is_main(self) -> bool:
+        """See `Run.is_main`."""
+        self._has_skipped_main_code |= not self.peers.is_main
+        return self.peers.is_main and not self._resume.is_checking_data
+
+    def epochs(self, count: int) -> Generator[int, None, None]:
+        """Yield the numbers of the epochs that are left, and then end the loop."""
+        state, self.has_begun, self.state.epochs = self.state, True, count
+        try:
+            yield from self._resume.check_finished_run(self.inner)
+            self._resume.enter_epoch()
+            is_shared = not self.is_alone or state.shards > 1
+            self._stack.callback(guard_optimizers(state, lambda: bool(self.inner.running), is_shared))
+            if not self.is_alone:
+                self._interruption = self._stack.enter_context(closing(Interruption(lambda: self.peers.is_main)))
+            while state.position.epoch < count and not (state.position.has_left or self._resume.is_finished):
+                yield from self._epoch()
+            self._finish()
+        except GeneratorExit:
+            if is_left_on_purpose():
+                self.leave()
+            raise
+        finally:
+            self.close()
+
+    def _epoch(self) -> Iterator[int]:
+        state, watch = self.state, None if self.is_alone else Watch(self.state.objects)
+        if not (self.is_alone or self._resume.is_pending):
+            state.note_top()
+        self.inner.reset("epoch", state.position.epoch)
+        yield state.position.epoch
+        self._check_open()
+        if self._resume.is_pending:
+            raise RequestError("the saved state is in a step of this epoch, but the epoch has ended without any step")
+        self._unsaved.update(watch.changed() if watch else ())
+        position, state.parts, state.unsaved = state.position, {}, lambda: sorted(self._unsaved)
+        position.epoch, position.index, position.calls = position.epoch + 1, 0, 0
+        position.data, position.before_steps = None, []
+
+    def _check_open(self) -> None:
+        self.inner.check_ended()
+        if self.is_closed:
+            raise RequestError("this loop was ended by another run. Call join again only after the loop")
+
+    def steps(self, data: Iterable[Any], is_counted: bool) -> Generator[Step, None, None]:
+        """Yield the steps that are left. With `is_counted`, a late process can only begin at the first."""
+        self._check_open()
+        if self._is_in_steps:
+            raise RequestError("run.steps was called while another loop over it is open. To validate, use run.divide")
+        state, position, self._is_in_steps = self.state, self.state.position, True
+        if not position.calls:
+            state.trim_top()
+        seed = seed_of(position.seed, "order", position.epoch, position.calls)
+        try:
+            with closing(source_of(data, state.shards, seed)) as source:
+                if (first := next(source, None)) is not None:
+                    yield from self._steps(source, self._open(source, first), is_counted)
+        finally:
+            self._is_in_steps, state.batch_digest, state.unsaved = False, str, lambda: sorted(self._unsaved)
+        self.inner.reset("after steps", state.position.epoch, state.position.number)
+
+    def _open(self, source: Source, first: Batch) -> Batch:
+        """Return the batch at which this process begins."""
+        state = self.state
+        if not state.position.calls:
+            if None in (fingerprint := source.fingerprint(first)).values():
+                warn_once(log, UNREPEATABLE)
+            if (batch := self._resume.reach_step(source, first, fingerprint)) is None:
+                state.position.data = fingerprint
+                state.position.first_data = state.position.first_data if state.position.epoch else hashed(fingerprint)
+            if not self.is_alone:
+                watch = Watch(state.objects)
+                state.unsaved = lambda: sorted({*self._unsaved, *(watch.changed() if state.position.index else ())})
+            if batch is not None:
+                return batch
+        state.position.calls, state.position.index, state.parts = state.position.calls + 1, 0, {}
+        return first
+
+    def _steps(self, source: Source, batch: Batch | None, is_counted: bool) -> Iterator[Step]:
+        while batch is not None:
+            self._checkpoint(batch, is_counted)
+            yield self._next_step(batch, self.inner.parts)
+            self._check_open()
+            source.expect(self.inner.own)
+            batch = next(source, None)
+
+    def _next_step(self, batch: Batch, parts: Any) -> Step:
+        position, self._has_skipped_main_code = self.state.position, False
+        self.inner.reset("step", position.number)
+        position.index, position.number = position.index + 1, position.number + 1
+        return Step(position.number - 1, position.index - 1, batch, self.state.shards, parts)
+
+    def _checkpoint(self, batch: Batch, is_counted: bool, is_urgent: bool = False) -> None:
+        """Save or compare the state if it is time, and if a late process could reach this step."""
+        if self.state.position.calls > 1 or (is_counted and self.state.position.index):
+            return
+        is_interrupted = self._interruption is not None and bool(self._interruption.number)
+        self.state.batch_digest = batch.digest
+        with restarting():
+            self.peers.checkpoint(self.state, is_urgent or is_interrupted)
+        if is_interrupted:
+            self.close()
+
+    def divide(self, data: Iterable[Any]) -> Iterator[Any]:
+        """See `Run.divide`."""
+        return self.inner.divide(data, self.has_begun and not (self.is_closed or self._resume.is_pending))
+
+    def broadcast(self, value: Any) -> Any:
+        """See `Run.broadcast`."""
+        self.inner.check_ended()
+        position = self.state.position
+        if self._resume.is_pending:
+            return self._resume.repeat_broadcast(self.has_begun, value)
+
+        def offer() -> dict[str, Any]:
+            if self.peers.is_main and self._has_skipped_main_code:
+                raise FellBehind("this process has become the main one after it has skipped the code for that")
+            return {"value": value} if self.peers.is_main else {}
+
+        place = f"run.broadcast before step {position.number} in epoch {position.epoch}"
+        # There may be no main process for a moment, or it may have no shard.
+        while not (offers := [each["value"] for each in self._rounds.gather(place, offer) if each]):
+            pass
+        if not position.calls:
+            (position.before_steps if self.has_begun else position.before_loop).append(copied(offers[0]))
+        return offers[0]
+
+    def leave(self) -> None:
+        """End the loop early, as `break` does. `join` calls this for a loop that the script has not closed."""
+        if self.has_begun and not (self.is_closed or self.inner.running or self._resume.is_pending):
+            self.state.position.has_left = True
+            self._finish()
+        self.close()
+
+    def _finish(self) -> None:
+        with restarting():
+            self.peers.finish(self.state)
+        self.result = "" if self.is_alone else self.state.digest().hex()
+        # The following code may split data, and must do so alike whether this process has trained or not.
+        self.inner.reset("end")
+
+    def close(self) -> None:
+        """Stop taking part. It may be called again."""
+        self.is_closed = True
+        self.state.forget_top()
+        self.peers.leave()
+        self._stack.close()

@@ -1,0 +1,96 @@
+"""`paramserver.torch.main_first`, and `run.broadcast` outside a loop, where there are no rounds."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from paramserver.torch.loop.guards.bytecode import line_of, script_frame
+from paramserver.torch.loop.loop import Loop
+from paramserver.torch.loop.parts.rounds import encoded
+from paramserver.torch.loop.replica import process
+from paramserver.torch.loop.replica.replica import find_server, replicas, script_service
+from paramserver.torch.loop.state.state_file import loads
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady, RequestError, Unreachable
+
+_PAUSE_S, _ANSWER_S = 0.05, 30.0
+
+#: The last loop of this process, if a worker has started it. Earlier ones may free their memory.
+last_loop: list[Loop] = []
+
+#: How often this process has reached each block before each loop.
+_reached = Counter[tuple[int, str]]()
+
+
+@contextmanager
+def main_first() -> Iterator[None]:
+    """Let the main process run a block first, while the others wait. Then they run it too.
+
+    Use it before `join` for a download, and after the loop to save a file that all processes load. There, one process
+    of each further machine also goes before the others on that machine. If a process dies in the block, another takes
+    its place, and finds whatever files it has left.
+
+    Example:
+        >>> from paramserver.torch import main_first
+        >>> with main_first():
+        ...     print("download the data, unless it is there")
+        download the data, unless it is there
+    """
+    find_server(None)
+    if not process.JOB_ID:
+        yield
+    elif last_loop and not (loop := last_loop[0]).is_closed:
+        if not (is_main := loop.ask_is_main()):
+            loop.broadcast(None)
+        yield
+        if is_main:
+            loop.broadcast(None)
+    else:
+        with _block(line_of(script_frame()), b""):
+            yield
+
+
+def broadcast_outside_loops(value: Any, loop: Loop) -> Any:
+    """Return the value of the main process, after a loop.
+
+    Raises:
+        RequestError: if the server does not have it.
+    """
+    if not process.JOB_ID:
+        return value
+    with _block("broadcast", own := encoded(value) if loop.peers.is_main else b"") as shared:
+        if not (shared or own):
+            raise RequestError(
+                "run.broadcast has no value, because the main process has not made this call, or the server was "
+                "restarted since. Only inside run.epochs does a value survive a restart of the server"
+            )
+        return loads(shared or own, loop.state.objects.device)
+
+
+@contextmanager
+def _block(name: str, value: bytes) -> Iterator[bytes]:
+    """Wait for this process's turn, and yield the value of the first process; see `server.script.blocks`."""
+    _reached[len(replicas), name] += 1
+    caller = pb.Caller(job_id=process.JOB_ID, process=os.environ[process.NAME_VARIABLE], loop=len(replicas))
+    request = pb.RunBlockRequest(caller=caller, block=f"{name} {_reached[len(replicas), name]}")
+    shared = _ask(request)
+    try:
+        yield shared
+    finally:
+        request.is_done, request.value = True, value
+        _ask(request)
+
+
+def _ask(request: pb.RunBlockRequest) -> bytes:
+    # The worker ends this process if the job or the server is gone.
+    while True:
+        with suppress(Unreachable, NotReady), script_service(find_server(None)) as stub:
+            while not (answer := stub.RunBlock(request, timeout=_ANSWER_S)).HasField("value"):
+                time.sleep(_PAUSE_S)
+            return bytes(answer.value)
+        time.sleep(_PAUSE_S)

@@ -1,0 +1,83 @@
+"""The buffers that a part changes. Each part starts from the same values, whichever process computes it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from paramserver.torch.loop.state.digest import checksum
+from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
+
+_STATISTICS = "running_mean", "running_var", "num_batches_tracked"
+
+#: Spectral normalisation computes these from the weights alone.
+_SPECTRAL = "._u", "._v", ".weight_u", ".weight_v"
+
+_REMEDY = "update it after the inner loop, from values that you have collected with run.add"
+
+
+def is_statistic(layer: nn.Module, key: str) -> bool:
+    """Return whether a buffer is a running statistic of a normalisation layer, which is averaged over the parts."""
+    return key in _STATISTICS and any("Norm" in each.__name__ for each in type(layer).__mro__)
+
+
+class Buffers:
+    """Undoes the changes of each part. Other buffers than statistics may change only if all parts agree."""
+
+    def __init__(self, places: dict[str, tuple[nn.Module, str]]) -> None:
+        self._places = places
+        self._before = {name: (own := getattr(*place), own.detach().clone()) for name, place in places.items()}
+        self.statistics = {name: self._before[name][0] for name, place in places.items() if is_statistic(*place)}
+        #: The values that the last part has left in the buffers that it has changed.
+        self.after: dict[str, torch.Tensor] = {}
+
+    def undo(self) -> dict[str, int]:
+        """End a part. Return the checksums of the other buffers that it has changed."""
+        self.after = {}
+        for name, (layer, key) in self._places.items():
+            (own, values), now = self._before[name], getattr(layer, key)
+            if key in layer._non_persistent_buffers_set and (now is None or now.shape != values.shape):
+                # A cache that grows with the input, as for rotary embeddings.
+                continue
+            if now is None or not _are_equal(now, values):
+                self.after[name] = None if now is None else now.detach().clone()
+                own.data = values.clone()
+            layer._buffers[key] = own
+        return {n: checksum(each) for n, each in self.after.items() if n not in self.statistics and each is not None}
+
+    def apply(self, checksums: Sequence[dict[str, Any]]) -> None:
+        """Keep the changes on which all parts agree.
+
+        Raises:
+            RequestError: if they disagree.
+        """
+        for name in sorted({name for each in checksums for name in each if not name.endswith(_SPECTRAL)}):
+            if len({each.get(name) for each in checksums}) > 1:
+                raise RequestError(
+                    f"the parts of a batch change the buffer {name} in different ways, and only the statistics of "
+                    f"normalisation layers can be averaged: {_REMEDY}. Or train with one part, with --shards 1"
+                )
+            warn_once(
+                log,
+                f"every part changes the buffer {name} in the same way, so the change counts once in each step. That "
+                f"is right for a count of steps. If it counts rows, {_REMEDY}",
+            )
+        for name, values in self.after.items():
+            if values is None:
+                setattr(*self._places[name], None)
+            elif name not in self.statistics:
+                self._before[name][0].data = values
+
+
+def _are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
+    if one.layout == torch.strided and torch.equal(one, other):
+        return True
+    # NaN is not equal to itself.
+    return checksum(one) == checksum(other)

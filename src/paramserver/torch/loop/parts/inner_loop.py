@@ -1,0 +1,205 @@
+"""The loops whose iterations are divided among the processes: over the parts of a batch, and `run.divide`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing, nullcontext
+from typing import Any
+
+from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.loader import source_of
+from paramserver.torch.loop.guards.parts import PartGuard
+from paramserver.torch.loop.parts.rounds import Rounds, Values
+from paramserver.torch.loop.parts.step import Part, Step
+from paramserver.torch.loop.parts.vector import GradientVector
+from paramserver.torch.loop.seeds import seed_of
+from paramserver.torch.loop.state.loop_state import LoopState
+from paramserver.torch.loop.state.variables import Variables, copied
+from paramserver.wire.errors import RequestError
+from paramserver.wire.tensors.layout import Array
+
+#: A call of `add`: the index of its batch, the name of its `Variables`, and the values.
+Addition = tuple[int, str, dict[str, Any]]
+
+
+class InnerLoop:
+    """Runs this process's share of a loop. Afterwards, all processes have the same state.
+
+    A part changes the state only through what it returns, so it does not matter where or how often it is computed.
+    """
+
+    def __init__(self, state: LoopState, rounds: Rounds) -> None:
+        self._state, self._rounds, self.guard = state, rounds, PartGuard(state.objects)
+        #: The loop that is running, for messages; empty if none is.
+        self.running = ""
+        #: The parts that this process has computed in this step.
+        self.own: set[int] = set()
+        #: The arguments of the last `reset`, and the number of finished loops since then.
+        self._place: tuple[object, ...] = ()
+        self._passes = 0
+        #: The parts of the step's batch that are loaded, each with the last pass that has used it.
+        self._loaded: dict[int, tuple[Any, int]] = {}
+        self._additions: list[Addition] = []
+        self._index = 0
+
+    def check_ended(self) -> None:
+        """Raise `RequestError` if a loop is still running."""
+        if self.running:
+            raise RequestError(
+                f"the loop {self.running} must run to its end, and of the run's methods it may only call `add`. Move "
+                "`break` and other calls after it"
+            )
+
+    def reset(self, *place: object) -> None:
+        """Begin a step, an epoch, or the code after a loop. Its random numbers follow from `place`."""
+        self.check_ended()
+        self.own, self._loaded, self._place, self._passes = set(), {}, place, 0
+        self._state.seed(*place)
+
+    def add(self, variables: Variables, values: dict[str, Any]) -> None:
+        """See `Run.add`."""
+        owner = next((name for name, each in self._state.objects.others.items() if each is variables), None)
+        if owner is None or not isinstance(variables, Variables):
+            raise RequestError("the first argument of run.add must be Variables that you have passed to join")
+        if unknown := values.keys() - vars(variables).keys():
+            raise RequestError(f"these Variables have no {min(unknown)!r}: give it a first value, such as 0 or []")
+        if self.running:
+            self._additions.append((self._index, owner, copied(values)))
+        else:
+            self.apply([{"additions": [(0, owner, copied(values))]}])
+
+    def apply(self, results: Iterable[Values]) -> None:
+        """Take over the additions of all shards, in the order of a plain loop, and the states of their parts."""
+        results = [*results]
+        for _, owner, values in sorted((a for each in results for a in each["additions"]), key=lambda a: a[0]):
+            totals = vars(self._state.objects.others[owner])
+            for name, value in values.items():
+                if isinstance(totals[name], list):
+                    totals[name] += value
+                else:
+                    totals[name] = totals[name] + value
+        states = self._state.parts | {each["part"]: each["state"] for each in results if "state" in each}
+        self._state.parts = {part: state for part, state in states.items() if state is not None}
+
+    def begin(self, step: Step, batch: Batch) -> str:
+        """Begin a loop over the parts of a step, and return its place for `Rounds`."""
+        self.check_ended()
+        if step.number + 1 != (position := self._state.position).number:
+            raise RequestError("`for batch in step:` needs the current step. Do not put run.steps(…) in a list")
+        self.running, self._index = "`for batch in step:`", step.index
+        if self._state.shards > 1:
+            self.guard.begin(step.index, batch.sizes, self._state.shards)
+        return f"inner loop {self._passes + 1} of step {step.number} in epoch {position.epoch}"
+
+    def end(self) -> None:
+        """End a loop, with the same random numbers in all processes."""
+        self._state.seed("after", self._place, self._passes)
+        self.running, self._passes = "", self._passes + 1
+
+    def parts(self, step: Step, batch: Batch) -> Iterator[Any]:
+        """Yield this process's parts of a batch. Then give the parameters the gradient of all parts."""
+        place = self.begin(step, batch)
+        if self._state.shards == 1:
+            # This is the plain loop. The round only tells the server of the step.
+            results = [(yield from self.compute(step, batch, 0, is_averaged=False))]
+            self._rounds.gather(place, lambda: {key: results[0][key] for key in ("loss", "weight", "rows")})
+        else:
+            while not (results := (yield from self._average(step, batch, place))):
+                pass
+            self.guard.end([each["loss"] for each in results])
+        step.loss = mean_loss(results)
+        self.apply(results)
+        self.end()
+
+    def _average(self, step: Step, batch: Batch, place: str) -> Generator[Any, None, list[Values]]:
+        """Return the results of all parts; none if they have to be computed again."""
+        vector, has_computed = GradientVector(self._state.objects), False
+
+        def compute(part: int, out: Array | None) -> Generator[Any, None, Values]:
+            nonlocal has_computed
+            if out is not None and part < len(batch.sizes):
+                vector.begin_part()
+                values, has_computed = (yield from self.compute(step, batch, part)), True
+                return {**values, **vector.pack(out, values["weight"], values["rows"])}
+            if not has_computed:
+                # The code after the loop may rely on the loop having run, so a process without a part repeats one.
+                vector.begin_part()
+                _, has_computed = (yield from self.compute(step, batch, 0)), True
+                vector.buffers.undo()
+            if out is not None:
+                out[:] = 0
+            return {"loss": math.nan, "weight": 0, "rows": 0, "additions": [], "missing": []}
+
+        results = yield from self._rounds.run(place, compute, batch.digest(), vector.size, vector.read)
+        if missing := {name for each in results for name in each["missing"]}:
+            # No optimizer has these parameters, but their gradients may be used, for example for clipping.
+            self._state.objects.exchanged.update(vector.tensors.parameters[name] for name in missing)
+            vector.begin_part()
+            return []
+        yield from compute(0, None)
+        vector.apply(results)
+        return results
+
+    def compute(self, step: Step, batch: Batch, number: int, is_averaged: bool = True) -> Generator[Any, None, Values]:
+        """Yield one part to the user's loop, and return its results other than gradients and buffers."""
+        state, self._additions = self._state, []
+        self.own.add(number)
+        # With local steps, a shard needs a gradient even if the batch is short.
+        data = self._load(step, batch, source := min(number, len(batch.sizes) - 1))
+        own = batch.sizes[source], batch.sizes, copied(state.parts.get(number))
+        part = step._current = Part(number, *own, is_averaged, lambda: [*state.objects.tensors().parameters.values()])
+        with self.guard.examining(part):
+            state.seed("part", step.number, self._passes, number)
+            yield data
+        step._current = None
+        loss, weight = sum(part.losses or [math.nan]), part.rows if part.weight is None else part.weight
+        numbers = {"part": number, "loss": loss, "weight": weight, "rows": part.rows}
+        return numbers | {"additions": self._additions, "state": copied(part.state)}
+
+    def _load(self, step: Step, batch: Batch, part: int) -> Any:
+        if batch is not step._batch:
+            return batch.load(part)
+        data, used_in = self._loaded.get(part, (None, self._passes))
+        # A part that is computed again needs its data as they were, and the loop may have changed them in place.
+        self._loaded[part] = batch.load(part) if used_in == self._passes else data, self._passes
+        return self._loaded[part][0]
+
+    def divide(self, data: Iterable[Any], is_shared: bool) -> Iterator[Any]:
+        """See `Run.divide`. Without `is_shared`, this process takes all batches, which gives the same result."""
+        self.check_ended()
+        position, shards = self._state.position, self._state.shards if is_shared else 1
+        if shards > 1 and isinstance(data, Iterator):
+            raise RequestError(
+                f"run.divide got a {type(data).__name__}, which can be read only once. After a failure, another "
+                "process has to read it again: pass a DataLoader, a list or a number"
+            )
+        self.running = "over run.divide"
+        seed = seed_of(position.seed, "divide", self._place, self._passes)
+
+        def compute(shard: int, _out: Array | None = None) -> Generator[Any, None, Values]:
+            self._additions, first = [], ""
+            with closing(source_of(data, 1, seed)) as source:
+                source.prefetch(lambda index: [0] * (index % shards == shard))
+                with self.guard.examining_validation() if shards > 1 else nullcontext():
+                    for self._index, batch in enumerate(source):
+                        first = first or batch.digest()
+                        if self._index % shards == shard:
+                            loaded = batch.load(0)
+                            self._state.seed(seed, self._index)
+                            yield loaded
+            return {"additions": self._additions, "data": f"{first} {self._index}" if first else ""}
+
+        place = f"run.divide before step {position.number}"
+        results = (yield from self._rounds.run(place, compute)) if shards > 1 else [(yield from compute(0))]
+        if len({each["data"] for each in results}) > 1:
+            raise RequestError(f"the processes have different batches at {place}. Set the seed before a random split")
+        self.apply(results)
+        self.end()
+
+
+def mean_loss(results: Iterable[Values]) -> float:
+    """Return the weighted mean of the parts' losses; NaN if none has a weight."""
+    counted = [each for each in results if each["weight"]]
+    weight = sum(each["weight"] for each in counted)
+    return float(sum(each["loss"] * (each["weight"] / weight) for each in counted)) if counted else math.nan

@@ -1,0 +1,162 @@
+"""One batch of a user's loop."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import torch
+
+from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
+from paramserver.torch.loop.data.batch import Batch, split
+from paramserver.torch.loop.guards.loss import check_mean, is_plain_sum
+from paramserver.wire.errors import RequestError
+
+
+@dataclass(slots=True)
+class Part:
+    """The part of a batch that the inner loop is computing."""
+
+    number: int
+    rows: int
+    #: The rows of all parts of the batch.
+    sizes: list[int]
+    state: Any
+    #: Whether its gradient is averaged with those of other parts.
+    is_averaged: bool
+    parameters: Callable[[], list[torch.nn.Parameter]]
+    #: Set if the guards examine this part. It is called after each backward pass.
+    after_backward: Callable[[], None] | None = None
+    #: Its losses, scaled so that the weighted mean over all parts is the loss of the batch.
+    losses: list[float] = field(default_factory=list)
+    weight: float | None = None
+
+
+class Step:
+    """One batch. Iterate over it to get this process's parts, and call `backward` for each.
+
+    After that inner loop, every `.grad` is the gradient of the whole batch, in every process. As in a plain loop, it is
+    added to a gradient that you have not zeroed. You can iterate again, for example for the second loss of a GAN.
+
+    Attributes:
+        number: the number of steps before this one in the run.
+        index: the number of steps before this one in its call of `run.steps`.
+        loss: after the inner loop, the loss of the whole batch; NaN if you did not use `backward`.
+    """
+
+    __slots__ = ("_batch", "_current", "_parts", "_shards", "index", "loss", "number")
+
+    def __init__(
+        self, number: int, index: int, batch: Batch, shards: int, parts: Callable[[Step, Batch], Iterator[Any]]
+    ) -> None:
+        self.number, self.index, self.loss = number, index, math.nan
+        self._batch, self._shards, self._parts = batch, shards, parts
+        self._current: Part | None = None
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._parts(self, self._batch)
+
+    def split(self, batch: Any, dim: int = 0) -> Iterator[Any]:
+        """Iterate over the parts of a batch that you have drawn yourself, as in `for x, y in step.split(get_batch())`.
+
+        Args:
+            batch: tensors or arrays, in any tuples, lists and dicts. It must be the same in every process.
+            dim: the dimension of the rows.
+
+        Raises:
+            RequestError: if the batch cannot be divided, or differs between processes.
+        """
+        return self._parts(self, split(batch, self._shards, dim))
+
+    def _part(self, name: str) -> Part:
+        if self._current is None:
+            raise RequestError(f"step.{name} belongs inside the loop over the parts: `for batch in step:`")
+        return self._current
+
+    @property
+    def part(self) -> int:
+        """The number of the current part, from 0 to `run.shards` - 1."""
+        return self._part("part").number
+
+    @property
+    def rows(self) -> int:
+        """The number of rows in the current part."""
+        return self._part("rows").rows
+
+    @property
+    def state(self) -> Any:
+        """A value that the current part keeps for its next step, such as a hidden state. It survives a kill.
+
+        It is None at the start of each `run.steps`. Its tensors are detached at the end of the part.
+        """
+        return self._part("state").state
+
+    @state.setter
+    def state(self, value: Any) -> None:
+        self._part("state").state = value
+
+    def backward(
+        self,
+        loss: torch.Tensor,
+        weight: float | torch.Tensor | None = None,
+        scaler: Any = None,
+        reduction: Literal["mean", "sum"] | None = None,
+        **options: Any,
+    ) -> None:
+        """Compute the gradient of the current part, as `loss.backward()` does.
+
+        Args:
+            loss: the loss of the part.
+            weight: what the loss is a mean over, if that is not the rows: the number of tokens that are not padding, or
+                the sum of the class weights. With 0, the part adds nothing, and the loss may be NaN.
+            scaler: a `torch.amp.GradScaler` that scales the loss first.
+            reduction: "sum" if the loss is a sum over the rows. By default it is a mean, unless it comes straight from
+                one of PyTorch's losses with `reduction="sum"`.
+            options: for `loss.backward`, such as `retain_graph`.
+
+        Raises:
+            RequestError: outside the loop over the step, if an argument is invalid, or if the loss needs a `weight` or
+                a `reduction` and has none.
+        """
+        part = self._part("backward")
+        if reduction not in (None, "mean", "sum") or (reduction == "sum" and weight is not None):
+            raise RequestError(f"reduction is {reduction!r}; allowed are 'mean', and 'sum' without a weight")
+        is_in_doubt = weight is None and len(part.sizes) > 1
+        if reduction == "sum" or (is_in_doubt and reduction is None and is_plain_sum(loss)):
+            # The mean over the parts then gives the sum, and leaves an earlier gradient as it is.
+            loss, is_in_doubt = loss * (sum(part.sizes) / part.rows), False
+        elif is_in_doubt and reduction is None and part.after_backward is not None:
+            check_mean(loss, part.rows, sum(part.sizes))
+        weight = float(part.rows if weight is None else weight)
+        if not 0 <= weight < math.inf:
+            raise RequestError(f"weight is {weight}; a finite number of 0 or more is expected")
+        if part.is_averaged and part.weight not in (None, weight):
+            raise RequestError(
+                f"backward was called with the weights {part.weight:g} and {weight:g} for the same part. Use a "
+                "second `for batch in step:` for a loss that is a mean over something else"
+            )
+        scaled = loss if scaler is None else scaler.scale(loss)
+        if not weight:
+            _backward_of_nothing(scaled, part.parameters(), options)
+        elif not (is_in_doubt and part.is_averaged):
+            scaled.backward(**options)
+        elif backward_is_uneven(scaled, part.rows, **options):
+            raise RequestError(
+                f"{UNEVEN}, so the parts of a batch cannot be weighted by their rows. Pass what the mean divides "
+                "by, as in step.backward(loss, weight=(labels != -100).sum()) or weight=class_weights[labels].sum(). "
+                "If it is a mean over the rows after all, pass weight=step.rows"
+            )
+        part.weight = weight
+        part.losses.append(loss.item())
+        if part.after_backward is not None:
+            part.after_backward()
+
+
+def _backward_of_nothing(loss: torch.Tensor, parameters: list[torch.nn.Parameter], options: dict[str, Any]) -> None:
+    """Add zeros to the gradients. None is not the same, since it also stops momentum and weight decay."""
+    hooks = [p.register_hook(torch.zeros_like) for p in parameters if p.requires_grad]
+    loss.backward(**options)
+    for hook in hooks:
+        hook.remove()

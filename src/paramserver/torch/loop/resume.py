@@ -1,0 +1,142 @@
+"""Takes a process to the step of a saved state, and checks on the way that the state belongs to its data."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.source import Source
+from paramserver.torch.loop.parts.inner_loop import InnerLoop
+from paramserver.torch.loop.parts.rounds import OTHER_DATA
+from paramserver.torch.loop.replica import process
+from paramserver.torch.loop.replica.peers import Peers, Start
+from paramserver.torch.loop.state.identity import DATA, EPOCHS, hashed
+from paramserver.torch.loop.state.loop_state import LoopState, Position
+from paramserver.torch.loop.state.variables import copied
+from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
+
+FINISHED = (
+    "%s is finished already, so nothing is trained: the script continues with its saved state.%s To train again, give "
+    "it another name with --name"
+)
+
+UNSAVED = (
+    "a process has started from a saved state, which does not include {}. Whatever the script computes from that is "
+    "now wrong. Keep such values in Variables, or in an object with a state_dict, and pass that to join"
+)
+
+
+class Resume:
+    """Lets a process run the code before the saved step with the objects that the others had there.
+
+    1. The code before the loop sees the first objects.
+    2. `enter_epoch` restores those from the top of the saved epoch, so that the code there collects the same data.
+    3. `reach_step` skips the earlier batches, and restores the objects of the saved step.
+
+    Args:
+        number: the number of the loop in its script; None unless a worker can start the script again.
+    """
+
+    def __init__(self, state: LoopState, start: Start, number: int | None, peers: Peers) -> None:
+        self._state, self._start, self._number, self._peers = state, start._replace(state=None), number, peers
+        self._saved = {} if start.state is None else state.read(start.state)
+        self._target = Position(**copied(self._saved["position"])) if self._saved else state.position
+        self._learnt = process.learnt.get(str(number), {})
+        self.is_finished, state.position.seed = start.is_finished, self._target.seed
+        if start.takes_over:
+            self._saved["position"] |= {"data": None, "first_data": ""}
+        may_differ = number is not None and start.is_finished and start.is_earlier and not start.takes_over
+        #: Whether this process only looks at its data, to find out whether a finished run was trained on them.
+        self.is_checking_data = may_differ and bool(self._target.first_data) and DATA not in self._learnt
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the process has yet to reach the saved state. Until then, it takes part in no round."""
+        return bool(self._saved)
+
+    def repeat_broadcast(self, is_in_loop: bool, own: Any) -> Any:
+        """Return what the next `broadcast` has returned to the others; `own` if an edited script has another."""
+        values = self._target.before_steps if is_in_loop else self._target.before_loop
+        return values.pop(0) if values and not (is_in_loop and self.is_checking_data) else own
+
+    def check_finished_run(self, inner: InnerLoop) -> Iterator[int]:
+        """Yield the first epoch if `is_checking_data`. The data are known only there, and the script starts again."""
+        if self.is_checking_data:
+            process.hide_output()
+            inner.reset("epoch", 0)
+            yield 0
+            self._start_again({DATA: "none"})
+
+    def enter_epoch(self) -> None:
+        """Restore the state at the top of the saved epoch, or at the end of the loop."""
+        if not (saved := self._saved):
+            return
+        self._check_length({})
+        process.has_skipped |= self._target.number > self._state.position.number
+        if saved["unsaved"] and (self._peers.is_main or not self.is_finished):
+            warn_once(log, UNSAVED.format(", ".join(f"`{name}`" for name in saved["unsaved"])))
+        if saved["top"] and self._target.epoch < self._state.epochs:
+            self._state.restore_top(saved)
+            self._state.position.epoch = self._target.epoch
+        else:
+            self._state.restore(saved)
+            self._saved = {}
+
+    def reach_step(self, source: Source, first: Batch, fingerprint: dict[str, Any]) -> Batch | None:
+        """Restore the saved state, and return its batch; None if there is nothing to restore.
+
+        Raises:
+            RequestError: if this process has other data than the running job.
+        """
+        if self.is_checking_data:
+            self._check_length({DATA: hashed(fingerprint)})
+        if not (saved := self._saved):
+            return None
+        theirs, index = saved["position"]["data"] or fingerprint, self._target.index
+        differing = [
+            f"{key}: {value} here, {theirs[key]} there"
+            for key, value in fingerprint.items()
+            if None not in (value, theirs.get(key)) and value != theirs[key]
+        ]
+        batch = source.skip(index - 1) if index and not differing else first
+        if not differing and (batch is None or not (self._start.takes_over or batch.digest() == saved["batch"])):
+            differing = [f"batch {index} is {'missing' if batch is None else 'another one'}"]
+        if differing and self._start.is_earlier and not self._start.takes_over:
+            self._start_again({DATA: hashed([fingerprint, index])})
+        if differing:
+            raise RequestError(f"this process has other data than the run ({'; '.join(differing)}). {OTHER_DATA}")
+        self._state.restore(saved)
+        self._state.position.data, self._saved = theirs, {}
+        return batch
+
+    def _check_length(self, facts: dict[str, Any]) -> None:
+        """Start again if the state of an earlier start has more epochs than this one, or has ended too early for it."""
+        position, start, count = self._target, self._start, self._state.epochs
+        if not start.is_earlier:
+            return
+        if position.epoch + (position.index > 0) > count and not start.takes_over:
+            self._start_again({EPOCHS: str(count)} | facts)
+        if start.is_finished and position.epoch < count and not position.has_left:
+            self._start_again({"is_longer": True} | facts)
+        if facts:
+            self._start_again(facts)
+        if start.is_finished and self._peers.is_main:
+            unchecked = "" if DATA in self._learnt else " Its data were not compared."
+            log.warning(FINISHED, f"loop {self._number + 1} of this run" if self._number else "this run", unchecked)
+        elif position.number and self._peers.is_main:
+            log.warning("continuing from the saved state, at step %d in epoch %d", position.number, position.epoch)
+
+    def _start_again(self, facts: dict[str, Any]) -> NoReturn:
+        """Tell the server more about this loop. That takes a new start, because the objects have another state now."""
+        self._peers.leave()
+        if self._number is None or facts.items() <= self._learnt.items():
+            raise RequestError(
+                f"the saved state of this run has {'other data' if DATA in facts else 'another number of epochs'}. "
+                "Give join another name, or start the script with `paramserver launch`"
+            )
+        process.start_again(self._number, facts)

@@ -1,0 +1,114 @@
+"""The layers of the user's modules, which the loop may change: their structure, and their plain attributes."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import nn
+
+from paramserver.torch.loop.state.state_file import dumps
+
+_OF_EVERY_LAYER = frozenset(vars(nn.Module()))
+
+
+def _own(layer: nn.Module) -> dict[str, Any]:
+    return {name: value for name, value in vars(layer).items() if name not in _OF_EVERY_LAYER}
+
+
+def _is_plain(value: object) -> bool:
+    if type(value) is tuple:
+        return all(map(_is_plain, value))
+    is_dense = type(value) is torch.Tensor and value.layout == torch.strided  # type: ignore[attr-defined, unused-ignore]
+    return is_dense or value is None or type(value) in (bool, int, str) or isinstance(value, float)
+
+
+def plain_attributes(layer: nn.Module) -> dict[str, Any]:
+    """Return the numbers, texts and tensors of a layer that are neither parameters nor buffers."""
+    return {name: value for name, value in _own(layer).items() if _is_plain(value)}
+
+
+def version_of(value: object) -> int:
+    """Return a number that grows when a tensor is changed in place, except through `.data`."""
+    return value._version if isinstance(value, torch.Tensor) and not value.is_inference() else 0
+
+
+class Layers:
+    """Describes how the layers differ from those at `join`, so that a process can skip the code that changed them."""
+
+    def __init__(self, modules: Mapping[str, nn.Module]) -> None:
+        self._modules = modules
+        self._first = self.all()
+        self._first_paths = {layer: path for path, layer in self._first.items()}
+        self._first_values = {
+            layer: {name: (value, version_of(value)) for name, value in plain_attributes(layer).items()}
+            for layer in self._first_paths
+        }
+
+    def all(self) -> dict[str, nn.Module]:
+        """Return each layer once, by its path, parents first."""
+        seen: set[nn.Module] = set()
+        return dict(each for name, module in self._modules.items() for each in module.named_modules(seen, name))
+
+    def state(self) -> dict[str, Any]:
+        """Return for each path where the layer comes from, its children, and the attributes that have changed."""
+        layers, state = self.all(), dict[str, Any]()
+        paths = {layer: path for path, layer in layers.items()}
+        for path, layer in layers.items():
+            children = {name: paths.get(child) for name, child in layer._modules.items()}
+            if layer in self._first_paths:
+                state[path] = self._first_paths[layer], children, self._changed(layer)
+            else:
+                state[path] = [type(layer).__module__, type(layer).__qualname__], children, _all_attributes(layer)
+        return state
+
+    def _changed(self, layer: nn.Module) -> dict[str, Any]:
+        first = self._first_values[layer]
+        return {
+            name: value
+            for name, value in plain_attributes(layer).items()
+            if name not in first or first[name][0] is not value or first[name][1] != version_of(value)
+        }
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Give the modules the structure of a state. New layers have no tensors yet.
+
+        Raises:
+            ValueError: if a layer cannot be created.
+        """
+        now, layers = self.all(), dict[str, Any]()
+        for path, (origin, _, attributes) in state.items():
+            if isinstance(origin, str):
+                layer = self._first[origin]
+                vars(layer).update({name: value for name, (value, _) in self._first_values[layer].items()})
+            elif (layer := now.get(path)) in self._first_paths or type(layer).__qualname__ != origin[1]:
+                layer = _create(path, origin, attributes is not None)
+            layers.setdefault(path, layer).__dict__.update(attributes or {})
+        for path, (_, children, _) in state.items():
+            wanted = {name: layers.get(child) for name, child in children.items()}
+            if [*wanted.items()] != [*layers[path]._modules.items()]:
+                layers[path].__dict__["_modules"] = wanted
+
+
+def _all_attributes(layer: nn.Module) -> dict[str, Any] | None:
+    """Return what is needed to create a layer again; None if that includes code."""
+    try:
+        dumps(attributes := _own(layer))
+    except TypeError:
+        return None
+    # A recurrent layer has a list of its own parameters.
+    has_code = layer._forward_hooks or layer._forward_pre_hooks or isinstance(layer, nn.RNNBase)
+    absent = {name: None for name, each in (*layer._parameters.items(), *layer._buffers.items()) if each is None}
+    return None if has_code else attributes | absent
+
+
+def _create(path: str, origin: list[str], has_attributes: bool) -> nn.Module:
+    """Return an empty layer. A state must not run code, so nothing is imported, and no constructor is called."""
+    kind = getattr(sys.modules.get(origin[0]), "__dict__", {}).get(origin[1])
+    if not (has_attributes and isinstance(kind, type) and issubclass(kind, nn.Module)):
+        raise ValueError(f"{path} ({origin[1]}) was added during the loop, and cannot be created from a saved state")
+    layer: nn.Module = object.__new__(kind)
+    nn.Module.__init__(layer)
+    return layer

@@ -1,0 +1,240 @@
+"""The arguments of `join`: their tensors, and the state that another process needs."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from paramserver.torch.loop.seeds import is_seeded
+from paramserver.torch.loop.state.digest import checksum, digest
+from paramserver.torch.loop.state.layers import Layers
+from paramserver.torch.loop.state.state_file import dumps
+from paramserver.torch.loop.state.variables import Variables, never_assigned, restore_in_place
+from paramserver.wire.errors import RequestError
+
+log = logging.getLogger(__name__)
+
+#: Starts the name of a parameter that an optimizer has, but none of the modules.
+LOOSE = "parameter "
+
+#: Frozen parameters with more elements than this, and than twice the trained ones, are a pretrained model.
+_PRETRAINED_ELEMENTS = 4_000_000
+
+
+class Tensors(NamedTuple):
+    """The tensors that the objects have at one moment, by their names."""
+
+    parameters: dict[str, nn.Parameter]
+    #: Each with its layer and its name there, because a layer may replace a buffer with another tensor.
+    buffers: dict[str, tuple[nn.Module, str]]
+
+
+class Objects:
+    """The arguments of `join`. Everything in them is state.
+
+    A parameter that is frozen at `join` is left out of the state for as long as it keeps its first values.
+
+    Raises:
+        RequestError: if an object has no state, or there is nothing to train.
+    """
+
+    def __init__(self, objects: Sequence[Any]) -> None:
+        #: By names for messages, such as "model", "AdamW" and "model 2".
+        self.all = _named([each for each in objects if each is not None])
+        self.modules = {name: each for name, each in self.all.items() if isinstance(each, nn.Module)}
+        self.others = {name: each for name, each in self.all.items() if name not in self.modules}
+        self.optimizers = {name: each for name, each in self.others.items() if hasattr(each, "param_groups")}
+        if not self.modules:
+            raise RequestError("join needs the model, a torch.nn.Module, as in join(model, optimizer)")
+        self.layers = Layers(self.modules)
+        parameters = self.tensors().parameters
+        _check_parameters(parameters)
+        #: The parameters whose gradients are added up. More may follow, and freezing one does not remove it.
+        self.exchanged = self.trainable()
+        self.trained = {name: p for name, p in parameters.items() if p in self.exchanged}
+        if not self.trained:
+            raise RequestError("no parameter of the model requires a gradient, so there is nothing to train")
+        self.device = next(iter(self.trained.values())).device
+        frozen = [p for p in parameters.values() if p not in self.exchanged]
+        most = max(_PRETRAINED_ELEMENTS, 2 * sum(p.numel() for p in self.exchanged))
+        # Without a seed, each process has its own random values, and needs those of the main process.
+        frozen = frozen if is_seeded() or sum(p.numel() for p in frozen) > most else []
+        self._checksums = {p: checksum(p) for p in frozen}
+        self.frozen_digest = digest([*self._checksums.values()])
+        self._check_others()
+
+    def _check_others(self) -> None:
+        """Find at the start what would otherwise stop the first process that joins."""
+        scheduled = [getattr(each, "optimizer", None) for each in self.others.values()]
+        for name, each in self.others.items():
+            try:
+                dumps(None if name in self.optimizers else each.state_dict())
+            except TypeError as error:
+                raise RequestError(
+                    f"the state_dict of the {name} holds a {error}. Only tensors, arrays, numbers, text, lists and "
+                    "dicts can be saved, because other objects could run code when they are loaded"
+                ) from None
+            # Every scheduler that counts steps leaves this key.
+            if name in self.optimizers and "initial_lr" in each.param_groups[0] and each not in scheduled:
+                log.warning(
+                    "the %s has a scheduler that was not passed to join. A process that joins late would start it from "
+                    "the beginning, and train with a wrong learning rate",
+                    name,
+                )
+
+    def _optimized(self) -> list[nn.Parameter]:
+        return [p for each in self.optimizers.values() for group in each.param_groups for p in group["params"]]
+
+    def trainable(self) -> set[nn.Parameter]:
+        """Return the optimizers' parameters that require a gradient, or else those of the first module."""
+        return {p for p in self._optimized() or next(iter(self.modules.values())).parameters() if p.requires_grad}
+
+    def tensors(self) -> Tensors:
+        """Return the current parameters and buffers, each once, in the order of their layers."""
+        names: dict[nn.Parameter, str] = {}
+        buffers = {}
+        for path, layer in self.layers.all().items():
+            for key, parameter in layer._parameters.items():
+                if parameter is not None:
+                    names.setdefault(parameter, f"{path}.{key}")
+            for key, buffer in layer._buffers.items():
+                if buffer is not None:
+                    buffers[f"{path}.{key}"] = layer, key
+        loose = dict.fromkeys(p for p in self._optimized() if p not in names)
+        names |= {p: f"{LOOSE}{number + 1} outside the modules" for number, p in enumerate(loose)}
+        return Tensors({name: p for p, name in names.items()}, buffers)
+
+    def state(self) -> dict[str, Any]:
+        """Return the state, without copying tensors."""
+        (parameters, buffers), layers = self.tensors(), self.layers.all()
+        names = {p: name for name, p in parameters.items()}
+        values = {name: p.detach() for name, p in parameters.items() if not self._is_unchanged(p)}
+        return {
+            "layers": self.layers.state(),
+            "values": values | {name: getattr(*place).detach() for name, place in buffers.items()},
+            "flags": {name: [p.requires_grad, p in self.exchanged] for name, p in parameters.items()},
+            "caches": [name for name, (layer, key) in buffers.items() if key in layer._non_persistent_buffers_set],
+            "gradients": {name: p.grad for name, p in parameters.items() if p.grad is not None},
+            "training": {path: layer.training for path, layer in layers.items()},
+            "extra": {path: layer.get_extra_state() for path, layer in layers.items() if _has_extra_state(layer)},
+            "groups": {
+                name: [[names[p] for p in group["params"]] for group in each.param_groups]
+                for name, each in self.optimizers.items()
+            },
+            "others": {name: each.state_dict() for name, each in self.others.items()},
+            "in place": {name: never_assigned(each) for name, each in self.all.items() if isinstance(each, Variables)},
+        }
+
+    def _is_unchanged(self, parameter: nn.Parameter) -> bool:
+        return parameter in self._checksums and self._checksums[parameter] == checksum(parameter)
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Take over a state, whose tensors the objects may keep.
+
+        Raises:
+            ValueError: if the state has a structure that these objects cannot be given.
+        """
+        self.layers.restore(state["layers"])
+        layers, before = self.layers.all(), self.tensors().parameters
+        if gone := [name for name in before if name not in state["flags"] and not name.startswith(LOOSE)]:
+            raise ValueError(f"{gone[0]} was removed or tied to another parameter during the loop")
+        parameters = {name: _restore_parameter(name, before.get(name), layers, state) for name in state["flags"]}
+        self.exchanged = {parameters[name] for name, (_, is_exchanged) in state["flags"].items() if is_exchanged}
+        for name, values in state["values"].items():
+            if name not in parameters:
+                path, _, key = name.rpartition(".")
+                if _fits(own := getattr(layers[path], key, None), values):
+                    _overwrite(own, values)
+                else:
+                    layers[path].register_buffer(key, values, name not in state["caches"])
+        for path, layer in layers.items():
+            layer.training = state["training"][path]
+            if path in state["extra"]:
+                layer.set_extra_state(state["extra"][path])
+        for name, groups in state["groups"].items():
+            own = self.optimizers[name].param_groups
+            own[:] = [
+                (own[number] if number < len(own) else {}) | {"params": [parameters[each] for each in group]}
+                for number, group in enumerate(groups)
+            ]
+        for name, each in self.others.items():
+            each.load_state_dict(state["others"][name])
+        for name, kept in state["in place"].items():
+            restore_in_place(self.others[name], kept)
+
+
+def comparable(state: dict[str, Any], has_modes: bool) -> dict[str, Any]:
+    """Return what must be equal in all processes, by the names that a message would use, causes before effects.
+
+    Plain attributes and buffers that are not persistent are left out, because they may be caches of one process.
+    """
+    found: dict[str, Any] = {}
+    for name, own in sorted(state["others"].items(), key=lambda each: each[0] in state["groups"]):
+        items = own.items() if isinstance(own, dict) else [("state", own)]
+        found |= {f"{name}.{key}": value for key, value in items}
+    moments = {key: found.pop(key) for name in state["groups"] if (key := f"{name}.state") in found}
+    found |= {f"the mode of {path} (train or eval)": flag for path, flag in state["training"].items() if has_modes}
+    found |= {f"{name}.requires_grad": flags[0] for name, flags in state["flags"].items()}
+    found |= {name: values for name, values in state["values"].items() if name not in state["caches"]}
+    found |= {f"{name}.grad": each for name, each in state["gradients"].items()} | state["extra"]
+    return found | moments
+
+
+def _named(objects: Sequence[Any]) -> dict[str, Any]:
+    named, counts = {}, Counter[str]()
+    # The state_dict of a wrapper such as SAM leaves out the optimizer inside it, which has to be restored first.
+    inner = [v for each in objects if hasattr(each, "param_groups") for v in vars(each).values()]
+    inner = [each for each in inner if isinstance(each, torch.optim.Optimizer)]
+    for each in {id(each): each for each in (*inner, *objects)}.values():
+        if not (hasattr(each, "state_dict") and hasattr(each, "load_state_dict")):
+            raise RequestError(
+                f"join got a {type(each).__name__}, which has no state_dict and load_state_dict. Pass modules, "
+                "optimizers, schedulers and the like as separate arguments, and plain values in Variables(name=value)"
+            )
+        counts[kind := "model" if isinstance(each, nn.Module) else type(each).__name__] += 1
+        named[kind if counts[kind] == 1 else f"{kind} {counts[kind]}"] = each
+    return named
+
+
+def _check_parameters(parameters: dict[str, nn.Parameter]) -> None:
+    for name, parameter in parameters.items():
+        if nn.parameter.is_lazy(parameter):
+            raise RequestError(f"{name} is not initialised: call the model once before join")
+        if parameter.is_complex():
+            raise RequestError(f"{name} is complex, which is not supported: store it with torch.view_as_real")
+
+
+def _has_extra_state(layer: nn.Module) -> bool:
+    is_own = type(layer).get_extra_state is not nn.Module.get_extra_state
+    return is_own and not isinstance(layer, torch.jit.ScriptModule)
+
+
+def _fits(own: Any, values: torch.Tensor) -> bool:
+    return own is not None and (own.shape, own.dtype) == (values.shape, values.dtype)
+
+
+def _overwrite(own: Any, values: torch.Tensor) -> None:
+    # A constant buffer may be an expanded view, to which nothing can be written.
+    if checksum(own) != checksum(values):
+        own.detach().copy_(values)
+
+
+def _restore_parameter(name: str, own: Any, layers: dict[str, nn.Module], state: dict[str, Any]) -> nn.Parameter:
+    values = state["values"].get(name)
+    if own is None:
+        if name.startswith(LOOSE) or values is None:
+            raise ValueError(f"{name} was added to an optimizer during the loop")
+        path, _, key = name.rpartition(".")
+        layers[path].register_parameter(key, own := nn.Parameter(values, requires_grad=False))
+    elif values is not None and _fits(own, values):
+        own.detach().copy_(values)
+    elif values is not None:
+        own.grad, own.data = None, values
+    gradient = state["gradients"].get(name)
+    own.grad = gradient if gradient is None or gradient.is_sparse else torch.empty_like(own).copy_(gradient)
+    return own.requires_grad_(state["flags"][name][0])

@@ -1,0 +1,43 @@
+"""A script with the mistake that its argument names, if any. No guard knows these, or none could be sure."""
+
+import os
+import sys
+import time
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from paramserver.torch import Variables, join
+
+MISTAKE = sys.argv[1]
+X = torch.arange(512.0).reshape(128, 4).sin()
+loader = DataLoader(TensorDataset(X, X.sum(1, keepdim=True)), batch_size=16, shuffle=True)
+# No seed: the check has to give all trials the same start.
+model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.1), nn.Linear(8, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+scheduler, best = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5), Variables(loss=9.0)
+run = join(model, optimizer, scheduler, best)
+for epoch in run.epochs(20):
+    if MISTAKE == "hook" and epoch == 1:
+        model[2].bias.register_hook(torch.zeros_like)
+    for step in run.steps(loader):
+        for x, y in step:
+            if MISTAKE == "rank":
+                torch.manual_seed(int(os.environ["LOCAL_RANK"]))
+            if MISTAKE == "carried":
+                if not step.index:
+                    last = x
+                x, last = x + last, x
+            errors = model(x) - y
+            step.backward(errors.norm() ** 2 / 50 if MISTAKE == "sum" else errors.square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        if MISTAKE == "counter":
+            os.environ["SEEN"] = os.environ.get("SEEN", "") + "."
+            optimizer.param_groups[0]["lr"] = 0.05 / len(os.environ["SEEN"])
+    if run.is_main or MISTAKE != "main":
+        scheduler.step()
+    best.loss = time.time() if MISTAKE == "clock" else step.loss
+    torch.save(model.state_dict(), "best.pt")
+raise AssertionError("the check ends the script before this line")

@@ -1,0 +1,53 @@
+"""`paramserver check` names the first object that a mistake changes. `test_projects.py` has scripts that it accepts."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.processes.cluster import subprocess_env
+
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+
+# Each test starts PyTorch six times.
+pytestmark = pytest.mark.timeout(400)
+
+MISTAKES = Path(__file__).with_name("mistakes.py")
+
+
+def check(folder: Path, *arguments: str | Path) -> tuple[int, str]:
+    command = [sys.executable, "-m", "paramserver.cli", "check", *arguments]
+    done = subprocess.run(command, cwd=folder, env=subprocess_env(), capture_output=True, timeout=380)
+    return done.returncode, (done.stdout + done.stderr).decode()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("mistake", "status", "words"),
+    [
+        ("hook", 1, r"the same bits\s+3\. .*\s+model.2.bias differs before step 16"),
+        ("counter", 1, r"the same bits\s+3\. .*\s+SGD.param_groups differs before step 16"),
+        ("main", 1, r"each part\s+StepLR.last_epoch differs before step 6"),
+        ("clock", 1, r"each part\s+Variables.loss differs before step 6"),
+        ("rank", 1, r"each part\s+model.0.weight differs"),
+        ("carried", 1, r"each part\s+model.0.weight differs"),
+        ("sum", 0, r"differs by 50.00%, and is 0.50 times as long"),
+        ("none", 0, r"the same first gradient"),
+    ],
+)
+def test_a_mistake_is_named_and_no_file_changes(tmp_path: Path, mistake: str, status: int, words: str) -> None:
+    (tmp_path / "best.pt").write_bytes(b"a week of training")
+    found, output = check(tmp_path, MISTAKES, mistake)
+    assert (found, bool(re.search(words, output))) == (status, True), output
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"a week of training"]
+
+
+@pytest.mark.parametrize(("text", "words"), [("1 / 0", "ZeroDivisionError"), ("pass", "has taken 0 steps")])
+def test_a_script_that_does_not_train_is_not_accepted(tmp_path: Path, text: str, words: str) -> None:
+    (tmp_path / "train.py").write_text(text, encoding="utf-8")
+    status, output = check(tmp_path, "train.py")
+    assert (status > 0, words in output) == (True, True), output
