@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
@@ -57,7 +58,7 @@ class Rounds:
         results: list[Values] = []
 
         def take(total: Array | None, attachments: list[bytes]) -> None:
-            places, digests, values = zip(*(loads(each, self._device) for each in attachments), strict=True)
+            places, digests, values = zip(*map(self._read, attachments), strict=True)
             if other := next((each for each in places if each != place), ""):
                 raise RequestError(
                     f"the processes have taken different paths: one is at {place}, and another at {other}. Do not put "
@@ -77,7 +78,7 @@ class Rounds:
                 while (assigned := self.peers.next_shard()) is not None:
                     shard, out = assigned
                     values = (yield from compute(shard, out)) if size in (0, out.size) else None
-                    self.peers.push(self._contribution(encoded([place, data, values]), values, size))
+                    self.peers.push(self._contribution(_write(place, data, values), values, size))
                 self.peers.take_sum(take)
         return results
 
@@ -94,11 +95,27 @@ class Rounds:
             return list(end.value)
         raise AssertionError("nothing is yielded")
 
+    def _read(self, attachment: bytes) -> tuple[str, str, Values | None]:
+        text, _, rest = attachment.partition(b"\n")
+        place, data, values = json.loads(text)
+        return place, data, values | loads(rest, self._device) if rest else values
+
     def _contribution(self, attachment: bytes, values: Values | None, size: int) -> Contribution:
         if values is None:
             return Contribution(attachment, self._loss, resize_to=size)
         self._loss = loss if math.isfinite(loss := values.get("loss", math.nan)) else self._loss
         return Contribution(attachment, self._loss, values.get("weight", 1), values.get("rows", 0), size > 0)
+
+
+def _write(place: str, data: str, values: Values | None) -> bytes:
+    """Return an attachment. Most have only numbers, for which JSON is several times faster than `encoded`."""
+    rest = {key: each for key, each in (values or {}).items() if not _is_trivial(each)}
+    text = json.dumps([place, data, values and values | dict.fromkeys(rest)])
+    return b"%s\n%s" % (text.encode(), encoded(rest) if rest else b"")
+
+
+def _is_trivial(value: object) -> bool:
+    return value is None or type(value) in (bool, int, float, str) or (type(value) in (list, dict) and not value)
 
 
 def encoded(value: object) -> bytes:

@@ -86,9 +86,10 @@ class GradientVector:
     def read(self, total: Array, results: list[dict[str, Any]]) -> None:
         """Divide the sum of all vectors, into new memory."""
         weight, rows = (sum(each[key] for each in results) for key in ("weight", "rows"))
+        dtype = getattr(torch, total.dtype.name)
         for number, place in enumerate(self._places):
             # PyTorch aligns its own memory, and the last bits of its reductions may depend on that.
-            mean = torch.empty(total[place].size, dtype=getattr(torch, total.dtype.name), device="cpu")
+            mean = torch.empty(place.stop - place.start, dtype=dtype, device="cpu")
             np.divide(total[place], (weight if number < len(self._exchanged) else rows) or 1, out=mean.numpy())
             if total[self._not_finite][number]:
                 mean.fill_(torch.nan)
