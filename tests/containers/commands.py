@@ -29,7 +29,7 @@ class Slow(LogisticRegression):
 
 
 def hashing_script() -> str:
-    """Return examples/own_loop.py, which also writes the hash of its last parameters to `out/hash.txt`."""
+    """Return examples/own_loop.py with four parts. It also writes the hash of its last parameters to `out/hash.txt`."""
     end = """
 if run.is_main:
     import hashlib, pathlib
@@ -37,7 +37,7 @@ if run.is_main:
     pathlib.Path("out").mkdir(exist_ok=True)
     pathlib.Path("out/hash.txt").write_text(digest)
 """
-    return (ROOT / "examples/own_loop.py").read_text(encoding="utf-8") + end
+    return (ROOT / "examples/own_loop.py").read_text(encoding="utf-8").replace("best)", "best, shards=4)") + end
 
 
 class Shell:

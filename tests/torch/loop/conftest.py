@@ -15,10 +15,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.cluster import Cluster, until
+from tests.processes.cluster import Cluster, subprocess_env, until
 
 #: Each process is a fork of one that has imported PyTorch, which would otherwise take seconds.
 _CONTEXT = multiprocessing.get_context("forkserver")
+
+
+def launch_env() -> dict[str, str]:
+    """Return the environment for a launched script that imports other files of the tests."""
+    own = subprocess_env()
+    return own | {"PYTHONPATH": os.pathsep.join(filter(None, [own.get("PYTHONPATH"), str(Path(__file__).parents[3])]))}
 
 
 def _run(script: str, folder: Path, log: Path, environment: dict[str, str]) -> None:
@@ -35,7 +41,7 @@ def _run(script: str, folder: Path, log: Path, environment: dict[str, str]) -> N
     # As from a notebook, so that the test starts and kills the processes, and no worker does.
     package, join = importlib.import_module("paramserver.torch"), importlib.import_module("paramserver.torch.loop.join")
     vars(package)["join"] = partial(
-        join.join, server=os.environ.pop("SERVER"), shards=int(environment.get("SHARDS", 4))
+        join.join, server=os.environ.pop("SERVER"), shards=int(environment.get("SHARDS", 4) or 0) or None
     )
     runpy.run_path(script, run_name="__main__")
     # `multiprocessing` would skip this.
@@ -97,3 +103,8 @@ def scripts(tmp_path: Path) -> Iterator[Scripts]:
     found = Scripts(tmp_path)
     yield found
     found.end()
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paramserver.wire.logs._logged", set())

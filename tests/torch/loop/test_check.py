@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.cluster import subprocess_env
+from tests.torch.loop.conftest import launch_env
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
@@ -21,7 +21,7 @@ MISTAKES = Path(__file__).with_name("mistakes.py")
 
 def check(folder: Path, *arguments: str | Path) -> tuple[int, str]:
     command = [sys.executable, "-m", "paramserver.cli", "check", *arguments]
-    done = subprocess.run(command, cwd=folder, env=subprocess_env(), capture_output=True, timeout=380)
+    done = subprocess.run(command, cwd=folder, env=launch_env(), capture_output=True, timeout=380)
     return done.returncode, (done.stdout + done.stderr).decode()
 
 

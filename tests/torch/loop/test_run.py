@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import logging
 import math
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from tqdm import tqdm
 
 from paramserver.wire.errors import RequestError, StateError
 
@@ -207,3 +209,81 @@ def test_mistakes_in_the_loop_are_named() -> None:
         optimizer.step()
     with pytest.raises(RequestError, match="must run to its end"):
         next(steps)
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize(
+    "zero",
+    [nn.Module.zero_grad, lambda model: model.zero_grad(False), lambda model: model.bias.grad.data.zero_()],
+    ids=["to None", "in place", "one tensor"],
+)
+def test_a_sum_and_a_penalty_accumulate_until_the_inner_loop_zeroes_them(zero: Any, shards: int) -> None:
+    plain = copy.deepcopy(model := nn.Linear(3, 1))
+    for step in join(model, shards=shards).steps(4):
+        for x in step.split(X + step.number):
+            if step.number == 2:
+                zero(model)
+            step.backward(model(x).square().sum(), reduction="sum")
+            step.backward(model.weight.abs().sum())
+        if step.number == 2:
+            zero(plain)
+        (loss := plain(X + step.number).square().sum() + plain.weight.abs().sum()).backward()
+        assert step.loss == pytest.approx(loss.item(), rel=1e-5)
+        gradients = [[p.grad for p in each.parameters()] for each in (model, plain)]
+        torch.testing.assert_close(*gradients, rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        lambda: DataLoader(Stream(), 6),
+        lambda: DataLoader(X.split(6), batch_size=None),
+        lambda: tqdm(DataLoader(X, 6), disable=True),
+        lambda: (each.numpy() for each in X.split(6)),
+    ],
+    ids=["stream", "finished batches", "progress bar", "generator"],
+)
+def test_every_row_of_any_iterable_is_in_one_part_each_time(data: Any) -> None:
+    run = join(nn.Linear(3, 1), shards=2)
+    for first in (0, 3):
+        parts = [(step.number, step.part, x) for step in run.steps(data()) for x in step]
+        assert [each[:2] for each in parts[:3]] == [(first, 0), (first, 1), (first + 1, 0)]
+        assert torch.equal(torch.cat([torch.as_tensor(x) for *_, x in parts]), X)
+
+
+def test_a_nested_batch_is_divided_along_any_dimension() -> None:
+    for step in join(nn.Linear(3, 1), shards=2).steps(1):
+        _, second = step.split({"x": (X.T, 7), "names": [*"abcdefghijklmnop"]}, dim=1)
+    assert (second["x"][0].tolist(), second["x"][1], second["names"]) == (X[8:].T.tolist(), 7, [*"ijklmnop"])
+
+
+def test_steps_have_a_length_and_break_ends_them_under_a_progress_bar() -> None:
+    run = join(nn.Linear(3, 1))
+    totals = [tqdm(run.steps(each), disable=True).total for each in (7, LOADER, DataLoader(Stream()))]
+    assert totals == [7, 1, None]
+    for step in (_bar := tqdm(run.steps(7), disable=True)):
+        if step.number == 2:
+            break
+    assert [step.number for _ in run.epochs(2) for step in run.steps(1)] == [3, 4]
+
+
+def test_an_epoch_is_not_listed_in_advance() -> None:
+    drawn = iter(range(10**6))
+    loader = DataLoader(X, 4, sampler=(row % 16 for row in drawn))
+    list(itertools.islice(join(nn.Linear(3, 1), shards=2).steps(loader), 3))
+    assert next(drawn) == 12
+
+
+def test_an_optimizer_with_a_closure_finds_the_least_squares() -> None:
+    model = nn.Linear(3, 1)
+    optimizer = torch.optim.LBFGS(model.parameters(), line_search_fn="strong_wolfe")
+
+    def closure(step: Any) -> float:
+        optimizer.zero_grad()
+        for x, y in step:
+            step.backward(nn.functional.mse_loss(model(x), y))
+        return step.loss
+
+    for step in join(model, optimizer, shards=2).steps(LOADER):
+        optimizer.step(lambda step=step: closure(step))
+    assert step.loss < 1e-6

@@ -1,0 +1,111 @@
+"""A line that would give another result with several parts is named, with its remedy. A correct line is not."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+
+from paramserver.wire.errors import RequestError
+
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+
+SCRIPT = """
+import numpy as np, torch, types
+from torch import nn
+from torch.nn.functional import mse_loss
+from paramserver.torch import Variables, join
+
+class Net(nn.Linear):
+    calls = 0
+    def count(self): self.calls += 1
+    def keep(self, x): self.last = x
+
+torch.manual_seed(0)
+model, other, totals = Net(3, 3), nn.Linear(3, 3), Variables(rows=0)
+model.spectral = nn.utils.spectral_norm(nn.Linear(3, 3))
+model.register_buffer("queue", torch.zeros(3))
+model.register_buffer("cache", torch.zeros(0), persistent=False)
+optimizer, forgotten = (torch.optim.Adam(each.parameters()) for each in (model, other))
+loader = torch.utils.data.DataLoader(torch.randn(48, 3), 8)
+run = join(model, optimizer, totals, shards={shards})
+
+def train():
+    hidden, correct, seen, meter, generator = 0, 0, [], types.SimpleNamespace(sum=0), np.random.default_rng(0)
+    for step in run.steps(loader):
+        for x in step:
+            loss = mse_loss(model(x), x)
+            {before}
+            step.backward(loss)
+            {inside}
+        {after}
+        optimizer.step()
+train()
+"""
+
+
+def run_script(place: str, line: str, shards: int) -> None:
+    lines = dict.fromkeys(("before", "inside", "after"), "pass") | {place: line}
+    exec(SCRIPT.format(shards=shards, **lines), {"__name__": "script"})
+
+
+@pytest.mark.parametrize(
+    ("place", "line", "words"),
+    [
+        ("inside", "hidden = x + hidden", "`hidden`.* step.state"),
+        ("inside", "totals.rows += len(x)", "changes Variables.rows.* run.add"),
+        ("inside", "model.queue += x[0]", "buffer model.queue in different ways"),
+        ("inside", "model.bias.data.mul_(0.9)", "changes model.bias.* before or after"),
+        ("before", "loss = loss + mse_loss(model(x), x, reduction='sum')", 'reduction="sum"'),
+        ("after", "forgotten.step()", r"optimizer \(Adam\) that was not passed"),
+        ("after", "for v in run.divide(loader): correct += len(v)", "`correct` sees only.* run.add"),
+        ("after", "for v in run.divide(loader): model.queue += 1", r"model.queue.* model.eval\(\)"),
+        ("after", "for v in run.divide(iter(loader)): pass", "can be read only once"),
+    ],
+)
+def test_a_wrong_line_stops_only_a_run_with_several_parts(place: str, line: str, words: str, caplog: Any) -> None:
+    run_script(place, line, shards=1)
+    assert not caplog.text
+    with pytest.raises(RequestError, match=words):
+        run_script(place, line, shards=2)
+
+
+@pytest.mark.parametrize(
+    ("place", "line", "words"),
+    [
+        ("inside", "correct += len(x)", "`correct`.* run.add"),
+        ("inside", "seen.append(loss.item())", "`seen`"),
+        ("inside", "meter.sum += loss.item()", "`meter.sum`"),
+        ("inside", "generator.random()", "`generator`.* global generators"),
+        ("inside", "model.count()", "`model.calls`"),
+        ("inside", "model.queue += len(x)", "buffer model.queue in the same way"),
+        ("inside", "nn.utils.clip_grad_norm_(model.parameters(), 0.01)", "Clip or scale them after"),
+        ("before", "loss = (model(x) - x).square().sum()", "a sum that is not divided"),
+        ("before", "loss = mse_loss(model(x), x, reduction='sum') / 8", "a sum that is not divided"),
+        ("before", "loss = (model(x) * (x > 0)).sum() / (x > 0).sum()", "weight="),
+        ("before", "loss = model(loader.dataset).mean()", "step.split"),
+        ("after", "seen.append(loss.item())", "`loss` is used after.* step.loss"),
+    ],
+)
+def test_a_doubtful_line_gets_a_warning(place: str, line: str, words: str, caplog: Any) -> None:
+    run_script(place, line, shards=2)
+    assert re.search(words, caplog.text)
+
+
+@pytest.mark.parametrize(
+    ("place", "line"),
+    [
+        ("before", "loss = loss + 0.1 * sum(p.abs().sum() for p in model.parameters())"),
+        ("before", "loss = mse_loss(model(x), x, reduction='sum') / len(x) / 2"),
+        ("before", "loss = loss + model.spectral(other(x)).mean()"),
+        ("before", "if not torch.is_tensor(hidden): hidden = torch.eye(3)"),
+        ("inside", "model.keep(x); model.cache = torch.zeros(step.number + step.part)"),
+        ("inside", "run.add(totals, rows=len(x))"),
+        ("after", "for x in loader: loss = model(x); correct += loss.sum().item()"),
+        ("after", "torch.optim.SGD(other.parameters()).step()"),
+    ],
+)
+def test_a_correct_line_gets_no_message(place: str, line: str, caplog: Any) -> None:
+    run_script(place, line, shards=2)
+    assert not caplog.text
