@@ -134,6 +134,7 @@ class ScriptController(Controller):
         fields = {"loop": loop.number, "identity": dict(loop.identity), "origin": dict(loop.origin)}
         round = loop.round if loop.HasField("round") else None
         self._keys[session.name] = session.key
+        self.blocks.values = {**loop.blocks, **self.blocks.values}
         super().feed(ev.Left(session.name, "it has joined again", died=False))
         self.loops.request(
             session.name, Request(self._run.model_copy(update=fields), loop.shards, round, loop.is_longer)
@@ -312,14 +313,14 @@ class ScriptController(Controller):
         if self.engine.ended or self._keys.get(process) != key:
             raise NotReady(f"process {process!r} takes no part in job {self.job_id}")
 
-    def loadable(self, process: str) -> SavedState:
+    def loadable(self, process: str, round: int) -> SavedState:
         """Return the state that a process was told to load.
 
         Raises:
             NotReady: if there is none.
         """
-        if process not in self._loadable:
-            raise NotReady(f"there is no state for process {process!r}")
+        if process not in self._loadable or self._loadable[process].round != round:
+            raise NotReady(f"there is no state of round {round} for process {process!r}")
         return self._loadable[process]
 
     def answer_offer(self, offer: pb.SaveStateRequest) -> pb.SaveStateResponse | None:

@@ -52,7 +52,7 @@ class ScriptService(rpc.ScriptServiceServicer):
             run.watch.note_waiting(caller.process, run.clock())
             if not request.is_done:
                 return pb.RunBlockResponse(value=run.blocks.enter(caller.process, caller.loop, request.block))
-            run.blocks.leave(caller.process, caller.loop, request.block, request.value)
+            run.blocks.leave(caller.process, request.block, request.value)
             return pb.RunBlockResponse(value=b"")
 
     async def SaveState(
@@ -84,7 +84,7 @@ class ScriptService(rpc.ScriptServiceServicer):
         """Stream the state that the process was told to load."""
         async with AbortOnError(context):
             run = self._run(request.caller, context)
-            state = run.loadable(request.caller.process)
+            state = run.loadable(request.caller.process, request.round)
             try:
                 chunks = await self._jobs.loop_states.read(state)
             except NotReady:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, field
 
 from paramserver.server.script.loops import Loops
@@ -12,8 +13,6 @@ class _Block:
     inside: set[str] = field(default_factory=set)
     #: The workers on which a process has finished the block.
     done: set[str] = field(default_factory=set)
-    #: What the first process has left for the others.
-    value: bytes = b""
 
 
 class Blocks:
@@ -25,18 +24,21 @@ class Blocks:
 
     def __init__(self, loops: Loops) -> None:
         self._loops, self._processes = loops, loops.processes
-        #: By the number of the next loop, and then by name.
-        self._blocks: dict[tuple[int, str], _Block] = {}
+        self._blocks = defaultdict[str, _Block](_Block)
+        #: What the first process in each block has left for the others.
+        self.values: dict[str, bytes] = {}
 
     def enter(self, process: str, loop: int, name: str) -> bytes | None:
-        """Return the value of a block if the process may run it now, and otherwise None. This may be repeated."""
+        """Return the value of a block that comes before a loop; None if the process has to wait and ask again."""
         running = [*self._processes.running()]
         if process not in running:
             return None
-        block = self._blocks.setdefault((loop, name), _Block())
+        block = self._blocks[name]
         block.inside.intersection_update(running)
         # Before the first loop, no process is the main one yet. After a loop, a new one has to take over.
-        first = self._processes.main or ("" if loop else running[0])
+        if loop and process != self._processes.main:
+            self._processes.passed.add(process)
+        first = self._processes.main or next((each for each in running if each not in self._processes.passed), "")
         if block.done or self._has_passed(first, loop):
             worker = self._processes.worker_of(process)
             is_allowed = worker in block.done or worker not in map(self._processes.worker_of, block.inside)
@@ -44,14 +46,14 @@ class Blocks:
             is_allowed = process == first and not block.inside
         if is_allowed:
             block.inside.add(process)
-        return block.value if process in block.inside else None
+        return self.values.get(name, b"") if process in block.inside else None
 
-    def leave(self, process: str, loop: int, name: str, value: bytes) -> None:
+    def leave(self, process: str, name: str, value: bytes) -> None:
         """Note that a process has finished a block."""
-        block = self._blocks.setdefault((loop, name), _Block())
-        block.inside.discard(process)
-        block.done.add(self._processes.worker_of(process))
-        block.value = block.value or value
+        if worker := self._processes.worker_of(process):
+            self._blocks[name].inside.discard(process)
+            self._blocks[name].done.add(worker)
+            self.values[name] = self.values.get(name) or value
 
     def _has_passed(self, process: str, loop: int) -> bool:
         """Return whether a process is beyond all blocks before a loop. It may have skipped some."""

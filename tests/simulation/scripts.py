@@ -185,7 +185,7 @@ class Process:
         if not world.has_blocks:
             return
         while not (
-            self.machine.is_connected and world.server and world.server.blocks.enter(self.name, loop, "") == b""
+            self.machine.is_connected and world.server and world.server.blocks.enter(self.name, loop, str(loop)) == b""
         ):
             yield
         assert not loop or self.is_main or loop in world.blocks, f"{self.name} runs a block before the main process"
@@ -193,7 +193,7 @@ class Process:
         world.blocks.add(loop)
         while not (self.machine.is_connected and world.server):
             yield
-        world.server.blocks.leave(self.name, loop, "", b"")
+        world.server.blocks.leave(self.name, str(loop), b"")
 
     def busy(self, place: str, longest_s: float) -> Code[None]:
         self.world.reach(place, self)
@@ -207,7 +207,7 @@ class Process:
         admission = yield from self.connect()
         self.round, self.shards = admission.round, admission.shards
         if admission.loads:
-            yield from self.load()
+            yield from self.load(admission)
         self.check_state()
         if admission.is_finished:
             return
@@ -224,7 +224,7 @@ class Process:
                 return
             except NotReady:
                 if (admission := (yield from self.connect())).is_finished:
-                    yield from self.load()
+                    yield from self.load(admission)
                     return
                 if admission.round != self.round:
                     raise FellBehind("the others are in another round") from None
@@ -303,15 +303,15 @@ class Process:
         assert not answer.differs, f"the state of {self.name} differs from the saved one"
         return answer
 
-    def load(self) -> Code[None]:
+    def load(self, admission: pb.Admission) -> Code[None]:
         yield from self.busy("load", 1)
         try:
-            saved = (yield from self.call(self.world.server)).loadable(self.name)
+            saved = (yield from self.call(self.world.server)).loadable(self.name, admission.round)
         except NotReady:
             raise FellBehind("the state cannot be loaded") from None
         self.state = int(saved.digest, 16)
         if not self.is_in_loop:
-            self.round = saved.round
+            self.round, self.shards = saved.round, saved.shards
         self.check_state()
 
     def call(self, server: ScriptController | None) -> Code[ScriptController]:

@@ -149,6 +149,7 @@ def check(
     if not check_script([*["-m"] * module, file, *(arguments or [])], shards, steps, partial(print, flush=True)):
         raise typer.Exit(1)
     print("The result does not depend on the processes or on a kill, as far as these steps show.")
+    print("Comparison 4 says how close it is to a plain loop.")
 
 
 def _default_run(file: str, arguments: list[str], name: str) -> Path:

@@ -290,7 +290,7 @@ class JobStarted(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ...) -> None: ...
 
 class Loop(_message.Message):
-    __slots__ = ("job_id", "number", "round", "identity", "size", "dtype", "shards", "codec", "save_every_s", "origin", "is_longer")
+    __slots__ = ("job_id", "number", "round", "identity", "size", "dtype", "shards", "codec", "save_every_s", "origin", "is_longer", "blocks")
     class IdentityEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -305,6 +305,13 @@ class Loop(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class BlocksEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -316,6 +323,7 @@ class Loop(_message.Message):
     SAVE_EVERY_S_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     IS_LONGER_FIELD_NUMBER: _ClassVar[int]
+    BLOCKS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     number: int
     round: int
@@ -327,7 +335,8 @@ class Loop(_message.Message):
     save_every_s: float
     origin: _containers.ScalarMap[str, str]
     is_longer: bool
-    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., size: _Optional[int] = ..., dtype: _Optional[str] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ..., origin: _Optional[_Mapping[str, str]] = ..., is_longer: bool = ...) -> None: ...
+    blocks: _containers.ScalarMap[str, bytes]
+    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., size: _Optional[int] = ..., dtype: _Optional[str] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ..., origin: _Optional[_Mapping[str, str]] = ..., is_longer: bool = ..., blocks: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Admission(_message.Message):
     __slots__ = ("round", "loads", "is_main", "is_finished", "is_earlier", "takes_over", "is_behind", "notice", "shards", "saves")
@@ -449,10 +458,12 @@ class SaveStateResponse(_message.Message):
     def __init__(self, send: bool = ..., differs: bool = ..., is_main: bool = ..., is_behind: bool = ...) -> None: ...
 
 class LoadStateRequest(_message.Message):
-    __slots__ = ("caller",)
+    __slots__ = ("caller", "round")
     CALLER_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     caller: Caller
-    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ...) -> None: ...
+    round: int
+    def __init__(self, caller: _Optional[_Union[Caller, _Mapping]] = ..., round: _Optional[int] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
     __slots__ = ("worker", "host", "job_id", "attempt", "processes", "refusal", "output", "planned")

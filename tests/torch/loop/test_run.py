@@ -257,6 +257,32 @@ def test_a_nested_batch_is_divided_along_any_dimension() -> None:
     assert (second["x"][0].tolist(), second["x"][1], second["names"]) == (X[8:].T.tolist(), 7, [*"ijklmnop"])
 
 
+def test_zipped_loaders_may_have_different_batch_sizes() -> None:
+    steps = join(nn.Linear(3, 1), shards=2).steps(zip(LOADER, DataLoader(range(4), 4), strict=True))
+    parts = [(x.tolist(), rows.tolist()) for step in steps for (x, _), rows in step]
+    assert parts == [(X[:8].tolist(), [0, 1]), (X[8:].tolist(), [2, 3])]
+
+
+def test_a_state_restores_later_layers_and_keeps_the_scripts_references() -> None:
+    (model, optimizer), (late, late_optimizer) = model_and_optimizer(), model_and_optimizer()
+    for each in (model, late):
+        each.adapter, each.scale = None, 1.0
+        each.register_buffer("mask", torch.ones(3))
+    first, second = (join(*each)._loop.state for each in ((model, optimizer), (late, late_optimizer)))
+    model.adapter, model.scale, model.mask = (
+        nn.Sequential(nn.Linear(3, 3, False), nn.BatchNorm1d(3)),
+        np.float32(2),
+        None,
+    )
+    optimizer.param_groups[0]["lr"], group = 0.5, late_optimizer.param_groups[0]
+    second.load(first.save())
+    assert (late.scale, late.mask, group["lr"], group is late_optimizer.param_groups[0]) == (2, None, 0.5, True)
+    assert torch.equal(late.adapter(X), model.adapter(X))
+    model.adapter = nn.LSTM(3, 3)
+    with pytest.raises(StateError, match=r"model.adapter \(LSTM\) was added .* before join"):
+        second.load(first.save())
+
+
 def test_steps_have_a_length_and_break_ends_them_under_a_progress_bar() -> None:
     run = join(nn.Linear(3, 1))
     totals = [tqdm(run.steps(each), disable=True).total for each in (7, LOADER, DataLoader(Stream()))]

@@ -6,8 +6,10 @@ import json
 import logging
 import os
 from collections.abc import Generator, Iterator
+from functools import partial
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -27,7 +29,7 @@ _EPOCHS = 3
 class CheckedLoop(Loop):
     """Does one `Trial`, and then ends the process, so that the code after the loop does not run."""
 
-    def epochs(self, count: int) -> Generator[int, None, None]:
+    def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
         """See `Loop`. All trials begin from the objects and the seed of the first."""
         self._trial = Trial(*json.loads(os.environ[CHECK_VARIABLE]))
         self._folder = Path(self._trial.folder)
@@ -38,7 +40,8 @@ class CheckedLoop(Loop):
             first.write_bytes(self.state.save())
         elif not self._resume.is_pending:
             self.state.restore(self.state.read(first.read_bytes()))
-        return super().epochs(count)
+        torch.save = partial(_save_inside, self._folder.parent.resolve(), torch.save)
+        return super().epochs(count, has_code)
 
     def _steps(self, source: Source, batch: Batch | None, is_counted: bool) -> Iterator[Step]:
         position, trial = self.state.position, self._trial
@@ -84,3 +87,9 @@ class CheckedLoop(Loop):
         (self._folder / f"{os.getpid()}.done").touch()
         self.close()
         exit_now(0)
+
+
+def _save_inside(root: Path, save: Any, obj: object, f: Any, *arguments: Any, **named: Any) -> None:
+    """Stand in for `torch.save`, so that a few steps do not replace a real model outside the copy of the project."""
+    if not isinstance(f, str | os.PathLike) or Path(f).resolve().is_relative_to(root):
+        save(obj, f, *arguments, **named)

@@ -14,7 +14,7 @@ from paramserver.torch.arithmetic import ask_for_determinism, sample
 from paramserver.torch.loop.checked_loop import CheckedLoop
 from paramserver.torch.loop.local_loop import LocalLoop
 from paramserver.torch.loop.loop import Loop
-from paramserver.torch.loop.main_first import last_loop
+from paramserver.torch.loop.main_first import broadcasts, last_loop
 from paramserver.torch.loop.outer_step import LocalSteps, OuterStep
 from paramserver.torch.loop.parts.vector import GradientVector
 from paramserver.torch.loop.replica import process
@@ -113,7 +113,7 @@ def _open_loop(
     peers: Peers = Alone(size, dtype, settings.shards or 1)
     number = len(replicas) if process.JOB_ID else None
     if server:
-        request = pb.Loop(number=number, size=size, dtype=dtype, shards=next(iter(_chosen), 0))
+        request = pb.Loop(number=number, size=size, dtype=dtype, shards=next(iter(_chosen), 0), blocks=broadcasts)
         request.MergeFrom(settings)
         request.origin.update(identity.origin_of(objects) | ({SHARDS: str(settings.shards)} if settings.shards else {}))
         request.identity.update(identity.of_objects(objects) | ({"the name": name} if name else identity.of_script()))

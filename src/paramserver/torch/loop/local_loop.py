@@ -81,10 +81,10 @@ class LocalLoop(Loop):
         self._check_between_rounds()
         return super().divide(data)
 
-    def broadcast(self, value: Any) -> Any:
+    def broadcast(self, value: Any, call: str = "run.broadcast") -> Any:
         """See `Loop`."""
         self._check_between_rounds()
-        return super().broadcast(value)
+        return super().broadcast(value, call)
 
     def _check_between_rounds(self) -> None:
         if self._begun:

@@ -11,11 +11,11 @@ import torch
 
 from paramserver.system.signals import Interruption
 from paramserver.torch.loop.data.batch import Batch
-from paramserver.torch.loop.data.loader import source_of
+from paramserver.torch.loop.data.loader import generators_of, source_of
 from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.guards.bytecode import is_left_on_purpose
 from paramserver.torch.loop.guards.optimizers import guard_optimizers
-from paramserver.torch.loop.guards.variables import Watch
+from paramserver.torch.loop.guards.variables import Watch, warn_of_aliases
 from paramserver.torch.loop.parts.inner_loop import InnerLoop
 from paramserver.torch.loop.parts.rounds import Rounds, restarting
 from paramserver.torch.loop.parts.step import Step
@@ -35,6 +35,11 @@ UNREPEATABLE = (
     "loading the same examples twice gave different results, although the generators of random, numpy.random and torch "
     "had the same seeds. The dataset probably has a generator of its own. Training continues, but the result depends "
     "on the number of processes, and cannot be repeated bit for bit"
+)
+
+UNSAVED = (
+    "%s: this loop changes %s, which a restarted process would not get back. Keep such values in Variables, or in an "
+    "object with a state_dict, and pass that to join. Pass iterators to run.steps, as in run.steps(zip(a, b))"
 )
 
 
@@ -61,8 +66,8 @@ class Loop:
         #: The script has heard, since the top of this step, that another process is the main one.
         self._has_skipped_main_code = False
         self._interruption: Interruption | None = None
-        #: The plain variables that the earlier epochs have changed.
-        self._unsaved: set[str] = set()
+        #: The plain variables that the earlier epochs have changed, and all that a warning has named.
+        self._unsaved, self._reported = set[str](), set[str]()
         with ExitStack() as stack, restarting():
             stack.callback(peers.leave)
             start = peers.enter()
@@ -74,13 +79,18 @@ class Loop:
     def _new_state(self, objects: Objects, position: Position, shards: int) -> LoopState:
         return LoopState(objects, position, shards)
 
+    @property
+    def has_rounds(self) -> bool:
+        """Whether the loop is open, and was not finished before this process came."""
+        return not (self.is_closed or self._resume.is_finished)
+
     def ask_is_main(self) -> bool:
         """See `Run.is_main`."""
         self._has_skipped_main_code |= not self.peers.is_main
         return self.peers.is_main and not self._resume.is_checking_data
 
-    def epochs(self, count: int) -> Generator[int, None, None]:
-        """Yield the numbers of the epochs that are left, and then end the loop."""
+    def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
+        """Yield the epochs that are left, and then end the loop. Without `has_code`, an epoch has only its steps."""
         state, self.has_begun, self.state.epochs = self.state, True, count
         try:
             yield from self._resume.check_finished_run(self.inner)
@@ -90,7 +100,7 @@ class Loop:
             if not self.is_alone:
                 self._interruption = self._stack.enter_context(closing(Interruption(lambda: self.peers.is_main)))
             while state.position.epoch < count and not (state.position.has_left or self._resume.is_finished):
-                yield from self._epoch()
+                yield from self._epoch(has_code)
             self._finish()
         except GeneratorExit:
             if is_left_on_purpose():
@@ -99,19 +109,28 @@ class Loop:
         finally:
             self.close()
 
-    def _epoch(self) -> Iterator[int]:
+    def _epoch(self, has_code: bool) -> Iterator[int]:
         state, watch = self.state, None if self.is_alone else Watch(self.state.objects)
         if not (self.is_alone or self._resume.is_pending):
-            state.note_top()
+            state.note_top(has_code)
         self.inner.reset("epoch", state.position.epoch)
         yield state.position.epoch
         self._check_open()
         if self._resume.is_pending:
             raise RequestError("the saved state is in a step of this epoch, but the epoch has ended without any step")
-        self._unsaved.update(watch.changed() if watch else ())
+        self._unsaved.update(self._find_unsaved(watch) if watch else ())
         position, state.parts, state.unsaved = state.position, {}, lambda: sorted(self._unsaved)
         position.epoch, position.index, position.calls = position.epoch + 1, 0, 0
         position.data, position.before_steps = None, []
+
+    def _find_unsaved(self, watch: Watch) -> list[str]:
+        """Return the plain variables that a loop has changed, and name them before a restart loses them."""
+        warn_of_aliases(self.state.objects)
+        names = watch.changed()
+        if new := [each for each in names if each not in self._reported]:
+            self._reported.update(new)
+            log.warning(UNSAVED, watch.line, ", ".join(f"`{each}`" for each in new))
+        return names
 
     def _check_open(self) -> None:
         self.inner.check_ended()
@@ -124,9 +143,10 @@ class Loop:
         if self._is_in_steps:
             raise RequestError("run.steps was called while another loop over it is open. To validate, use run.divide")
         state, position, self._is_in_steps = self.state, self.state.position, True
-        if not position.calls:
-            state.trim_top()
         seed = seed_of(position.seed, "order", position.epoch, position.calls)
+        for generator in generators_of(data):
+            # The code after the loop must find it in the same state if this process has skipped the loop.
+            self._stack.callback(generator.set_state, generator.get_state())
         try:
             with closing(source_of(data, state.shards, seed)) as source:
                 if (first := next(source, None)) is not None:
@@ -146,7 +166,9 @@ class Loop:
                 state.position.first_data = state.position.first_data if state.position.epoch else hashed(fingerprint)
             if not self.is_alone:
                 watch = Watch(state.objects)
-                state.unsaved = lambda: sorted({*self._unsaved, *(watch.changed() if state.position.index else ())})
+                state.unsaved = lambda: sorted(
+                    {*self._unsaved, *(self._find_unsaved(watch) if state.position.index else ())}
+                )
             if batch is not None:
                 return batch
         state.position.calls, state.position.index, state.parts = state.position.calls + 1, 0, {}
@@ -181,8 +203,8 @@ class Loop:
         """See `Run.divide`."""
         return self.inner.divide(data, self.has_begun and not (self.is_closed or self._resume.is_pending))
 
-    def broadcast(self, value: Any) -> Any:
-        """See `Run.broadcast`."""
+    def broadcast(self, value: Any, call: str = "run.broadcast") -> Any:
+        """See `Run.broadcast`. `call` names it in messages."""
         self.inner.check_ended()
         position = self.state.position
         if self._resume.is_pending:
@@ -193,7 +215,7 @@ class Loop:
                 raise FellBehind("this process has become the main one after it has skipped the code for that")
             return {"value": value} if self.peers.is_main else {}
 
-        place = f"run.broadcast before step {position.number} in epoch {position.epoch}"
+        place = f"{call} before step {position.number} in epoch {position.epoch}"
         # There may be no main process for a moment, or it may have no shard.
         while not (offers := [each["value"] for each in self._rounds.gather(place, offer) if each]):
             pass

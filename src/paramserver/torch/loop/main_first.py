@@ -17,11 +17,15 @@ from paramserver.torch.loop.replica.replica import find_server, replicas, script
 from paramserver.torch.loop.state.state_file import loads
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError, Unreachable
+from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
 
 _PAUSE_S, _ANSWER_S = 0.05, 30.0
 
 #: The last loop of this process, if a worker has started it. Earlier ones may free their memory.
 last_loop: list[Loop] = []
+
+#: The values of `broadcast_outside_loops`, by block. Later loops pass them to a server that was restarted.
+broadcasts: dict[str, bytes] = {}
 
 #: How often this process has reached each block before each loop.
 _reached = Counter[tuple[int, str]]()
@@ -44,12 +48,12 @@ def main_first() -> Iterator[None]:
     find_server(None)
     if not process.JOB_ID:
         yield
-    elif last_loop and not (loop := last_loop[0]).is_closed:
+    elif last_loop and (loop := last_loop[0]).has_rounds:
         if not (is_main := loop.ask_is_main()):
-            loop.broadcast(None)
+            loop.broadcast(None, "main_first")
         yield
         if is_main:
-            loop.broadcast(None)
+            loop.broadcast(None, "main_first")
     else:
         with _block(line_of(script_frame()), b""):
             yield
@@ -59,15 +63,18 @@ def broadcast_outside_loops(value: Any, loop: Loop) -> Any:
     """Return the value of the main process, after a loop.
 
     Raises:
-        RequestError: if the server does not have it.
+        RequestError: if it is too large, or the server does not have it.
     """
     if not process.JOB_ID:
         return value
-    with _block("broadcast", own := encoded(value) if loop.peers.is_main else b"") as shared:
+    own = encoded(value) if loop.peers.is_main else b""
+    if (size := sum(map(len, (own, *broadcasts.values())))) > MAX_ATTACHED_BYTES:
+        raise RequestError(f"the values of run.broadcast take {size:,} bytes, but {MAX_ATTACHED_BYTES:,} are allowed")
+    with _block("broadcast", own) as shared:
         if not (shared or own):
             raise RequestError(
                 "run.broadcast has no value, because the main process has not made this call, or the server was "
-                "restarted since. Only inside run.epochs does a value survive a restart of the server"
+                "restarted since. All processes must make the call"
             )
         return loads(shared or own, loop.state.objects.device)
 
@@ -77,8 +84,9 @@ def _block(name: str, value: bytes) -> Iterator[bytes]:
     """Wait for this process's turn, and yield the value of the first process; see `server.script.blocks`."""
     _reached[len(replicas), name] += 1
     caller = pb.Caller(job_id=process.JOB_ID, process=os.environ[process.NAME_VARIABLE], loop=len(replicas))
-    request = pb.RunBlockRequest(caller=caller, block=f"{name} {_reached[len(replicas), name]}")
-    shared = _ask(request)
+    request = pb.RunBlockRequest(caller=caller, block=f"{len(replicas)} {name} {_reached[len(replicas), name]}")
+    if (shared := _ask(request)) or value:
+        broadcasts[request.block] = shared or value
     try:
         yield shared
     finally:

@@ -62,7 +62,13 @@ class Resume:
     def repeat_broadcast(self, is_in_loop: bool, own: Any) -> Any:
         """Return what the next `broadcast` has returned to the others; `own` if an edited script has another."""
         values = self._target.before_steps if is_in_loop else self._target.before_loop
-        return values.pop(0) if values and not (is_in_loop and self.is_checking_data) else own
+        if not values or (is_in_loop and self.is_checking_data):
+            return own
+        if self._start.is_earlier and self._peers.is_main and not is_in_loop and hashed(own) != hashed(values[0]):
+            log.warning(
+                "run.broadcast before the loop returns the value from the first start of this run, not a new one"
+            )
+        return values.pop(0)
 
     def check_finished_run(self, inner: InnerLoop) -> Iterator[int]:
         """Yield the first epoch if `is_checking_data`. The data are known only there, and the script starts again."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from typing import Any, Generic, TypeVar
 
-from paramserver.torch.loop.data.loader import collates_parts, iterable_of
+from paramserver.torch.loop.data.loader import iterable_of
 from paramserver.torch.loop.guards.bytecode import is_counting, line_of, script_frame
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.main_first import broadcast_outside_loops
@@ -112,13 +112,10 @@ class Run:
                 f"{line_of(frame)}: enumerate, zip and islice would begin at 0 in a restarted process, so the state is "
                 "saved only at the first step of this loop. Use step.index instead",
             )
-        if self.shards > 1 and not (collates_parts(data) or isinstance(data, range)):
-            text = "each tensor of a batch is divided along dimension 0. For another, use step.split(batch, dim=…)"
-            warn_once(log, f"{line_of(frame)}: {text}")
         if self._loop.has_begun and not self._loop.is_closed:
             yield from self._loop.steps(data, is_counted)
             return
-        with closing((loop := self._next_loop()).epochs(1)) as epochs:
+        with closing((loop := self._next_loop()).epochs(1, has_code=False)) as epochs:
             for _ in epochs:
                 yield from loop.steps(data, is_counted)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import logging
 from collections.abc import Callable, MutableMapping
 from typing import Any, NamedTuple
 
@@ -12,12 +13,15 @@ import torch
 
 from paramserver.torch.loop.state.digest import digest
 from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
 
 _SCALAR = bool | int | float | str | bytes | np.generic | None
 
 _REMEDY = (
-    "Use a DataLoader, whose collate_fn gets one part at a time. Or loop over run.steps(count), and select the rows of "
-    "each part yourself, with step.part and run.shards"
+    "Zipped loaders need drop_last=True, and batch sizes that are multiples of the smallest. Otherwise pass a single "
+    "DataLoader, or loop over run.steps(count) and select the rows of each part with step.part and run.shards"
 )
 
 
@@ -54,27 +58,42 @@ def rows_of(sizes: list[int], part: int) -> slice:
     return slice(sum(sizes[:part]), sum(sizes[: part + 1]))
 
 
-def split(batch: Any, shards: int, dim: int = 0) -> Batch:
+def split(batch: Any, shards: int, dim: int | None) -> Batch:
     """Divide a finished batch along a dimension of its tensors. A number has no rows, so every part gets it.
+
+    Args:
+        dim: None if the user has not chosen one. It is then 0.
 
     Raises:
         RequestError: if there are several shards, and it is not clear what the rows are.
     """
-    lengths: set[int] = set()
+    entries, lengths, axis = list[Any](), list[int](), dim or 0
     try:
-        _map_rows(batch, lambda each: lengths.add(len(each) if isinstance(each, list | tuple) else each.shape[dim]))
-        if len(lengths) > 1:
-            raise TypeError(f"its entries have different numbers of rows, {sorted(lengths)}")
+        _map_rows(batch, entries.append)
+        lengths = sorted({_length(each, axis) for each in entries})
+        # As from zip(labelled, unlabelled). Each part then needs the same share of both.
+        is_zipped = isinstance(batch, tuple) and any(isinstance(each, list | MutableMapping) for each in batch)
+        if len(lengths) > 1 and not (is_zipped and lengths[0] and not any(each % lengths[0] for each in lengths)):
+            raise TypeError(f"its entries have different numbers of rows, {lengths}")
     except (TypeError, IndexError) as error:
         if shards > 1:
             raise RequestError(f"the batch cannot be divided into parts: {error}. {_REMEDY}") from None
-    rows = max(lengths, default=1)
+    rows, widths = min(lengths, default=1), {getattr(each, "shape", ())[1:2] for each in entries}
     sizes = part_sizes(rows, rows, shards) if lengths else [1] * shards
+    if shards > 1 and dim is None and len(widths) == 1 and all(widths):
+        warn_once(log, "batches are divided along dimension 0. If that is the time, use step.split(batch, dim=1)")
 
     def load(part: int) -> Any:
-        return batch if shards == 1 else _map_rows(batch, lambda each: _select(each, rows_of(sizes, part), dim))
+        def select(values: Any) -> Any:
+            return _select(values, rows_of([size * _length(values, axis) // (rows or 1) for size in sizes], part), axis)
+
+        return batch if shards == 1 else _map_rows(batch, select)
 
     return Batch(sizes, load, lambda: short_digest(batch))
+
+
+def _length(values: Any, dim: int) -> int:
+    return len(values) if isinstance(values, list | tuple) else int(values.shape[dim])
 
 
 def _select(values: Any, rows: slice, dim: int) -> Any:

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from paramserver.torch.loop.data.batch import Batch, part_sizes, rows_of, short_digest, split
 from paramserver.torch.loop.data.source import Expected, Source
 from paramserver.torch.loop.seeds import seed_all, seed_of
+from paramserver.torch.loop.state.variables import copied
 from paramserver.wire.errors import RequestError
 
 #: The index of a batch, a part, and its rows.
@@ -41,27 +42,35 @@ def source_of(data: Any, shards: int, seed: int) -> Source:
     Raises:
         RequestError: if it shows each process other data.
     """
-    if isinstance(data, DataLoader):
-        samplers = data.sampler, data.batch_sampler, getattr(data.batch_sampler, "sampler", None)
-        if any(isinstance(each, DistributedSampler) for each in samplers):
-            raise RequestError(
-                "the DataLoader has a DistributedSampler, but every process must see all the data: use shuffle=True "
-                "instead, and the batch size of all processes together"
-            )
-        for each in (data, *samplers):
-            if isinstance(generator := getattr(each, "generator", None), torch.Generator):
-                generator.manual_seed(seed)
-    if not collates_parts(data):
-        return Source(data, lambda _, item: split(item, shards), seed)
+    if any(isinstance(each, DistributedSampler) for each in _samplers(data)):
+        raise RequestError(
+            "the DataLoader has a DistributedSampler, but every process must see all the data: use shuffle=True "
+            "instead, and the batch size of all processes together"
+        )
+    for generator in generators_of(data):
+        generator.manual_seed(seed)
+    if not _collates_parts(data):
+        return Source(data, lambda _, item: split(item, shards, None), seed)
     if not isinstance(data.dataset, IterableDataset):
         return _Indexed(data, shards, seed)
     # Persistent workers would keep their random numbers from the epoch before, which a late process does not have.
     collate = partial(_collate_parts, data.collate_fn, data.batch_size, shards)
     vars(stream := copy.copy(data)).update(collate_fn=collate, persistent_workers=False)
-    return Source(stream, lambda _, item: Batch(item[0], item[1].__getitem__, partial(short_digest, item)), seed)
+    return Source(stream, lambda _, item: _collated(*item), seed)
 
 
-def collates_parts(data: Any) -> bool:
+def _samplers(data: Any) -> list[Any]:
+    if not isinstance(data, DataLoader):
+        return []
+    return [data, data.sampler, data.batch_sampler, getattr(data.batch_sampler, "sampler", None)]
+
+
+def generators_of(data: Any) -> set[torch.Generator]:
+    """Return the random generators of a `DataLoader`, which `source_of` seeds."""
+    return {each.generator for each in _samplers(data) if isinstance(getattr(each, "generator", None), torch.Generator)}
+
+
+def _collates_parts(data: Any) -> bool:
     """Return whether a batch can be divided before it is collated. A subclass may change its batches afterwards."""
     return getattr(type(data), "__iter__", None) is DataLoader.__iter__ and data.batch_sampler is not None
 
@@ -69,6 +78,11 @@ def collates_parts(data: Any) -> bool:
 def _collate_parts(collate: Any, full: int, shards: int, examples: list[Any]) -> tuple[list[int], list[Any]]:
     sizes = part_sizes(len(examples), full, shards)
     return sizes, [collate(examples[rows_of(sizes, part)]) for part in range(len(sizes))]
+
+
+def _collated(sizes: list[int], parts: list[Any]) -> Batch:
+    # A copy, because the loop may change its part in place, and the part may be computed again.
+    return Batch(sizes, lambda part: copied(parts[part]), partial(short_digest, parts))
 
 
 class _Indexed(Source):

@@ -17,6 +17,22 @@ log = logging.getLogger(__name__)
 #: How PyTorch's losses note `reduction="sum"`.
 _SUM = 2
 
+_OF_PENALTIES = {
+    "Abs",
+    "Add",
+    "Cat",
+    "Div",
+    "LinalgVectorNorm",
+    "Mm",
+    "Mul",
+    "Permute",
+    "Pow",
+    "Sigmoid",
+    "Slice",
+    "Sqrt",
+}
+_OF_PENALTIES |= {"Stack", "Sub", "Sum", "T", "Transpose", "View"}
+
 _REMEDY = (
     'For a sum over the rows, call step.backward(loss, reduction="sum"). For a mean over something else, such as '
     'tokens, pass its count as weight=. If it is a mean over the rows after all, pass reduction="mean"'
@@ -29,7 +45,7 @@ def is_plain_sum(loss: torch.Tensor) -> bool:
 
 
 def check_mean(loss: torch.Tensor, rows: int, batch_rows: int) -> None:
-    """Warn if a term of a part's loss is a sum that is not divided by the part's rows.
+    """Warn if a term of a part's loss is a sum, or a mean over something else than the part's rows.
 
     Raises:
         RequestError: if that is certain.
@@ -38,15 +54,25 @@ def check_mean(loss: torch.Tensor, rows: int, batch_rows: int) -> None:
         is_loss = getattr(node, "_saved_reduction", None) == _SUM
         if is_loss and not divisors:
             raise RequestError(f"the loss contains a sum, but the parts of a batch are averaged. {_REMEDY}")
-        size = math.prod(getattr(node, "_saved_self_sym_sizes", ()))
-        is_sum = is_loss or (node.name().startswith("SumBackward") and not size % rows and not _is_penalty(node))
-        is_mean = any(round(each, 3) % rows == 0 and (each != batch_rows or each == size) for each in divisors)
-        if is_sum and not is_mean:
+        name, size = node.name().partition("Backward")[0], _size(node)
+        if is_loss or name in ("Sum", "Dot", "LinalgVectorNorm", "Norm"):
+            is_mean = any(round(each, 3) % rows == 0 and (each != batch_rows or each == size) for each in divisors)
+        else:
+            # A mean over a selection of the rows. `backward_is_uneven` examines a cross entropy.
+            is_mean = name.startswith("NllLoss") or not size % rows
+        if not (is_mean or _is_penalty(node)):
             warn_once(
                 log,
-                "the loss contains a sum that is not divided by the rows of the part, so its gradient is probably not "
-                f"that of a plain loop. {_REMEDY}",
+                "a term of the loss does not look like a mean over the rows of the part, so its gradient is probably "
+                f"not that of a plain loop. {_REMEDY}",
             )
+
+
+def _size(node: Any) -> int:
+    """Return the number of elements that an operation reduces; 0 if it is unknown."""
+    if hasattr(node, "_saved_reduction") and hasattr(node, "_saved_self"):
+        return int(node._saved_self.numel())
+    return math.prod(node._saved_self_sym_sizes) if node.name().startswith(("SumBackward", "MeanBackward")) else 0
 
 
 def _inputs(node: Any) -> list[Any]:
@@ -63,7 +89,7 @@ def _terms(root: Any) -> Iterator[tuple[Any, tuple[float, ...]]]:
             continue
         seen.add(node)
         name, inputs = node.name().partition("Backward")[0], _inputs(node)
-        if name in ("Add", "Sub", "Rsub", "Neg", "ToCopy"):
+        if name in ("Add", "Sub", "Rsub", "Neg", "ToCopy", "Pow"):
             waiting += [(each, divisors) for each in inputs]
         elif name in ("Mul", "Div") and len(inputs) == 1:
             constant = abs(float(node._saved_self if node.next_functions[0][0] is None else node._saved_other))
@@ -74,7 +100,14 @@ def _terms(root: Any) -> Iterator[tuple[Any, tuple[float, ...]]]:
 
 
 def _is_penalty(node: Any) -> bool:
-    """Return whether a term is an elementwise function of one parameter, as in an L1 penalty."""
-    while len(inputs := {*_inputs(node)}) == 1 and node.name().startswith(("Sum", "Abs", "Pow", "Mul", "Sub")):
-        (node,) = inputs
-    return hasattr(node, "variable")
+    """Return whether a term is a simple function of parameters alone, as an L1 penalty is."""
+    waiting, seen = _inputs(node), set()
+    while waiting:
+        if (each := waiting.pop()) not in seen and not hasattr(each, "variable"):
+            name = each.name().partition("Backward")[0]
+            # A product with a matrix that needs no gradient is the first layer of a model.
+            if name not in _OF_PENALTIES or (name == "Mm" and len(_inputs(each)) < 2):
+                return False
+            seen.add(each)
+            waiting += _inputs(each)
+    return True

@@ -6,12 +6,13 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from itertools import chain
 from typing import Any
 
 import torch
 
-from paramserver.torch.loop.guards.bytecode import only_overwrites
+from paramserver.torch.loop.guards.bytecode import line_of, only_overwrites, script_frame
 from paramserver.torch.loop.guards.variables import Watch, changed, summary, variable_of
 from paramserver.torch.loop.parts.step import Part
 from paramserver.torch.loop.state.layers import plain_attributes, version_of
@@ -33,7 +34,7 @@ class PartGuard:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
         self._loops = self._equal_losses = 0
-        self._is_examining = False
+        self._is_examining = self._has_had_loss = False
         #: In how many parts each variable has changed. Once may be a lazy initialisation.
         self._changes = Counter[str]()
 
@@ -66,13 +67,33 @@ class PartGuard:
         Raises:
             RequestError: if it changes the objects of `join`, or passes a tensor to the next part.
         """
-        if not self._is_examining:
+        with self._comparing(part) if self._is_examining else nullcontext():
             yield
-            return
+        if len(part.sizes) > 1 and not part.losses and torch.is_grad_enabled():
+            gradients = [p.grad for p in part.parameters() if p.grad is not None]
+            if self._has_had_loss or not gradients:
+                warn_once(
+                    log,
+                    f"{line_of(script_frame())}: a part has skipped step.backward, but a plain loop would skip all of "
+                    "the batch or none. len(x) is that of a part, so use drop_last=True for a short batch. To skip a "
+                    "step, check step.loss after the inner loop, and zero the gradients. Put an inner loop without a "
+                    "loss under torch.no_grad()",
+                )
+        self._has_had_loss |= bool(part.losses)
+
+    @contextmanager
+    def _comparing(self, part: Part) -> Iterator[None]:
         gradients: list[object] = []
         part.after_backward = lambda: gradients.append([_bits(p.grad) for p in part.parameters()])
         watch, objects, attributes = Watch(self._objects), self._objects_summary(), self._attributes()
+        names = {*chain(*self._objects.tensors())}
         yield
+        for name in sorted({*chain(*self._objects.tensors())} - names)[:1]:
+            warn_once(
+                log,
+                f"{watch.line}: the inner loop creates {name}. That is fine for a cache. If its values depend on the "
+                "data or are random, call the model once before join",
+            )
         self._check_objects(watch, objects, "Change it before or after the inner loop")
         part.after_backward()
         if len(gradients) > 1 and gradients[-1] != gradients[-2]:

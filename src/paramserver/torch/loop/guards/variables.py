@@ -3,37 +3,49 @@
 from __future__ import annotations
 
 import io
+import logging
+import math
 import random
+import sys
 from collections import ChainMap, deque
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from itertools import chain, islice
-from types import CodeType, FunctionType, MethodType, ModuleType
+from pathlib import Path
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import DataLoader
 
+from paramserver.models.loading.import_path import is_installed
 from paramserver.torch.loop.guards.bytecode import line_of, loop_names, only_overwrites, script_frame
 from paramserver.torch.loop.state.digest import checksum, digest
-from paramserver.torch.loop.state.layers import plain_attributes, version_of
+from paramserver.torch.loop.state.layers import other_attributes, plain_attributes, version_of
 from paramserver.torch.loop.state.objects import Objects
+from paramserver.torch.loop.state.variables import Variables
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
+
+#: Of a tensor with more elements, only some are compared.
+_ELEMENTS = 1 << 16
 
 #: How deep, and how many entries of each value, a summary looks at.
 _DEPTH, _ENTRIES, _MOST = 4, 32, 300
 
 #: These only show or log something, or are compared in another way.
 _IGNORED = {"paramserver", "logging", "tqdm", "rich", "wandb", "mlflow", "tensorboard", "tensorboardX", "matplotlib"}
-_IGNORED |= {"threading", "amp", "autograd", "profiler"}
-_IGNORED_TYPES = ModuleType, type, io.IOBase, DataLoader, Dataset, Sampler
+_IGNORED |= {"threading", "amp", "autograd", "profiler", "_dynamo"}
 
 #: For each loop, the variables that had a value when it first began. Others cannot carry one into it.
 _bound: dict[tuple[CodeType, int], list[str]] = {}
 
 
 class Watch:
-    """Summarises the variables of the script's loop that is waiting for its next item, except the objects of `join`."""
+    """Summarises the variables of the script's loop that is waiting for its next item, except those that are saved."""
 
     def __init__(self, objects: Objects) -> None:
         self._objects, self._frame = objects, script_frame()
@@ -53,7 +65,18 @@ class Watch:
         saved = [*objects.all.values(), *objects.layers.all().values(), *parameters.values()]
         saved += [getattr(*each) for each in buffers.values()]
         saved += [value for each in objects.others.values() for value in getattr(each, "__dict__", {}).values()]
-        return summary({name: values.get(name) for name in self._watched}, {*map(id, saved)})
+        saved += [group for each in objects.optimizers.values() for group in each.param_groups]
+        watched, seen = {name: values.get(name) for name in self._watched}, set()
+        for owner, each in objects.optimizers.items():
+            if type(each).state_dict is torch.optim.Optimizer.state_dict:
+                watched |= {f"{owner}.{k}": v for k, v in vars(each).items() if type(v) in (int, float) and k[0] != "_"}
+        for path, layer in objects.layers.all().items():
+            for name, value in other_attributes(layer).items():
+                # Many layers may share one configuration.
+                if isinstance(value, int | None) or not (id(value) in seen or only_overwrites(layer.__class__, name)):
+                    watched[f"{path}.{name}"] = value
+                    seen.add(id(value))
+        return summary(watched, {*map(id, saved)})
 
     def changed(self) -> list[str]:
         """Return the variables that have changed since the watch began, such as `total` or `meter.sum`."""
@@ -87,7 +110,7 @@ def variable_of(path: str) -> str:
 def _samples(path: str, value: Any, depth: int, skipped: Collection[int]) -> Iterator[tuple[str, object]]:
     if isinstance(value, int | float | str | np.generic | None):
         yield path, value if isinstance(value, str) else repr(value)
-    elif id(value) in skipped or isinstance(value, _IGNORED_TYPES) or _IGNORED & {*type(value).__module__.split(".")}:
+    elif id(value) in skipped or isinstance(value, io.IOBase) or _IGNORED & {*type(value).__module__.split(".")}:
         yield path, "ignored"
     else:
         yield path, _sample(value)
@@ -97,13 +120,16 @@ def _samples(path: str, value: Any, depth: int, skipped: Collection[int]) -> Ite
 
 def _sample(value: Any) -> object:
     if isinstance(value, torch.Tensor | np.ndarray):
-        corner = value[tuple(slice(None, None, size // 4 or 1) for size in value.shape)]
+        is_large = math.prod(value.shape) > _ELEMENTS
+        corner = value[tuple(slice(None, None, size // 8 or 1) for size in value.shape)] if is_large else value
         return value.shape, version_of(value), checksum(corner) if torch.is_tensor(value) else digest(corner)
     if isinstance(value, np.random.Generator):
         return repr(value.bit_generator.state)
     if isinstance(value, torch.Generator | np.random.RandomState | random.Random):
         is_global = value in (torch.default_generator, np.random.mtrand._rand, vars(random)["_inst"])
         return is_global or digest(value.getstate() if isinstance(value, random.Random) else value.get_state())
+    if isinstance(value, FunctionType | BuiltinFunctionType):
+        return value.__qualname__
     if isinstance(value, Iterator):
         # Its position cannot be seen, but a loop that uses it advances it.
         return object()
@@ -117,14 +143,40 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield from ((f"{path}[{number}]", each) for number, each in enumerate(value))
     elif isinstance(value, MethodType):
         yield path, value.__self__
-    elif isinstance(value, FunctionType) and "-packages" not in (code := value.__code__).co_filename:
+    elif isinstance(value, FunctionType) and _is_of_project(value.__module__):
+        code = value.__code__
         yield from ((name, value.__globals__[name]) for name in code.co_names if name in value.__globals__)
         yield from zip(code.co_freevars, (cell.cell_contents for cell in value.__closure__ or ()), strict=True)
     elif isinstance(value, torch.nn.Module):
         tensors = chain(plain_attributes(value).items(), value.named_parameters(), value.named_buffers())
         yield from ((f"{path}.{name}", each) for name, each in tensors)
-    else:
+    elif isinstance(value, ModuleType | type):
+        if _is_of_project(value.__name__ if isinstance(value, ModuleType) else value.__module__):
+            public = {name: each for name, each in vars(value).items() if not name.startswith("_")}
+            yield from ((f"{path}.{name}", each) for name, each in public.items() if not callable(each))
+    elif not isinstance(value, DataLoader):
         kind: type = type(value)
-        for name, each in getattr(value, "__dict__", {}).items():
+        slots = {name: getattr(value, name, None) for name in getattr(kind, "__slots__", ())}
+        for name, each in {**slots, **getattr(value, "__dict__", {})}.items():
             if not only_overwrites(kind, name):
                 yield f"{path}.{name}", each
+
+
+@cache
+def _is_of_project(module: str) -> bool:
+    file = getattr(sys.modules.get(module), "__file__", None)
+    return module == "__main__" or (
+        file is not None and not (is_installed(Path(file)) or module.startswith("paramserver"))
+    )
+
+
+def warn_of_aliases(objects: Objects) -> None:
+    """Warn if `Variables` hold the model's own tensors. After a restart they would be copies."""
+    own = {each.data_ptr() for each in objects.tensors().parameters.values() if each.numel()}
+    for variables in (each for each in objects.others.values() if isinstance(each, Variables)):
+        for name, value in vars(variables).items():
+            tensors = filter(torch.is_tensor, value.values() if isinstance(value, dict) else ())
+            if any(each.layout == torch.strided and each.data_ptr() in own for each in tensors):
+                warn_once(
+                    log, f"Variables.{name} changes with the model: keep copy.deepcopy(model.state_dict()) instead"
+                )

@@ -146,7 +146,7 @@ class Step:
             raise RequestError(
                 f"{UNEVEN}, so the parts of a batch cannot be weighted by their rows. Pass what the mean divides "
                 "by, as in step.backward(loss, weight=(labels != -100).sum()) or weight=class_weights[labels].sum(). "
-                "If it is a mean over the rows after all, pass weight=step.rows"
+                'For a sum, pass reduction="sum". If it is a mean over the rows after all, pass weight=step.rows'
             )
         part.weight = weight
         part.losses.append(loss.item())

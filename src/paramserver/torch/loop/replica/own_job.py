@@ -40,9 +40,11 @@ class OwnJob:
         self._report = pb.ReportRequest(worker=name, host=socket.gethostname(), planned=1)
         self._report.processes.add(name=name)
         self._status: int | None = None
-        self._is_closed = threading.Event()
+        self._is_closed, self._is_known = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="paramserver-reports", daemon=True)
         self._thread.start()
+        # The server admits only a process that was reported. The job may also be waiting for its turn.
+        self._is_known.wait(_ANSWER_S)
 
     def _run(self) -> None:
         with open_channel(self._client.address) as channel:
@@ -64,6 +66,8 @@ class OwnJob:
         if own.name in answer.restart:
             raise FellBehind(answer.restart[own.name])
         if answer.job_id == self.job_id:
+            if self._report.job_id:
+                self._is_known.set()
             self._report.job_id, self._report.attempt = self.job_id, answer.attempt
         elif answer.HasField("ended") and answer.ended.status != pb.JOB_STATE_DONE:
             raise JobFailed(f"the job was {to_word(pb.JobState, answer.ended.status)}: {answer.ended.reason}")

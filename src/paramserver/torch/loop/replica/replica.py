@@ -116,7 +116,7 @@ class Replica:
             log.warning("%s", admission.notice)
         self._loop.shards, self._is_save_due = admission.shards, admission.saves
         self.is_finished, self._session.round = admission.is_finished, admission.round
-        state = self._download() if admission.loads else None
+        state = self._download(admission.round) if admission.loads else None
         return Start(admission.shards, state, admission.is_finished, admission.is_earlier, admission.takes_over)
 
     def _connect(self) -> pb.Admission:
@@ -205,7 +205,7 @@ class Replica:
                 self._session.round = round
                 if (admission := self._connect()).is_finished:
                     self.is_finished = True
-                    state.load(self._download())
+                    state.load(self._download(admission.round))
                 elif admission.round != round:
                     raise FellBehind(f"the others are in round {admission.round}") from None
 
@@ -233,15 +233,16 @@ class Replica:
             next(replies, None)
         if answer.is_behind:
             raise FellBehind("the others have continued without this process")
-        if answer.differs and (name := state.load(self._download())) not in self._drifted:
+        if answer.differs and (name := state.load(self._download(offer.round))) not in self._drifted:
             self._drifted.add(name)
             log.warning(DRIFTED, name)
         return answer
 
-    def _download(self) -> bytes:
+    def _download(self, round: int) -> bytes:
+        request = pb.LoadStateRequest(caller=self._caller, round=round)
         try:
             with script_service(self._server) as stub:
-                return b"".join(reply.payload for reply in stub.LoadState(pb.LoadStateRequest(caller=self._caller)))
+                return b"".join(reply.payload for reply in stub.LoadState(request))
         except (Unreachable, NotReady) as error:
             raise FellBehind(f"the saved state could not be loaded: {error}") from None
 

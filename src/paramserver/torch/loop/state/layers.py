@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -22,12 +23,22 @@ def _is_plain(value: object) -> bool:
     if type(value) is tuple:
         return all(map(_is_plain, value))
     is_dense = type(value) is torch.Tensor and value.layout == torch.strided  # type: ignore[attr-defined, unused-ignore]
-    return is_dense or value is None or type(value) in (bool, int, str) or isinstance(value, float)
+    return (
+        is_dense or value is None or type(value) in (bool, int, str) or isinstance(value, float | np.number | np.bool_)
+    )
 
 
 def plain_attributes(layer: nn.Module) -> dict[str, Any]:
     """Return the numbers, texts and tensors of a layer that are neither parameters nor buffers."""
     return {name: value for name, value in _own(layer).items() if _is_plain(value)}
+
+
+def other_attributes(layer: nn.Module) -> dict[str, Any]:
+    """Return what a state leaves out of a layer: objects such as lists and functions, and the number of its hooks."""
+    hooks = [layer._forward_hooks, layer._forward_pre_hooks, layer._backward_hooks]
+    hooks += [each._backward_hooks or () for each in layer._parameters.values() if each is not None]
+    others = {name: None if _is_plain(value) else value for name, value in _own(layer).items()}
+    return others | {"hooks": sum(map(len, hooks))}
 
 
 def version_of(value: object) -> int:
@@ -82,7 +93,8 @@ class Layers:
         for path, (origin, _, attributes) in state.items():
             if isinstance(origin, str):
                 layer = self._first[origin]
-                vars(layer).update({name: value for name, (value, _) in self._first_values[layer].items()})
+                first = self._first_values[layer]
+                vars(layer).update({name: first[name][0] for name in plain_attributes(layer).keys() & first})
             elif (layer := now.get(path)) in self._first_paths or type(layer).__qualname__ != origin[1]:
                 layer = _create(path, origin, attributes is not None)
             layers.setdefault(path, layer).__dict__.update(attributes or {})
@@ -90,6 +102,9 @@ class Layers:
             wanted = {name: layers.get(child) for name, child in children.items()}
             if [*wanted.items()] != [*layers[path]._modules.items()]:
                 layers[path].__dict__["_modules"] = wanted
+                # A placeholder such as `self.adapter = None` would hide the layer.
+                for name in wanted:
+                    layers[path].__dict__.pop(name, None)
 
 
 def _all_attributes(layer: nn.Module) -> dict[str, Any] | None:

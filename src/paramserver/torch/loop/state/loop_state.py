@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,12 +14,6 @@ from paramserver.torch.loop.state.state_file import dumps, loads
 from paramserver.torch.loop.state.variables import copied
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.identity import SHARDS
-
-#: The copy of a model from the top of the epoch is always kept up to this size.
-_SMALL_BYTES = 1 << 24
-
-#: Code that uses a model takes at least this share of the time of copying it.
-_SHARE_OF_COPY = 0.1
 
 
 @dataclass(slots=True)
@@ -62,27 +55,20 @@ class LoopState:
         self.unsaved: Callable[[], list[str]] = list
         #: The objects at the top of the epoch, without the optimizers' moments, and perhaps without their tensors.
         self._top: dict[str, Any] = {}
-        self._unused_until = 0.0
 
     def seed(self, *place: object) -> None:
         """Seed the global generators for a place in the run."""
         seed_all(seed_of(self.position.seed, *place))
 
-    def note_top(self) -> None:
-        """Copy the objects at the top of an epoch."""
+    def note_top(self, has_code: bool) -> None:
+        """Copy the objects at the top of an epoch. Their tensors are needed only if the script has code there."""
         self._top, state = {}, self.objects.state()
         for name in self.objects.optimizers:
             if "state" in (own := state["others"][name]):
                 state["others"][name] = own | {"state": {}}
-        top, began = copied(state | {"values": {}, "gradients": {}}), time.perf_counter()
-        self._top = top | {"values": copied(state["values"])}
-        self._unused_until = (now := time.perf_counter()) + _SHARE_OF_COPY * (now - began)
-
-    def trim_top(self) -> None:
-        """Free the copy of a large model if the code at the top of the epoch was too quick to have used it."""
-        is_unused, values = time.perf_counter() < self._unused_until, self._top.get("values", {})
-        if is_unused and sum(each.numel() * each.element_size() for each in values.values()) > _SMALL_BYTES:
-            self._top["values"] = {name: each if each.dim() < 2 else None for name, each in values.items()}
+        # In the computer's memory, because that of a GPU is scarce.
+        values = {name: each.to("cpu", copy=True) if has_code else None for name, each in state["values"].items()}
+        self._top = copied(state | {"values": {}, "gradients": {}}) | {"values": values}
 
     def forget_top(self) -> None:
         """Free the copy at the end of the loop."""
@@ -92,8 +78,12 @@ class LoopState:
         """Return to the top of the epoch of a saved state."""
         self._top, later = saved["top"], saved["objects"]["values"]
         top = copied(self._top)
-        values = {name: later.get(name) if each is None else each for name, each in top["values"].items()}
-        self._restore_objects(top | {"values": {name: each for name, each in values.items() if each is not None}})
+        for name, each in self._top["values"].items():
+            if name in later:
+                top["values"][name] = later[name] if each is None else top["values"][name].to(later[name].device)
+            elif each is None:
+                del top["values"][name]
+        self._restore_objects(top)
 
     def values(self) -> dict[str, Any]:
         """Return everything that is saved."""

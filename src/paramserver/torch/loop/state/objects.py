@@ -140,7 +140,9 @@ class Objects:
             ValueError: if the state has a structure that these objects cannot be given.
         """
         self.layers.restore(state["layers"])
-        layers, before = self.layers.all(), self.tensors().parameters
+        layers, (before, buffers) = self.layers.all(), self.tensors()
+        for name in buffers.keys() - state["values"].keys():
+            setattr(*buffers[name], None)
         if gone := [name for name in before if name not in state["flags"] and not name.startswith(LOOSE)]:
             raise ValueError(f"{gone[0]} was removed or tied to another parameter during the loop")
         parameters = {name: _restore_parameter(name, before.get(name), layers, state) for name in state["flags"]}
@@ -148,6 +150,7 @@ class Objects:
         for name, values in state["values"].items():
             if name not in parameters:
                 path, _, key = name.rpartition(".")
+                layers[path].__dict__.pop(key, None)
                 if _fits(own := getattr(layers[path], key, None), values):
                     _overwrite(own, values)
                 else:
@@ -156,14 +159,12 @@ class Objects:
             layer.training = state["training"][path]
             if path in state["extra"]:
                 layer.set_extra_state(state["extra"][path])
-        for name, groups in state["groups"].items():
-            own = self.optimizers[name].param_groups
-            own[:] = [
-                (own[number] if number < len(own) else {}) | {"params": [parameters[each] for each in group]}
-                for number, group in enumerate(groups)
-            ]
         for name, each in self.others.items():
-            each.load_state_dict(state["others"][name])
+            if name in self.optimizers:
+                groups = [[parameters[key] for key in group] for group in state["groups"][name]]
+                _restore_optimizer(each, groups, state["others"][name])
+            else:
+                each.load_state_dict(state["others"][name])
         for name, kept in state["in place"].items():
             restore_in_place(self.others[name], kept)
 
@@ -187,7 +188,7 @@ def comparable(state: dict[str, Any], has_modes: bool) -> dict[str, Any]:
 
 def _named(objects: Sequence[Any]) -> dict[str, Any]:
     named, counts = {}, Counter[str]()
-    # The state_dict of a wrapper such as SAM leaves out the optimizer inside it, which has to be restored first.
+    # The state_dict of a wrapper such as SAM leaves out the optimizer inside it.
     inner = [v for each in objects if hasattr(each, "param_groups") for v in vars(each).values()]
     inner = [each for each in inner if isinstance(each, torch.optim.Optimizer)]
     for each in {id(each): each for each in (*inner, *objects)}.values():
@@ -224,12 +225,26 @@ def _overwrite(own: Any, values: torch.Tensor) -> None:
         own.detach().copy_(values)
 
 
+def _restore_optimizer(optimizer: Any, parameters: list[list[nn.Parameter]], state: dict[str, Any]) -> None:
+    groups = optimizer.param_groups
+    groups[:] = [groups[number] if number < len(groups) else {} for number in range(len(parameters))]
+    for group, own in zip(groups, parameters, strict=True):
+        group["params"] = own
+    optimizer.load_state_dict(state)
+    # Loading replaces the groups, but the script or a wrapper may refer to them.
+    for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+        group.update(loaded)
+    if "param_groups" in vars(optimizer):
+        optimizer.param_groups = groups
+
+
 def _restore_parameter(name: str, own: Any, layers: dict[str, nn.Module], state: dict[str, Any]) -> nn.Parameter:
     values = state["values"].get(name)
     if own is None:
         if name.startswith(LOOSE) or values is None:
             raise ValueError(f"{name} was added to an optimizer during the loop")
         path, _, key = name.rpartition(".")
+        layers[path].__dict__.pop(key, None)
         layers[path].register_parameter(key, own := nn.Parameter(values, requires_grad=False))
     elif values is not None and _fits(own, values):
         own.detach().copy_(values)
