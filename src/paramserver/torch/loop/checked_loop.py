@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.launch.local.processes import wait_until
 from paramserver.system.processes import kill
 from paramserver.system.signals import exit_now
 from paramserver.torch.loop.data.batch import Batch
@@ -25,15 +26,23 @@ from paramserver.training.runs.script_check import CHECK_VARIABLE, GRADIENT, WAR
 #: Many mistakes show only in a later epoch, so the steps are spread over this many.
 _EPOCHS = 3
 
+_LOADING_S = 300.0
+
 
 class CheckedLoop(Loop):
     """Does one `Trial`, and then ends the process, so that the code after the loop does not run."""
 
-    def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
-        """See `Loop`. All trials begin from the objects and the seed of the first."""
+    def __init__(self, *arguments: Any) -> None:
         self._trial = Trial(*json.loads(os.environ[CHECK_VARIABLE]))
         self._folder = Path(self._trial.folder)
-        for name in ("guards", "resume"):
+        # Otherwise the first process could take all steps while another one loads its data.
+        (self._folder / f"{os.getpid()}.ready").touch()
+        wait_until(lambda: len([*self._folder.glob("*.ready")]) >= self._trial.processes, timeout_s=_LOADING_S)
+        super().__init__(*arguments)
+
+    def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
+        """See `Loop`. All trials begin from the objects and the seed of the first."""
+        for name in ("guards", "loop"):
             handler = logging.FileHandler(self._folder / WARNINGS, encoding="utf-8")
             logging.getLogger(f"{__package__}.{name}").addHandler(handler)
         if not (first := self._folder.with_name("first.safetensors")).exists():

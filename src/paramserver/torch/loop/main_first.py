@@ -35,8 +35,8 @@ _reached = Counter[tuple[int, str]]()
 def main_first() -> Iterator[None]:
     """Let the main process run a block first, while the others wait. Then they run it too.
 
-    Use it before `join` for a download, and after the loop to save a file that all processes load. There, one process
-    of each further machine also goes before the others on that machine. If a process dies in the block, another takes
+    Use it before `join` for a download, and after the loop to save a file that all processes load. In both cases, one
+    process on every other machine also runs it before the others there. If a process dies in the block, another takes
     its place, and finds whatever files it has left.
 
     Example:

@@ -26,7 +26,7 @@ FINISHED = (
 )
 
 UNSAVED = (
-    "a process has started from a saved state, which does not include {}. Whatever the script computes from that is "
+    "a process has started from a saved state, which does not include {}. Results that depend on those values are "
     "now wrong. Keep such values in Variables, or in an object with a state_dict, and pass that to join"
 )
 
@@ -111,7 +111,7 @@ class Resume:
         ]
         batch = source.skip(index - 1) if index and not differing else first
         if not differing and (batch is None or not (self._start.takes_over or batch.digest() == saved["batch"])):
-            differing = [f"batch {index} is {'missing' if batch is None else 'another one'}"]
+            differing = [f"batch {index} is {'missing' if batch is None else 'different'}"]
         if differing and self._start.is_earlier and not self._start.takes_over:
             self._start_again({DATA: hashed([fingerprint, index])})
         if differing:

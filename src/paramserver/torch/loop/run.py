@@ -82,9 +82,7 @@ class Run:
             raise RequestError("run.epochs cannot be nested. Inside it, use `range`, and call run.steps each time")
         self._begun_at[line := line_of(script_frame())] += 1
         if self._begun_at[line] == 3 and not self._loop.is_alone:
-            log.warning(
-                "%s: each such loop keeps a saved state of its own. Use run.epochs for the loop around it", line
-            )
+            log.warning("%s: this line saves a separate state each time. Use run.epochs for the outer loop", line)
         return self._loop
 
     def steps(self, data: Iterable[Any] | int) -> Iterable[Step]:

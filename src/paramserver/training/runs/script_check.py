@@ -51,6 +51,7 @@ class Trial(NamedTuple):
     steps: int
     #: The step before which the process is killed once.
     kill_at: int = -1
+    processes: int = 1
 
 
 def check_script(command: Sequence[str], shards: int, steps: int, say: Callable[[str], None]) -> bool:
@@ -71,7 +72,7 @@ def check_script(command: Sequence[str], shards: int, steps: int, say: Callable[
                 say(f"Too large to copy, so the script uses the originals: {', '.join(linked)}")
             say(title)
             options = ["--shards", str(parts), *command]
-            records = _launch(Trial(str(root / name), count, kill_at), processes, options, project)
+            records = _launch(Trial(str(root / name), count, kill_at, processes), options, project)
             shutil.rmtree(project.parent)
             return records
 
@@ -93,10 +94,10 @@ def check_script(command: Sequence[str], shards: int, steps: int, say: Callable[
     return is_same and not warnings
 
 
-def _launch(trial: Trial, processes: int, options: Sequence[str], project: Path) -> list[Record]:
+def _launch(trial: Trial, options: Sequence[str], project: Path) -> list[Record]:
     (folder := Path(trial.folder)).mkdir()
     command = [sys.executable, "-m", "paramserver.cli", "launch", "--run", str(folder / "run")]
-    command += "--processes", str(processes), *options
+    command += "--processes", str(trial.processes), *options
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
     with start_command(command, cwd=project, env=os.environ | {CHECK_VARIABLE: json.dumps(trial)}, **pipes) as launcher:
         try:
@@ -105,7 +106,7 @@ def _launch(trial: Trial, processes: int, options: Sequence[str], project: Path)
             launcher.terminate()
     files = sorted(folder.glob("*.jsonl"))
     records = [[*map(json.loads, file.read_text(encoding="utf-8").splitlines())] for file in files]
-    if launcher.returncode or (records and len([*folder.glob("*.done")]) < processes):
+    if launcher.returncode or (records and len([*folder.glob("*.done")]) < trial.processes):
         raise JobFailed(f"the script has not run to the end in every process:\n{errors.strip()}")
     return sorted(((step, digests) for each in records for step, digests in each), key=lambda record: record[0])
 

@@ -75,9 +75,9 @@ class PartGuard:
                 warn_once(
                     log,
                     f"{line_of(script_frame())}: a part has skipped step.backward, but a plain loop would skip all of "
-                    "the batch or none. len(x) is that of a part, so use drop_last=True for a short batch. To skip a "
-                    "step, check step.loss after the inner loop, and zero the gradients. Put an inner loop without a "
-                    "loss under torch.no_grad()",
+                    "the batch or none. len(x) is the size of a part. To skip a short batch, use drop_last=True. "
+                    "To skip a step, check step.loss after the inner loop, and zero the gradients. Put an inner loop "
+                    "without a loss under torch.no_grad()",
                 )
         self._has_had_loss |= bool(part.losses)
 
@@ -99,7 +99,7 @@ class PartGuard:
         if len(gradients) > 1 and gradients[-1] != gradients[-2]:
             warn_once(
                 log,
-                f"{watch.line}: the inner loop changes gradients after step.backward, where they are those of only one "
+                f"{watch.line}: the inner loop changes gradients after step.backward, when they still cover only one "
                 "part. Clip or scale them after the inner loop",
             )
         self._changes.update(paths := [*watch.changed(), *changed(attributes, self._attributes())])
@@ -166,7 +166,7 @@ class PartGuard:
 
 def _report_carried(watch: Watch, path: str) -> None:
     text = (
-        f"{watch.line}: the inner loop changes `{path}`, which then has seen only this process's parts of the batch. "
+        f"{watch.line}: the inner loop changes `{path}`, which then reflects only this process's parts of the batch. "
         f"Add up counts and metrics {_ADD}. Keep a hidden state in step.state, draw random numbers from the global "
         "generators, and move anything else out of the inner loop"
     )

@@ -109,7 +109,7 @@ class Step:
 
         Args:
             loss: the loss of the part.
-            weight: what the loss is a mean over, if that is not the rows: the number of tokens that are not padding, or
+            weight: the mean's denominator, if it is not the rows: the number of tokens that are not padding, or
                 the sum of the class weights. With 0, the part adds nothing, and the loss may be NaN.
             scaler: a `torch.amp.GradScaler` that scales the loss first.
             reduction: "sum" if the loss is a sum over the rows. By default it is a mean, unless it comes straight from
@@ -122,7 +122,7 @@ class Step:
         """
         part = self._part("backward")
         if reduction not in (None, "mean", "sum") or (reduction == "sum" and weight is not None):
-            raise RequestError(f"reduction is {reduction!r}; allowed are 'mean', and 'sum' without a weight")
+            raise RequestError(f"reduction is {reduction!r}; it must be 'mean' or 'sum', and 'sum' takes no weight")
         is_in_doubt = weight is None and len(part.sizes) > 1
         if reduction == "sum" or (is_in_doubt and reduction is None and is_plain_sum(loss)):
             # The mean over the parts then gives the sum, and leaves an earlier gradient as it is.
