@@ -30,7 +30,7 @@ for epoch in run.epochs(20):
                     last = x
                 x, last = x + last, x
             errors = model(x) - y
-            step.backward(errors.norm() ** 2 / 50 if MISTAKE == "sum" else errors.square().mean())
+            step.backward(errors.square().mean() * len(x) / 50 if MISTAKE == "sum" else errors.square().mean())
         optimizer.step()
         optimizer.zero_grad()
         if MISTAKE == "counter":

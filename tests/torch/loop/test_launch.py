@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from paramserver.cli.status_json import summary
@@ -31,6 +32,11 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> str:
     return Scripts(tmp_path_factory.mktemp("alone")).script(POINTS).result()
 
 
+def is_first(pid: int) -> bool:
+    """Return whether a process is the one that begins as the main process."""
+    return psutil.Process(pid).environ()["LOCAL_RANK"] == "0"
+
+
 def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path: Path, alone: str) -> None:
     command = [sys.executable, "-m", "paramserver.cli", "launch", "--processes", "2", "--listen", "127.0.0.1:0"]
     environment = subprocess_env() | {"DISTURB": ",".join(f"wait update {step}" for step in (1, 11, 15, 18))}
@@ -43,7 +49,7 @@ def test_launch_restarts_a_process_and_a_server_that_has_lost_its_disk(tmp_path:
         return [int(mark.name.rpartition("-")[2]) for mark in tmp_path.glob(f"wait-{step}-*")]
 
     try:
-        (main,) = until(lambda: waiting(1), "the first process", 100)
+        (main,) = until(lambda: [*filter(is_first, waiting(1))], "the first process", 100)
         with Client(server, 100) as client:
             until(lambda: len(client.status().workers) == 2, "the second process", 100)
             (tmp_path / "go-1").touch()
@@ -94,7 +100,7 @@ def waiting_at(folder: Path, step: int) -> list[int]:
 def test_a_process_that_has_missed_a_step_starts_again_and_takes_part(scripts: Scripts, alone: str) -> None:
     folder, waits = scripts.folder, ",".join(f"wait update {step}" for step in (1, 8, 25, 30, 35))
     launch = start(scripts, "output", "-m", "paramserver.cli", "launch", "--processes", "2", POINTS, DISTURB=waits)
-    (main,) = until(lambda: waiting_at(folder, 1), "the first process", 100)
+    (main,) = until(lambda: [*filter(is_first, waiting_at(folder, 1))], "the first process", 100)
     with Client(f"@{folder}/runs/points/logs/server.address") as client:
 
         def others() -> set[int]:

@@ -60,6 +60,17 @@ class PartGuard:
                 "several times. Divide a batch of your own with `for x, y in step.split(batch):`",
             )
 
+    def check_added(self, part: Part, values: list[Any]) -> None:
+        """Warn if a part gives `run.add` its mean loss, and no count of the parts to divide it by."""
+        scalars = (v for v in values if isinstance(v, int | float) or getattr(v, "shape", None) == ())
+        numbers = {*map(float, scalars)} - {0} if self._is_examining and len(part.sizes) > 1 else set()
+        if numbers.intersection(part.losses) and 1 not in numbers:
+            warn_once(
+                log,
+                "run.add gets the mean loss of each part, so the total grows with the number of parts. Multiply a mean "
+                "by the rows of the part, or add step.loss after the inner loop",
+            )
+
     @contextmanager
     def examining(self, part: Part) -> Iterator[None]:
         """Examine the part that the user's loop computes in this block.

@@ -67,9 +67,14 @@ class Watch:
         saved += [value for each in objects.others.values() for value in getattr(each, "__dict__", {}).values()]
         saved += [group for each in objects.optimizers.values() for group in each.param_groups]
         watched, seen = {name: values.get(name) for name in self._watched}, set()
-        for owner, each in objects.optimizers.items():
-            if type(each).state_dict is torch.optim.Optimizer.state_dict:
-                watched |= {f"{owner}.{k}": v for k, v in vars(each).items() if type(v) in (int, float) and k[0] != "_"}
+        for owner, each in objects.others.items():
+            # A state_dict may leave out a counter.
+            numbers = {
+                k: v for k, v in getattr(each, "__dict__", {}).items() if type(v) in (int, float) and k[0] != "_"
+            }
+            if numbers and (owner in objects.optimizers or _is_of_project(type(each).__module__)):
+                kept = summary({"": each.state_dict()}).values()
+                watched |= {f"{owner}.{name}": value for name, value in numbers.items() if repr(value) not in kept}
         for path, layer in objects.layers.all().items():
             for name, value in other_attributes(layer).items():
                 # Many layers may share one configuration.
@@ -160,6 +165,9 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
         for name, each in {**slots, **getattr(value, "__dict__", {})}.items():
             if not only_overwrites(kind, name):
                 yield f"{path}.{name}", each
+            elif not isinstance(each, int | float | str | tuple | dict | torch.Tensor | np.ndarray | None):
+                # A list or a random generator also changes without being assigned.
+                yield f"{path}.{name}", len(each) if isinstance(each, list) else each
 
 
 @cache

@@ -153,6 +153,7 @@ class InnerLoop:
             state.seed("part", step.number, self._passes, number)
             yield data
         step._current = None
+        self.guard.check_added(part, [value for *_, values in self._additions for value in values.values()])
         loss, weight = sum(part.losses or [math.nan]), part.rows if part.weight is None else part.weight
         numbers = {"part": number, "loss": loss, "weight": weight, "rows": part.rows}
         return numbers | {"additions": self._additions, "state": copied(part.state)}
