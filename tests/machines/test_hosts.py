@@ -43,7 +43,7 @@ torch.manual_seed(0)
 loader = DataLoader(TensorDataset(torch.randn(960, 4), torch.randn(960, 1)), batch_size=12, shuffle=True)
 model = make()
 optimizer = torch.optim.SGD(model.parameters(), float(open("rate.txt").read()), momentum=0.9)
-run = paramserver.torch.join(model, optimizer, shards=3)
+run = paramserver.torch.join(model, optimizer)
 for step in run.steps(loader):
     print("step", step.number)
     for x, y in step:
@@ -106,7 +106,7 @@ def commands(machines: list[Machine]) -> list[str]:
 
 def test_a_project_trains_on_three_hosts_and_continues_after_ctrl_c(machines: list[Machine], tmp_path: Path) -> None:
     log, weights, signs = tmp_path / "launch.log", tmp_path / "project/weights.txt", tmp_path / "signs"
-    assert launch(machines, "--run", "runs/local", "train.py").wait(DEADLINE_S) == 0, log.read_text()
+    assert launch(machines, "--run", "runs/local", "--shards", "3", "train.py").wait(DEADLINE_S) == 0, log.read_text()
     expected = weights.read_text()
     for file in (weights, signs / "machine0"):
         file.unlink()

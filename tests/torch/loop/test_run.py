@@ -283,6 +283,35 @@ def test_a_state_restores_later_layers_and_keeps_the_scripts_references() -> Non
         second.load(first.save())
 
 
+def test_a_state_keeps_moments_that_are_more_precise_than_their_parameter() -> None:
+    model = nn.Linear(3, 1, dtype=torch.bfloat16)
+    state = join(model, optimizer := torch.optim.SGD(model.parameters()))._loop.state
+    optimizer.state[model.bias]["moment"] = torch.tensor([1 + 2**-20])
+    state.load(state.save())
+    assert optimizer.state[model.bias]["moment"].item() == 1 + 2**-20
+
+
+def test_a_worker_init_fn_prepares_the_dataset_and_a_sampler_with_state_is_named(scripts: Any) -> None:
+    (file := scripts.folder / "train.py").write_text(
+        """
+import torch
+from paramserver.torch import join
+class Sampler:
+    def __init__(self): self.rows = [0, 1, 2, 3]
+    def __iter__(self): return self.rows.reverse() or iter(self.rows)
+prepare = lambda _: torch.utils.data.get_worker_info().dataset.extend("abcd")
+loader = torch.utils.data.DataLoader([], 4, sampler=Sampler(), num_workers=1, worker_init_fn=prepare)
+run = join(torch.nn.Linear(1, 1))
+for epoch in run.epochs(1):
+    print("result", *sorted(row for step in run.steps(loader) for part in step for row in part))
+""",
+        encoding="utf-8",
+    )
+    script = scripts.script(file, scripts.server().address)
+    assert script.result() == "a b c d"
+    assert "changes `loader.sampler.rows[0]`" in script.output
+
+
 def test_steps_have_a_length_and_break_ends_them_under_a_progress_bar() -> None:
     run = join(nn.Linear(3, 1))
     totals = [tqdm(run.steps(each), disable=True).total for each in (7, LOADER, DataLoader(Stream()))]

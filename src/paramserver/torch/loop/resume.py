@@ -26,8 +26,8 @@ FINISHED = (
 )
 
 UNSAVED = (
-    "a process has started from a saved state, which does not include {}. Results that depend on those values are "
-    "now wrong. Keep such values in Variables, or in an object with a state_dict, and pass that to join"
+    "a process has started from a saved state, which does not include {}. Results that depend on those values "
+    "may be wrong. Keep such values in Variables, or in an object with a state_dict, and pass that to join"
 )
 
 

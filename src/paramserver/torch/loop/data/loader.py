@@ -51,7 +51,8 @@ def source_of(data: Any, shards: int, seed: int) -> Source:
         generator.manual_seed(seed)
     if not _collates_parts(data):
         return Source(data, lambda _, item: split(item, shards, None), seed)
-    if not isinstance(data.dataset, IterableDataset):
+    # A `worker_init_fn` may open files or change the dataset, so only the loader's own workers can load its rows.
+    if not (isinstance(data.dataset, IterableDataset) or (data.num_workers and data.worker_init_fn)):
         return _Indexed(data, shards, seed)
     # Persistent workers would keep their random numbers from the epoch before, which a late process does not have.
     collate = partial(_collate_parts, data.collate_fn, data.batch_size, shards)
@@ -75,8 +76,8 @@ def _collates_parts(data: Any) -> bool:
     return getattr(type(data), "__iter__", None) is DataLoader.__iter__ and data.batch_sampler is not None
 
 
-def _collate_parts(collate: Any, full: int, shards: int, examples: list[Any]) -> tuple[list[int], list[Any]]:
-    sizes = part_sizes(len(examples), full, shards)
+def _collate_parts(collate: Any, full: int | None, shards: int, examples: list[Any]) -> tuple[list[int], list[Any]]:
+    sizes = part_sizes(len(examples), full or len(examples), shards)
     return sizes, [collate(examples[rows_of(sizes, part)]) for part in range(len(sizes))]
 
 
@@ -143,7 +144,6 @@ class _Indexed(Source):
             prefetch_factor=(loader.prefetch_factor or 2) * max(1, len(expected(0))),
             pin_memory=loader.pin_memory,
             timeout=loader.timeout,
-            worker_init_fn=loader.worker_init_fn,
             multiprocessing_context=loader.multiprocessing_context,
             # Otherwise it would draw from the global generator.
             generator=torch.Generator(),

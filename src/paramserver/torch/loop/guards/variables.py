@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from paramserver.models.loading.import_path import is_installed
 from paramserver.torch.loop.guards.bytecode import line_of, loop_names, only_overwrites, script_frame
@@ -159,7 +159,16 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
         if _is_of_project(value.__name__ if isinstance(value, ModuleType) else value.__module__):
             public = {name: each for name, each in vars(value).items() if not name.startswith("_")}
             yield from ((f"{path}.{name}", each) for name, each in public.items() if not callable(each))
-    elif not isinstance(value, DataLoader):
+    elif isinstance(value, DataLoader):
+        for name in ("sampler", "batch_sampler", "dataset"):
+            if _is_of_project(type(owner := getattr(value, name)).__module__):
+                # The containers of a dataset with row numbers are usually caches, and the run seeds a `generator`.
+                kinds = object if name != "dataset" or isinstance(owner, IterableDataset) else (int, float)
+                entries = _entries(f"{path}.{name}", owner)
+                yield from (
+                    each for each in entries if isinstance(each[1], kinds) and not each[0].endswith(".generator")
+                )
+    else:
         kind: type = type(value)
         slots = {name: getattr(value, name, None) for name in getattr(kind, "__slots__", ())}
         for name, each in {**slots, **getattr(value, "__dict__", {})}.items():

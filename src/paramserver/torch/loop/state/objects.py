@@ -231,6 +231,12 @@ def _restore_optimizer(optimizer: Any, parameters: list[list[nn.Parameter]], sta
     for group, own in zip(groups, parameters, strict=True):
         group["params"] = own
     optimizer.load_state_dict(state)
+    if isinstance(optimizer, torch.optim.Optimizer) and state.keys() == {"state", "param_groups"}:
+        # Loading rounds the moments to the type of their parameter, such as bfloat16.
+        for number, parameter in enumerate(p for own in parameters for p in own):
+            for key, saved in state["state"].get(number, {}).items():
+                if torch.is_tensor(saved) and (rounded := optimizer.state[parameter][key]).dtype != saved.dtype:
+                    optimizer.state[parameter][key] = saved.to(rounded.device)
     # Loading replaces the groups, but the script or a wrapper may refer to them.
     for group, loaded in zip(groups, optimizer.param_groups, strict=True):
         group.update(loaded)
