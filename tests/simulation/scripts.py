@@ -23,6 +23,7 @@ from paramserver.client.script import job_of
 from paramserver.server.controller.script_controller import ScriptController
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.script.loops import Admit
 from paramserver.server.script.saved_state import Choice, Run, SavedState, choose
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.snapshot import Snapshot
@@ -82,6 +83,12 @@ class States:
         written = Future[str]()
         written.set_result("")
         return written
+
+
+class CheckedController(ScriptController):
+    def _admit(self, session: Session, admit: Admit) -> None:
+        assert admit.state is None or admit.state.round == admit.round, f"{session.name} is admitted with an old state"
+        super()._admit(session, admit)
 
 
 class Assigned(NamedTuple):
@@ -498,7 +505,7 @@ class ScriptWorld:
         record = JobRecord(job_id=JOB_ID, name="", key="", submitted_by="me@w1", submitted_at=self.attempt)
         self.term += 10_000
         arguments = Snapshot(JOB_ID, JOB), self.sessions, lambda: self.now, self.term
-        return ScriptController(*arguments, record, cast(Any, self.states), self.is_restored)
+        return CheckedController(*arguments, record, cast(Any, self.states), self.is_restored)
 
     def run(self) -> None:
         """Run the job to its end.

@@ -216,7 +216,8 @@ def test_a_worker_in_a_program_runs_only_its_own_command_and_as_many_processes_a
         last = stage.started(3)
         assert (Path(last["argv"][0]).name, *last["argv"][1:]) == ("train.py", "mine")
         assert len(stage.requests[-1].processes) == 4
-        stage.response.shards = 5
+        assert stage.requests[-1].planned == 4
+        stage.response.further = 1
         stage.started(4)
         assert len(stage.requests[-1].processes) == 5
         monkeypatch.setattr(worker, "ORPHANED_S", 0.0)
