@@ -39,7 +39,8 @@ def launch(
     file: Annotated[str, typer.Argument(metavar="FILE", help="A script that calls join, or a job file (.toml).")],
     arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGUMENTS", help="Those of the script.")] = None,
     processes: Annotated[
-        str, _option("N|auto", "Processes on each machine. auto: one for each GPU, or else for each core.", "auto")
+        str,
+        _option("N|auto", "Processes on each machine. auto: one per GPU, or per core (a script: at most 4).", "auto"),
     ] = "",
     hosts: Annotated[str, _option("A,B,C", "Compute on these machines, over ssh. localhost is this one.")] = "",
     server: Annotated[

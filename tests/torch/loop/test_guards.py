@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import re
+import runpy
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -30,6 +33,7 @@ model.register_buffer("cache", torch.zeros(0), persistent=False)
 optimizer, forgotten = (torch.optim.Adam(each.parameters()) for each in (model, other))
 loader = torch.utils.data.DataLoader(torch.randn(48, 3), 8)
 run = join(model, optimizer, totals, shards={shards})
+scores, visits = np.zeros(100_000), [0] * 100
 
 def train():
     hidden, correct, seen, meter, generator = 0, 0, [], types.SimpleNamespace(sum=0), np.random.default_rng(0)
@@ -47,7 +51,9 @@ train()
 
 def run_script(place: str, line: str, shards: int) -> None:
     lines = dict.fromkeys(("before", "inside", "after"), "pass") | {place: line}
-    exec(SCRIPT.format(shards=shards, **lines), {"__name__": "script"})
+    with TemporaryDirectory() as folder:
+        (script := Path(folder, "train.py")).write_text(SCRIPT.format(shards=shards, **lines), encoding="utf-8")
+        runpy.run_path(str(script))
 
 
 @pytest.mark.parametrize(
@@ -78,7 +84,12 @@ def test_a_wrong_line_stops_only_a_run_with_several_parts(place: str, line: str,
         ("inside", "seen.append(loss.item())", "`seen`"),
         ("inside", "meter.sum += loss.item()", "`meter.sum`"),
         ("inside", "generator.random()", "`generator`.* global generators"),
-        ("inside", "run.add(totals, rows=loss.item())", "mean loss of each part"),
+        ("inside", "run.add(totals, rows=loss.item())", "if `rows` is a mean"),
+        ("inside", "run.add(totals, rows=100 * x.abs().sum() / len(x))", "if `rows` is a mean"),
+        ("inside", "scores[70_001] += 1", "`scores`"),
+        ("inside", "visits[99] += 1", "`visits`"),
+        ("before", "loss = loss * len(x)", 'reduction="sum"'),
+        ("before", "loss = loss + model.bias.square().sum() / len(x)", "not look like a mean"),
         ("inside", "model.count()", "`model.calls`"),
         ("inside", "model.queue += len(x)", "buffer model.queue in the same way"),
         ("inside", "nn.utils.clip_grad_norm_(model.parameters(), 0.01)", "Clip or scale them after"),
@@ -108,6 +119,9 @@ def test_a_doubtful_line_gets_a_warning(place: str, line: str, words: str, caplo
         ("inside", "model.keep(x); model.cache = torch.zeros(step.number + step.part)"),
         ("before", "loss = loss + model.bias.norm() + (model.weight @ model.weight.T - 1).square().mean()"),
         ("inside", "run.add(totals, rows=len(x))"),
+        ("inside", "run.add(totals, rows=loss.item() * len(x))"),
+        ("inside", "run.add(totals, rows=x.abs().sum())"),
+        ("after", "for x in run.divide(loader): run.add(totals, rows=x.mean())"),
         ("after", "for x in loader: loss = model(x); correct += loss.sum().item()"),
         ("after", "torch.optim.SGD(other.parameters()).step()"),
     ],

@@ -342,3 +342,19 @@ def test_an_optimizer_with_a_closure_finds_the_least_squares() -> None:
     for step in join(model, optimizer, shards=2).steps(LOADER):
         optimizer.step(lambda step=step: closure(step))
     assert step.loss < 1e-6
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_seed_or_a_restored_generator_repeats_the_random_numbers_of_a_loop(shards: int) -> None:
+    run, validations = join(*model_and_optimizer(), shards=shards), []
+    with torch.no_grad():
+        for step in run.steps(2):
+            state = torch.get_rng_state()
+            first, second = ([torch.rand(1).item() for _ in step] for _ in range(2))
+            assert len({*first, *second}) == 2 * shards
+            torch.set_rng_state(state)
+            assert [torch.rand(1).item() for _ in step] == first
+            torch.manual_seed(7)
+            validations.append([torch.rand(1).item() for _ in run.divide(3)])
+    assert validations[0] == validations[1]
+    assert len({*validations[0]}) == 3

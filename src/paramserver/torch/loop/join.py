@@ -78,7 +78,7 @@ def join(
             of the result then depend on which process has computed what. See docs/local-steps.md.
         server: for a program that no worker has started, such as a notebook: the address of a server. The loop is
             then a job of its own, in which only the programs take part that make the same call.
-        name: identifies the run, in place of the script's files and arguments. An edited script then continues.
+        name: identifies the run, instead of the script's files and arguments. An edited script then continues.
         save_every_s: the time between two saved states: by default 30, and 300 with `local_steps`, where a state has
             the bytes of many rounds. It grows if saving would take more than 3 % of the time.
 

@@ -25,7 +25,7 @@ FINISHED = (
     "it another name with --name"
 )
 
-UNSAVED = (
+NOT_RESTORED = (
     "a process has started from a saved state, which does not include {}. Results that depend on those values "
     "may be wrong. Keep such values in Variables, or in an object with a state_dict, and pass that to join"
 )
@@ -85,7 +85,7 @@ class Resume:
         self._check_length({})
         process.has_skipped |= self._target.number > self._state.position.number
         if saved["unsaved"] and (self._peers.is_main or not self.is_finished):
-            warn_once(log, UNSAVED.format(", ".join(f"`{name}`" for name in saved["unsaved"])))
+            warn_once(log, NOT_RESTORED.format(", ".join(f"`{name}`" for name in saved["unsaved"])))
         if saved["top"] and self._target.epoch < self._state.epochs:
             self._state.restore_top(saved)
             self._state.position.epoch = self._target.epoch

@@ -403,7 +403,7 @@ class ScriptSection(Section):
     module: str = ""
     #: Threads of each process. The last bits of the result depend on this number.
     threads: int = Field(default=1, ge=1, le=1024)
-    #: The number of parts of a batch, in place of the argument of `join`. 0: that argument, or one for each process.
+    #: The number of parts of a batch, instead of the argument of `join`. 0: that argument, or one for each process.
     shards: int = Field(default=0, ge=0, le=65536)
     #: The number of processes that a launcher has planned, including those of machines that are late.
     expected: int = Field(default=0, ge=0, le=65536)

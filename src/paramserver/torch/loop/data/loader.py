@@ -24,7 +24,7 @@ Key = tuple[int, int, Sequence[Any]]
 
 
 def iterable_of(data: Any) -> Iterable[Any]:
-    """Return the argument of `run.steps`, with a range in place of a number.
+    """Return the argument of `run.steps`, as a range if it is a number.
 
     Raises:
         RequestError: if it is neither.

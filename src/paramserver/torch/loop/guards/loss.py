@@ -60,7 +60,9 @@ def check_mean(loss: torch.Tensor, rows: int, batch_rows: int) -> None:
         else:
             # A mean over a selection of the rows. `backward_is_uneven` examines a cross entropy.
             is_mean = name.startswith("NllLoss") or not size % rows
-        if not (is_mean or _is_penalty(node)):
+        if _is_penalty(node):
+            is_mean = rows not in divisors
+        if not is_mean or 1 / rows in divisors:
             warn_once(
                 log,
                 "a term of the loss does not look like a mean over the rows of the part, so its gradient is probably "

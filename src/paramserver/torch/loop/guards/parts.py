@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from paramserver.torch.loop.guards.additions import check_added
 from paramserver.torch.loop.guards.bytecode import line_of, only_overwrites, script_frame
 from paramserver.torch.loop.guards.variables import Watch, changed, summary, variable_of
 from paramserver.torch.loop.parts.step import Part
@@ -34,7 +35,7 @@ class PartGuard:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
         self._loops = self._equal_losses = 0
-        self._is_examining = self._has_had_loss = False
+        self._is_examining = self._is_in_part = self._has_had_loss = False
         #: In how many parts each variable has changed. Once may be a lazy initialisation.
         self._changes = Counter[str]()
 
@@ -60,16 +61,10 @@ class PartGuard:
                 "several times. Divide a batch of your own with `for x, y in step.split(batch):`",
             )
 
-    def check_added(self, part: Part, values: list[Any]) -> None:
-        """Warn if a part gives `run.add` its mean loss, and no count of the parts to divide it by."""
-        scalars = (v for v in values if isinstance(v, int | float) or getattr(v, "shape", None) == ())
-        numbers = {*map(float, scalars)} - {0} if self._is_examining and len(part.sizes) > 1 else set()
-        if numbers.intersection(part.losses) and 1 not in numbers:
-            warn_once(
-                log,
-                "run.add gets the mean loss of each part, so the total grows with the number of parts. Multiply a mean "
-                "by the rows of the part, or add step.loss after the inner loop",
-            )
+    def check_added(self, values: dict[str, Any]) -> None:
+        """Examine the arguments of `run.add`, if a part is being examined."""
+        if self._is_in_part:
+            check_added(values)
 
     @contextmanager
     def examining(self, part: Part) -> Iterator[None]:
@@ -97,8 +92,9 @@ class PartGuard:
         gradients: list[object] = []
         part.after_backward = lambda: gradients.append([_bits(p.grad) for p in part.parameters()])
         watch, objects, attributes = Watch(self._objects), self._objects_summary(), self._attributes()
-        names = {*chain(*self._objects.tensors())}
+        names, self._is_in_part = {*chain(*self._objects.tensors())}, len(part.sizes) > 1
         yield
+        self._is_in_part = False
         for name in sorted({*chain(*self._objects.tensors())} - names)[:1]:
             warn_once(
                 log,

@@ -7,6 +7,7 @@ import logging
 import math
 import random
 import sys
+import zlib
 from collections import ChainMap, deque
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -30,8 +31,9 @@ from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
-#: Of a tensor with more elements, only some are compared.
-_ELEMENTS = 1 << 16
+#: Of a tensor or container with more elements, and of an array with more bytes, only some values are compared. Unlike
+#: an array, a tensor counts its changes.
+_ELEMENTS, _BYTES = 1 << 16, 1 << 23
 
 #: How deep, and how many entries of each value, a summary looks at.
 _DEPTH, _ENTRIES, _MOST = 4, 32, 300
@@ -124,6 +126,8 @@ def _samples(path: str, value: Any, depth: int, skipped: Collection[int]) -> Ite
 
 
 def _sample(value: Any) -> object:
+    if isinstance(value, np.ndarray) and value.nbytes <= _BYTES:
+        return value.shape, zlib.crc32(value.tobytes())
     if isinstance(value, torch.Tensor | np.ndarray):
         is_large = math.prod(value.shape) > _ELEMENTS
         corner = value[tuple(slice(None, None, size // 8 or 1) for size in value.shape)] if is_large else value
@@ -138,7 +142,10 @@ def _sample(value: Any) -> object:
     if isinstance(value, Iterator):
         # Its position cannot be seen, but a loop that uses it advances it.
         return object()
-    return len(value) if isinstance(value, dict | list | tuple | set | deque) else type(value)
+    if isinstance(value, dict | list | tuple | set | deque):
+        rest = islice(value.values() if isinstance(value, dict) else value, _ENTRIES, _ELEMENTS)
+        return len(value), hash(tuple(each for each in rest if type(each) in (bool, int, float) and each == each))
+    return type(value)
 
 
 def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:

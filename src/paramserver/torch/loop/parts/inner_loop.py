@@ -7,13 +7,15 @@ from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, nullcontext
 from typing import Any
 
+import torch
+
 from paramserver.torch.loop.data.batch import Batch
 from paramserver.torch.loop.data.loader import source_of
 from paramserver.torch.loop.guards.parts import PartGuard
 from paramserver.torch.loop.parts.rounds import Rounds, Values
 from paramserver.torch.loop.parts.step import Part, Step
 from paramserver.torch.loop.parts.vector import GradientVector
-from paramserver.torch.loop.seeds import seed_of
+from paramserver.torch.loop.seeds import is_seeded, seed_of
 from paramserver.torch.loop.state.loop_state import LoopState
 from paramserver.torch.loop.state.variables import Variables, copied
 from paramserver.wire.errors import RequestError
@@ -42,6 +44,8 @@ class InnerLoop:
         self._loaded: dict[int, tuple[Any, int]] = {}
         self._additions: list[Addition] = []
         self._index = 0
+        #: The seed that was in force when the running loop began.
+        self._seed = 0
 
     def check_ended(self) -> None:
         """Raise `RequestError` if a loop is still running."""
@@ -66,6 +70,7 @@ class InnerLoop:
             raise RequestError(f"these Variables have no {min(unknown)!r}: give it a first value, such as 0 or []")
         if self.running:
             self._additions.append((self._index, owner, copied(values)))
+            self.guard.check_added(self._additions[-1][2])
         else:
             self.apply([{"additions": [(0, owner, copied(values))]}])
 
@@ -90,7 +95,12 @@ class InnerLoop:
         self.running, self._index = "`for batch in step:`", step.index
         if self._state.shards > 1:
             self.guard.begin(step.index, batch.sizes, self._state.shards)
-        return f"inner loop {self._passes + 1} of step {step.number} in epoch {position.epoch}"
+        return f"inner loop {self._passes + 1} of step {step.number} in epoch {position.epoch}{self._take_seed()}"
+
+    def _take_seed(self) -> str:
+        """Let a loop follow a seed of the script, as for the same dropout in two passes. Return words for its place."""
+        self._seed = torch.initial_seed() if self._place or is_seeded() else self._state.position.seed
+        return f" after torch.manual_seed({self._seed})" * (self._seed != self._state.last_seed)
 
     def end(self) -> None:
         """End a loop, with the same random numbers in all processes."""
@@ -150,10 +160,9 @@ class InnerLoop:
         own = batch.sizes[source], batch.sizes, copied(state.parts.get(number))
         part = step._current = Part(number, *own, is_averaged, lambda: [*state.objects.tensors().parameters.values()])
         with self.guard.examining(part):
-            state.seed("part", step.number, self._passes, number)
+            state.seed("part", self._seed, number)
             yield data
         step._current = None
-        self.guard.check_added(part, [value for *_, values in self._additions for value in values.values()])
         loss, weight = sum(part.losses or [math.nan]), part.rows if part.weight is None else part.weight
         numbers = {"part": number, "loss": loss, "weight": weight, "rows": part.rows}
         return numbers | {"additions": self._additions, "state": copied(part.state)}
@@ -176,7 +185,8 @@ class InnerLoop:
                 "process has to read it again: pass a DataLoader, a list or a number"
             )
         self.running = "over run.divide"
-        seed = seed_of(position.seed, "divide", self._place, self._passes)
+        place = f"run.divide before step {position.number}{self._take_seed()}"
+        seed = seed_of("divide", self._seed)
 
         def compute(shard: int, _out: Array | None = None) -> Generator[Any, None, Values]:
             self._additions, first = [], ""
@@ -191,7 +201,6 @@ class InnerLoop:
                             yield loaded
             return {"additions": self._additions, "data": f"{first} {self._index}" if first else ""}
 
-        place = f"run.divide before step {position.number}"
         results = (yield from self._rounds.run(place, compute)) if shards > 1 else [(yield from compute(0))]
         if len({each["data"] for each in results}) > 1:
             raise RequestError(f"the processes have different batches at {place}. Set the seed before a random split")

@@ -62,8 +62,8 @@ class Rounds:
             if other := next((each for each in places if each != place), ""):
                 raise RequestError(
                     f"the processes have taken different paths: one is at {place}, and another at {other}. Do not put "
-                    "calls of the run under `if run.is_main` or in main_first. If a decision may differ between "
-                    "processes, share it, as in `if run.broadcast(time.time() > deadline): break`"
+                    "calls of the run or a seed under `if run.is_main` or in main_first. If a decision may differ "
+                    "between processes, share it, as in `if run.broadcast(time.time() > deadline): break`"
                 )
             if {*digests} != {data}:
                 raise RequestError(f"the processes have different batches at {place}. {OTHER_DATA}")

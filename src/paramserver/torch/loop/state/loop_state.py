@@ -48,6 +48,7 @@ class LoopState:
         self.objects, self.position, self.shards = objects, position, shards
         #: The argument of `epochs`.
         self.epochs = 0
+        self.last_seed = position.seed
         #: `Step.state` of each part that has one.
         self.parts: dict[int, Any] = {}
         #: Return the digest of the current batch, and the script's variables that a late process would miss.
@@ -58,7 +59,8 @@ class LoopState:
 
     def seed(self, *place: object) -> None:
         """Seed the global generators for a place in the run."""
-        seed_all(seed_of(self.position.seed, *place))
+        self.last_seed = seed_of(self.position.seed, *place)
+        seed_all(self.last_seed)
 
     def note_top(self, has_code: bool) -> None:
         """Copy the objects at the top of an epoch. Their tensors are needed only if the script has code there."""

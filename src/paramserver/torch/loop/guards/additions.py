@@ -1,0 +1,55 @@
+"""Notices a mean in `run.add`, which would count once for each part. Only the source line tells it from a sum."""
+
+from __future__ import annotations
+
+import ast
+import linecache
+import logging
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from paramserver.torch.loop.guards.bytecode import line_of, script_frame
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
+
+
+def check_added(values: dict[str, Any]) -> None:
+    """Warn of a fraction that is not written as a sum, unless the call also counts the parts to divide it by."""
+    frame = script_frame()
+    written = _arguments(frame.f_code.co_filename, frame.f_lineno)
+    if any(type(each) is int and each == 1 for each in values.values()):
+        return
+    for name, value in values.items():
+        is_fraction = (isinstance(value, float) or getattr(value, "shape", None) == ()) and float(value) % 1 > 0
+        if is_fraction and "sum" not in name and not _is_sum(written.get(name, written.get(None))):
+            warn_once(
+                log,
+                f"{line_of(frame)}: if `{name}` is a mean, its total grows with the number of parts. Multiply it by "
+                f"step.rows, and divide the total by all rows. If it is a sum already, call it {name}_sum",
+            )
+
+
+@cache
+def _arguments(file: str, line: int) -> dict[str | None, ast.expr]:
+    """Return the keyword arguments of the call of `add` in a line. None stands for `**`."""
+    # The file may have been edited since the start.
+    with suppress(SyntaxError):
+        for node in ast.walk(ast.parse("".join(linecache.getlines(file)))):
+            if isinstance(node, ast.Call) and node.lineno == line and getattr(node.func, "attr", "") == "add":
+                return {each.arg: each.value for each in node.keywords}
+    return {}
+
+
+def _is_sum(value: ast.expr | None) -> bool:
+    """Return whether an expression is a sum that is not divided, or a product, as of a mean and a count."""
+    if value is None:
+        return False
+    text = ast.unparse(value)
+    return ("sum" in text and "/" not in text and "mean" not in text) or any(
+        isinstance(node, ast.BinOp)
+        and isinstance(node.op, ast.Mult)
+        and ast.Constant not in (type(node.left), type(node.right))
+        for node in ast.walk(value)
+    )
