@@ -55,6 +55,35 @@ for step in run.steps(loader):
 if run.is_main:
     open("weights.txt", "w").write(model.weight.detach().numpy().tobytes().hex())
 """,
+    "share.py": """
+import os, socket, time, torch
+from pathlib import Path
+from paramserver.torch import Variables, join, main_first
+
+signs, host = Path.home().parent / "signs", socket.gethostname()
+with main_first():
+    if not (cache := Path.home() / "data.pt").exists():
+        torch.save(torch.arange(48.0).reshape(12, 4), cache)
+model, totals = torch.nn.Linear(4, 1), Variables(cells=0, batches=[], hosts=[])
+run = join(model, totals)
+for epoch in run.epochs(1000):
+    totals.cells, totals.batches, totals.hosts = 0, [], []
+    for step in run.steps([torch.load(cache)]):
+        for x in step:
+            step.backward(model(x).mean())
+            run.add(totals, cells=int(x.sum()))
+    for batch in run.divide(6):
+        if epoch == 1 and run.is_main and not (signs / "killed").exists():
+            (signs / "killed").touch()
+            os.kill(os.getpid(), 9)
+        run.add(totals, batches=[batch], hosts=[host])
+    assert (totals.cells, totals.batches) == (sum(range(48)), [*range(6)])
+    time.sleep(0.5)
+    if run.broadcast(run.is_main and epoch > 1 and len({*totals.hosts}) == 3):
+        break
+with main_first():
+    (signs / host).write_text(run.digest().hex())
+""",
     "model.py": "from paramserver.tabular.models.linear import LinearRegression\nclass Model(LinearRegression): ...\n",
     "job.toml": 'task.use = "model.py:Model"\ndata = { source = "builtin:linear", shards = 3 }\ntrain.steps = 50\n',
 }
@@ -125,6 +154,13 @@ def test_a_project_trains_on_three_hosts_and_continues_after_ctrl_c(machines: li
     assert launch(machines, *words).wait(DEADLINE_S) == 0, log.read_text()
     assert "step 0\n" not in log.read_text()
     assert weights.read_text() == expected
+
+
+def test_hosts_share_totals_and_decisions_through_a_death(machines: list[Machine], tmp_path: Path) -> None:
+    status = launch(machines, "--hosts", "localhost,machine1,machine2", "share.py").wait(2 * DEADLINE_S)
+    assert status == 0, (tmp_path / "launch.log").read_text()
+    assert (tmp_path / "signs/killed").exists()
+    assert len({(tmp_path / "signs" / each.name).read_text() for each in machines}) == 1
 
 
 def test_a_lost_connection_is_restored_and_a_killed_launcher_leaves_no_process(
