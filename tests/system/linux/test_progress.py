@@ -16,9 +16,13 @@ from paramserver.system.linux.progress import Meter, limit_unsent, silence_limit
 
 Pair = tuple[socket.socket, socket.socket]
 
+TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+
 
 @pytest.fixture
-def pair() -> Iterator[Pair]:
+def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+    # As in conda's Python.
+    monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         limit_unsent(listener.getsockname()[1], is_remote=False)
         with socket.create_connection(listener.getsockname()) as client, listener.accept()[0] as server:
@@ -40,7 +44,7 @@ def test_a_socket_is_found_by_its_peer(pair: Pair) -> None:
 
 
 def test_accepted_connections_hold_few_unsent_bytes(pair: Pair) -> None:
-    assert 0 < pair[1].getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) < 1 << 20
+    assert 0 < pair[1].getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT) < 1 << 20
 
 
 @pytest.mark.parametrize("counts_sent", [False, True])

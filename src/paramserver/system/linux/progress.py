@@ -26,6 +26,9 @@ _IDLE_BYTES, _IDLE_BYTES_PER_S = 512, 100
 #: See `limit_unsent`.
 _UNSENT_BYTES = 1 << 17
 
+#: From linux/tcp.h. Conda's Python is built for an older C library, and its `socket` lacks the name.
+_TCP_NOTSENT_LOWAT = 25
+
 #: The start of `struct tcp_info` in linux/tcp.h: last_data_recv (ms ago), bytes_acked, bytes_received, rcv_ooopack.
 _TCP_INFO = struct.Struct("=52xI64xQQ88xI")
 
@@ -74,7 +77,7 @@ def limit_unsent(port: int, is_remote: bool = True) -> None:
     """
     value = ctypes.c_int(_UNSENT_BYTES)
     for end in sockets((port,), is_remote):
-        option = socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT
+        option = socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT
         _libc.setsockopt(end.descriptor, *option, ctypes.byref(value), ctypes.sizeof(value))
 
 
