@@ -218,6 +218,8 @@ def _shakes_hands(folder: Path, server: Certificate, client: Certificate) -> boo
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     for own, is_server in ((client, False), (server, True)):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        # The default since Python 3.13.
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
         (folder / "pem").write_bytes(own.private_key + own.certificate)
         context.load_cert_chain(folder / "pem")
         context.load_verify_locations(cadata=own.authority.decode())

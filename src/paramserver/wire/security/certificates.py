@@ -130,6 +130,11 @@ def _sign(
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(holder.public_key()), False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key()), False)
     )
+    if is_authority:
+        # RFC 5280, section 4.2.1.3, requires this, and Python checks it since 3.13.
+        unused = "digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"
+        usage = dict.fromkeys((*unused, "crl_sign", "encipher_only", "decipher_only"), False)
+        builder = builder.add_extension(x509.KeyUsage(key_cert_sign=True, **usage), True)
     if name == TLS_NAME:
         builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), False)
     if only_as_client:
