@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -107,3 +108,18 @@ def test_a_compiled_model_trains_on_two_processes(tmp_path: Path) -> None:
     check_results(tmp_path, shards=2, count=2)
     assert [*(tmp_path / "cache").rglob("*.py")]
     assert len({*notes(tmp_path, "validation 2")}) == 2
+
+
+def test_what_a_restart_would_lose_is_named(tmp_path: Path) -> None:
+    start = partial(launch, tmp_path, "--processes", "1", script=SCRIPT.with_name("forgetful.py"))
+    before = start(status=130, EPOCHS="50", DISTURB="interrupt@step 3", PAUSE_S="0.5")
+    assert "changes `best_weights['weight']`, `options.seen`, `saver.best`, which" in before
+    after = start(EPOCHS="48")
+    for words in (
+        "`model.features` has other values",
+        "last.pt has changed",
+        'metrics.csv with "w"',
+        "does not have its moments",
+        "run.epochs got 48, but 50",
+    ):
+        assert (words in before, words in after) == (False, True), after

@@ -28,6 +28,9 @@ STARTED_IN = os.getcwd()
 opened: dict[str, str] = {}
 _counts = {"imported": 0, "read": 0, "written": 0}
 
+#: The last files of any kind that were read (False) or emptied (True).
+recent: dict[str, bool] = {}
+
 
 def version_of(name: str | os.PathLike[str]) -> str:
     """Return the SHA-256 of a text file, the same on Windows; raises `OSError`."""
@@ -42,10 +45,29 @@ def _note_event(event: str, details: tuple[Any, ...]) -> None:
         is_written = event != "open" or details[2] & (os.O_WRONLY | os.O_RDWR)
         if str(path).endswith(_SETTINGS):
             _note_file(os.path.abspath(path), "written" if is_written else "read")
+        if event == "open" and (not is_written or details[2] & os.O_TRUNC):
+            _note_recent(str(path), bool(is_written))
+
+
+def _is_of_library(name: str) -> bool:
+    return "site-packages" in name or "dist-packages" in name or name.startswith(_STANDARD_LIBRARY)
+
+
+def _note_recent(name: str, is_emptied: bool) -> None:
+    if _is_of_library(name) or name.endswith((".py", ".pyc")):
+        return
+    # This package reads files that may change, such as the server's address.
+    frame: Any = sys._getframe()
+    while frame is not None and not frame.f_globals.get("__name__", "").startswith("paramserver."):
+        frame = frame.f_back
+    if frame is None and os.path.isfile(name):
+        recent[os.path.abspath(name)] = is_emptied
+        for oldest in [*recent][:-_MOST_FILES]:
+            recent.pop(oldest, None)
 
 
 def _note_file(name: str, use: str) -> None:
-    if "site-packages" in name or "dist-packages" in name or name.startswith(_STANDARD_LIBRARY):
+    if _is_of_library(name):
         return
     is_new = name not in opened and (use == "imported" or _counts[use] < _MOST_FILES)
     _counts[use] += is_new and (use == "written" or os.path.isfile(name))

@@ -14,11 +14,13 @@ from paramserver.torch.loop.data.batch import Batch
 from paramserver.torch.loop.data.loader import generators_of, source_of
 from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.guards.bytecode import is_left_on_purpose
+from paramserver.torch.loop.guards.files import check_files, watch_files
 from paramserver.torch.loop.guards.optimizers import guard_optimizers
 from paramserver.torch.loop.guards.variables import Watch, warn_of_aliases
 from paramserver.torch.loop.parts.inner_loop import InnerLoop
 from paramserver.torch.loop.parts.rounds import Rounds, restarting
 from paramserver.torch.loop.parts.step import Step
+from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import Alone, FellBehind, Peers
 from paramserver.torch.loop.resume import Resume
 from paramserver.torch.loop.seeds import seed_of
@@ -95,9 +97,14 @@ class Loop:
         try:
             yield from self._resume.check_finished_run(self.inner)
             self._resume.enter_epoch()
+            watch_files()
+            self._stack.callback(process.recent.clear)
             is_shared = not self.is_alone or state.shards > 1
             self._stack.callback(guard_optimizers(state, lambda: bool(self.inner.running), is_shared))
             if not self.is_alone:
+                self._resume.compare_constants(
+                    state.objects.layers.first_checksums() | Watch(state.objects).checksums()
+                )
                 self._interruption = self._stack.enter_context(closing(Interruption(lambda: self.peers.is_main)))
             while state.position.epoch < count and not (state.position.has_left or self._resume.is_finished):
                 yield from self._epoch(has_code)
@@ -110,8 +117,10 @@ class Loop:
             self.close()
 
     def _epoch(self, has_code: bool) -> Iterator[int]:
-        state, watch = self.state, None if self.is_alone else Watch(self.state.objects)
-        if not (self.is_alone or self._resume.is_pending):
+        state, watch = self.state, None if self.is_alone else Watch(self.state.objects, has_results=True)
+        if self._resume.is_pending:
+            self._resume.guard_moments()
+        elif not self.is_alone:
             state.note_top(has_code)
         self.inner.reset("epoch", state.position.epoch)
         yield state.position.epoch
@@ -126,6 +135,7 @@ class Loop:
     def _find_unsaved(self, watch: Watch) -> list[str]:
         """Return the plain variables that a loop has changed, and name them before a restart loses them."""
         warn_of_aliases(self.state.objects)
+        check_files()
         names = watch.changed()
         if new := [each for each in names if each not in self._reported]:
             self._reported.update(new)
@@ -165,7 +175,7 @@ class Loop:
                 state.position.data = fingerprint
                 state.position.first_data = state.position.first_data if state.position.epoch else hashed(fingerprint)
             if not self.is_alone:
-                watch = Watch(state.objects)
+                watch = Watch(state.objects, has_results=True)
                 state.unsaved = lambda: sorted(
                     {*self._unsaved, *(self._find_unsaved(watch) if state.position.index else ())}
                 )

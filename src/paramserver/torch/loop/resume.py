@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any, NoReturn
 
 from paramserver.torch.loop.data.batch import Batch
@@ -30,6 +31,18 @@ NOT_RESTORED = (
     "may be wrong. Keep such values in Variables, or in an object with a state_dict, and pass that to join"
 )
 
+OTHER_CONSTANT = (
+    "`%s` has other values than in the process that has saved the state. If it is random, set the seeds of torch, "
+    "numpy and random at the top of the script. Otherwise keep it in Variables, and pass those to join"
+)
+
+ALL_EPOCHS = "It needs the number of all epochs, because it skips the finished ones itself"
+
+NO_MOMENTS = (
+    "the script saves an optimizer at the top of an epoch, where a restarted process does not have its moments yet. "
+    "Save it after the steps"
+)
+
 
 class Resume:
     """Lets a process run the code before the saved step with the objects that the others had there.
@@ -46,6 +59,7 @@ class Resume:
         self._state, self._start, self._number, self._peers = state, start._replace(state=None), number, peers
         self._saved = {} if start.state is None else state.read(start.state)
         self._target = Position(**copied(self._saved["position"])) if self._saved else state.position
+        self._hooks = ExitStack()
         self._learnt = process.learnt.get(str(number), {})
         self.is_finished, state.position.seed = start.is_finished, self._target.seed
         if start.takes_over:
@@ -83,6 +97,11 @@ class Resume:
         if not (saved := self._saved):
             return
         self._check_length({})
+        if self._state.epochs < saved["epochs"] and not self._start.takes_over:
+            text = f"run.epochs got {self._state.epochs}, but {saved['epochs']} when the state was saved. {ALL_EPOCHS}"
+            if not self._start.is_earlier:
+                raise RequestError(text)
+            log.warning("%s", text)
         process.has_skipped |= self._target.number > self._state.position.number
         if saved["unsaved"] and (self._peers.is_main or not self.is_finished):
             warn_once(log, NOT_RESTORED.format(", ".join(f"`{name}`" for name in saved["unsaved"])))
@@ -92,6 +111,18 @@ class Resume:
         else:
             self._state.restore(saved)
             self._saved = {}
+
+    def compare_constants(self, own: dict[str, int]) -> None:
+        """Warn if the loop uses a plain tensor or array that differs between the processes."""
+        self._state.constants, theirs = own, {} if self._start.takes_over else self._saved.get("constants", {})
+        for name in [name for name in own if theirs.get(name, own[name]) != own[name]][:1]:
+            log.warning(OTHER_CONSTANT, name)
+
+    def guard_moments(self) -> None:
+        """Warn if the script asks for an optimizer's state before `reach_step`."""
+        for each in self._state.objects.optimizers.values():
+            if self._target.epoch and hasattr(each, "_optimizer_state_dict_pre_hooks"):
+                self._hooks.enter_context(each.register_state_dict_pre_hook(lambda _: warn_once(log, NO_MOMENTS)))
 
     def reach_step(self, source: Source, first: Batch, fingerprint: dict[str, Any]) -> Batch | None:
         """Restore the saved state, and return its batch; None if there is nothing to restore.
@@ -116,6 +147,7 @@ class Resume:
             self._start_again({DATA: hashed([fingerprint, index])})
         if differing:
             raise RequestError(f"this process has other data than the run ({'; '.join(differing)}). {OTHER_DATA}")
+        self._hooks.close()
         self._state.restore(saved)
         self._state.position.data, self._saved = theirs, {}
         return batch

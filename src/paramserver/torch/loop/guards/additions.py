@@ -7,6 +7,8 @@ import linecache
 import logging
 from contextlib import suppress
 from functools import cache
+from operator import attrgetter
+from types import FrameType, SimpleNamespace
 from typing import Any
 
 from paramserver.torch.loop.guards.bytecode import line_of, script_frame
@@ -15,15 +17,16 @@ from paramserver.wire.logs import warn_once
 log = logging.getLogger(__name__)
 
 
-def check_added(values: dict[str, Any]) -> None:
+def check_added(values: dict[str, Any], batch_rows: int) -> None:
     """Warn of a fraction that is not written as a sum, unless the call also counts the parts to divide it by."""
     frame = script_frame()
     written = _arguments(frame.f_code.co_filename, frame.f_lineno)
     if any(type(each) is int and each == 1 for each in values.values()):
         return
-    for name, value in values.items():
+    for name, given in values.items():
+        value = given[0] if isinstance(given, list) and len(given) == 1 else given
         is_fraction = (isinstance(value, float) or getattr(value, "shape", None) == ()) and float(value) % 1 > 0
-        if is_fraction and "sum" not in name and not _is_sum(written.get(name, written.get(None))):
+        if is_fraction and "sum" not in name and not _is_sum(written.get(name, written.get(None)), frame, batch_rows):
             warn_once(
                 log,
                 f"{line_of(frame)}: if `{name}` is a mean, its total grows with the number of parts. Multiply it by "
@@ -42,14 +45,17 @@ def _arguments(file: str, line: int) -> dict[str | None, ast.expr]:
     return {}
 
 
-def _is_sum(value: ast.expr | None) -> bool:
-    """Return whether an expression is a sum that is not divided, or a product, as of a mean and a count."""
+def _is_sum(value: ast.expr | None, frame: FrameType, batch_rows: int) -> bool:
+    """Return whether an expression is a sum that is not divided, or a product with a count of the part."""
     if value is None:
         return False
-    text = ast.unparse(value)
-    return ("sum" in text and "/" not in text and "mean" not in text) or any(
-        isinstance(node, ast.BinOp)
-        and isinstance(node.op, ast.Mult)
-        and ast.Constant not in (type(node.left), type(node.right))
-        for node in ast.walk(value)
-    )
+    text, variables = ast.unparse(value), SimpleNamespace(**{**frame.f_globals, **frame.f_locals})
+
+    def is_constant(factor: ast.expr) -> bool:
+        with suppress(AttributeError):
+            return type(number := attrgetter(ast.unparse(factor))(variables)) is int and number == batch_rows
+        return isinstance(factor, ast.Constant)
+
+    products = (node for node in ast.walk(value) if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult))
+    is_weighted = any(not (is_constant(each.left) or is_constant(each.right)) for each in products)
+    return is_weighted or ("sum" in text and "/" not in text and "mean" not in text)

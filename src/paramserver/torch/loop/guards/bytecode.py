@@ -107,12 +107,12 @@ def _read(steps: list[dis.Instruction], start: int, end: int) -> frozenset[str]:
 
 
 @cache
-def only_overwrites(kind: type, attribute: str) -> bool:
-    """Return whether the methods of a class assign an attribute, and never read it first."""
+def only_overwrites(kind: type, attribute: str, in_all_methods: bool = False) -> bool:
+    """Return whether a class assigns an attribute, and the methods that do so, or all, never read it first."""
     firsts = []
     for name, method in (item for each in kind.__mro__ for item in vars(each).items()):
         code = getattr(inspect.unwrap(method), "__code__", None) if inspect.isfunction(method) else None
         if name != "__init__" and code is not None and attribute in code.co_names:
             uses = [i.opname for i in dis.get_instructions(code) if "_ATTR" in i.opname and i.argval == attribute]
-            firsts += uses[:1] * ("STORE_ATTR" in uses)
+            firsts += uses[:1] * (in_all_methods or "STORE_ATTR" in uses)
     return {*firsts} == {"STORE_ATTR"}

@@ -35,13 +35,16 @@ class PartGuard:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
         self._loops = self._equal_losses = 0
-        self._is_examining = self._is_in_part = self._has_had_loss = False
+        self._is_examining = self._has_had_loss = False
+        #: The part that is being examined, and the index of its step.
+        self._part: Part | None = None
+        self._index = 0
         #: In how many parts each variable has changed. Once may be a lazy initialisation.
         self._changes = Counter[str]()
 
     def begin(self, index: int, sizes: list[int], shards: int) -> None:
         """Begin an inner loop in the step with this index."""
-        self._loops += 1
+        self._loops, self._index = self._loops + 1, index
         # A script may behave differently from some epoch on.
         self._is_examining = self._loops <= _FIRST or not self._loops % _EVERY or not index
         if not index and len(sizes) < shards:
@@ -63,8 +66,8 @@ class PartGuard:
 
     def check_added(self, values: dict[str, Any]) -> None:
         """Examine the arguments of `run.add`, if a part is being examined."""
-        if self._is_in_part:
-            check_added(values)
+        if self._part is not None and len(self._part.sizes) > 1:
+            check_added(values, sum(self._part.sizes))
 
     @contextmanager
     def examining(self, part: Part) -> Iterator[None]:
@@ -92,9 +95,9 @@ class PartGuard:
         gradients: list[object] = []
         part.after_backward = lambda: gradients.append([_bits(p.grad) for p in part.parameters()])
         watch, objects, attributes = Watch(self._objects), self._objects_summary(), self._attributes()
-        names, self._is_in_part = {*chain(*self._objects.tensors())}, len(part.sizes) > 1
+        names, self._part = {*chain(*self._objects.tensors())}, part
         yield
-        self._is_in_part = False
+        self._part = None
         for name in sorted({*chain(*self._objects.tensors())} - names)[:1]:
             warn_once(
                 log,
@@ -113,7 +116,10 @@ class PartGuard:
         for path in (each for each in paths if self._changes[each] > 1):
             _report_carried(watch, path)
         for name in sorted(watch.names.read_after):
-            if not isinstance(watch.values.get(name), int | str | None):
+            # `run.steps(count)` gives all parts the index.
+            if not isinstance(value := watch.values.get(name), str | None) and (
+                type(value) is not int or value != self._index
+            ):
                 warn_once(
                     log,
                     f"{watch.line}: `{name}` is used after the inner loop, but it comes from only some parts of the "
@@ -129,13 +135,20 @@ class PartGuard:
             RequestError: if it changes the objects of `join`, or adds to a plain variable.
         """
         watch, objects = Watch(self._objects), self._objects_summary(has_buffers=True)
+        attributes = self._attributes()
         yield
         self._check_objects(watch, objects, "Call model.eval() first, or use a plain loop", has_buffers=True)
-        for path in watch.changed():
+        for path in (*watch.changed(), *changed(attributes, self._attributes()), *sorted(watch.names.read_after)):
             text = f"{watch.line}: `{path}` sees only this process's batches of run.divide. Collect values {_ADD}"
-            if path in watch.names.assigned or isinstance(watch.values.get(path), list):
+            if path in watch.names.assigned & watch.names.read or isinstance(watch.values.get(path), list):
                 raise RequestError(text)
-            warn_once(log, text)
+            warn_once(log, f"{text}, or validate without run.divide")
+
+    def end_validation(self, has_added: bool) -> None:
+        """Warn if no process has called `run.add` in `run.divide`, as in a comprehension."""
+        if not has_added:
+            line = line_of(script_frame())
+            warn_once(log, f"{line}: run.divide gives this process only some of the batches. Collect values {_ADD}")
 
     def _objects_summary(self, has_buffers: bool = False) -> dict[str, object]:
         objects = self._objects

@@ -15,7 +15,7 @@ from functools import cache
 from itertools import chain, islice
 from pathlib import Path
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -35,8 +35,8 @@ log = logging.getLogger(__name__)
 #: an array, a tensor counts its changes.
 _ELEMENTS, _BYTES = 1 << 16, 1 << 23
 
-#: How deep, and how many entries of each value, a summary looks at.
-_DEPTH, _ENTRIES, _MOST = 4, 32, 300
+#: How deep, and how many entries of a container and of a whole variable, a summary looks at.
+_DEPTH, _ENTRIES, _MOST = 4, 32, 500
 
 #: These only show or log something, or are compared in another way.
 _IGNORED = {"paramserver", "logging", "tqdm", "rich", "wandb", "mlflow", "tensorboard", "tensorboardX", "matplotlib"}
@@ -46,14 +46,25 @@ _IGNORED |= {"threading", "amp", "autograd", "profiler", "_dynamo"}
 _bound: dict[tuple[CodeType, int], list[str]] = {}
 
 
-class Watch:
-    """Summarises the variables of the script's loop that is waiting for its next item, except those that are saved."""
+class _Array(NamedTuple):
+    shape: tuple[int, ...]
+    checksum: int
+    version: int = 0
 
-    def __init__(self, objects: Objects) -> None:
+
+class Watch:
+    """Summarises the variables of the script's loop that is waiting for its next item, except those that are saved.
+
+    Args:
+        has_results: also those that the loop only assigns for the code after it, such as the best weights.
+    """
+
+    def __init__(self, objects: Objects, has_results: bool = False) -> None:
         self._objects, self._frame = objects, script_frame()
         place = self._frame.f_code, self._frame.f_lasti
         self.line, self.names = line_of(self._frame), loop_names(*place)
-        self._watched = _bound.setdefault(place, sorted(self.names.read & self.values.keys()))
+        bound = _bound.setdefault(place, sorted((self.names.read | self.names.read_after) & self.values.keys()))
+        self._watched = [name for name in bound if has_results or name in self.names.read]
         self._before = self._summary()
 
     @property
@@ -89,6 +100,10 @@ class Watch:
         """Return the variables that have changed since the watch began, such as `total` or `meter.sum`."""
         return changed(self._before, self._summary())
 
+    def checksums(self) -> dict[str, int]:
+        """Return those of the tensors and arrays when the watch began."""
+        return {path: each.checksum for path, each in self._before.items() if isinstance(each, _Array)}
+
 
 def summary(values: Mapping[str, Any], skipped: Collection[int] = ()) -> dict[str, object]:
     """Return a sample of nested values, by their paths. `skipped` has the ids of objects to leave out."""
@@ -96,7 +111,7 @@ def summary(values: Mapping[str, Any], skipped: Collection[int] = ()) -> dict[st
     for name, value in values.items():
         # An unusual object must not stop the training.
         with suppress(Exception):
-            found.update(islice(_samples(name, value, _DEPTH, skipped), _MOST))
+            found.update(islice(_samples(name, value, skipped), _MOST))
     return found
 
 
@@ -114,24 +129,28 @@ def variable_of(path: str) -> str:
     return path.partition(".")[0].partition("[")[0]
 
 
-def _samples(path: str, value: Any, depth: int, skipped: Collection[int]) -> Iterator[tuple[str, object]]:
-    if isinstance(value, int | float | str | np.generic | None):
-        yield path, value if isinstance(value, str) else repr(value)
-    elif id(value) in skipped or isinstance(value, io.IOBase) or _IGNORED & {*type(value).__module__.split(".")}:
-        yield path, "ignored"
-    else:
-        yield path, _sample(value)
-        for inner, each in islice(_entries(path, value), _ENTRIES if depth else 0):
-            yield from _samples(inner, each, depth - 1, skipped)
+def _samples(name: str, variable: Any, skipped: Collection[int]) -> Iterator[tuple[str, object]]:
+    # Breadth first, so that one large attribute does not hide the others.
+    waiting = deque([(name, variable, _DEPTH)])
+    while waiting:
+        path, value, depth = waiting.popleft()
+        if isinstance(value, int | float | str | np.generic | None):
+            yield path, value if isinstance(value, str) else repr(value)
+        elif id(value) in skipped or isinstance(value, io.IOBase) or _IGNORED & {*type(value).__module__.split(".")}:
+            yield path, "ignored"
+        else:
+            yield path, _sample(value)
+            most = _ENTRIES if isinstance(value, dict | list | tuple | deque) else _MOST
+            waiting += ((*each, depth - 1) for each in islice(_entries(path, value), most if depth else 0))
 
 
 def _sample(value: Any) -> object:
-    if isinstance(value, np.ndarray) and value.nbytes <= _BYTES:
-        return value.shape, zlib.crc32(value.tobytes())
     if isinstance(value, torch.Tensor | np.ndarray):
-        is_large = math.prod(value.shape) > _ELEMENTS
-        corner = value[tuple(slice(None, None, size // 8 or 1) for size in value.shape)] if is_large else value
-        return value.shape, version_of(value), checksum(corner) if torch.is_tensor(value) else digest(corner)
+        is_array = isinstance(value, np.ndarray) and value.dtype != object
+        is_large = value.nbytes > _BYTES if is_array else math.prod(value.shape) > _ELEMENTS
+        some = value[tuple(slice(None, None, size // 8 or 1) for size in value.shape)] if is_large else value
+        number = checksum(some) if torch.is_tensor(some) else zlib.crc32(some.tobytes() if is_array else digest(some))
+        return _Array(value.shape, number, version_of(value))
     if isinstance(value, np.random.Generator):
         return repr(value.bit_generator.state)
     if isinstance(value, torch.Generator | np.random.RandomState | random.Random):
@@ -160,7 +179,10 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield from ((name, value.__globals__[name]) for name in code.co_names if name in value.__globals__)
         yield from zip(code.co_freevars, (cell.cell_contents for cell in value.__closure__ or ()), strict=True)
     elif isinstance(value, torch.nn.Module):
-        tensors = chain(plain_attributes(value).items(), value.named_parameters(), value.named_buffers())
+        own = plain_attributes(value) | value._buffers
+        tensors = chain(
+            own.items(), islice(value.named_parameters(), _ENTRIES), islice(value.named_buffers(), _ENTRIES)
+        )
         yield from ((f"{path}.{name}", each) for name, each in tensors)
     elif isinstance(value, ModuleType | type):
         if _is_of_project(value.__name__ if isinstance(value, ModuleType) else value.__module__):
@@ -179,9 +201,12 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
         kind: type = type(value)
         slots = {name: getattr(value, name, None) for name in getattr(kind, "__slots__", ())}
         for name, each in {**slots, **getattr(value, "__dict__", {})}.items():
-            if not only_overwrites(kind, name):
+            # One method may set the best score or weights, and another use them.
+            if not only_overwrites(kind, name, in_all_methods=isinstance(each, float | dict)):
                 yield f"{path}.{name}", each
-            elif not isinstance(each, int | float | str | tuple | dict | torch.Tensor | np.ndarray | None):
+            elif isinstance(each, int | float | str | tuple | dict | torch.Tensor | np.ndarray | None):
+                yield f"{path}.{name}", "ignored"
+            else:
                 # A list or a random generator also changes without being assigned.
                 yield f"{path}.{name}", len(each) if isinstance(each, list) else each
 

@@ -204,6 +204,7 @@ class InnerLoop:
         results = (yield from self._rounds.run(place, compute)) if shards > 1 else [(yield from compute(0))]
         if len({each["data"] for each in results}) > 1:
             raise RequestError(f"the processes have different batches at {place}. Set the seed before a random split")
+        self.guard.end_validation(shards == 1 or any(each["additions"] for each in results))
         self.apply(results)
         self.end()
 

@@ -42,6 +42,9 @@ learnt: dict[str, dict[str, Any]] = json.loads(os.environ.pop(_LEARNT_VARIABLE, 
 #: The versions of the modules and configuration files that this process has read; empty for those that it has written.
 opened: dict[str, str] = getattr(_startup, "opened", {})
 
+#: The last files that this process has read (False) or emptied (True).
+recent: dict[str, bool] = getattr(_startup, "recent", {})
+
 #: Whether this process has skipped steps that the run had taken before it started.
 has_skipped = False
 

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from paramserver.torch.loop.state.digest import checksum
 from paramserver.torch.loop.state.state_file import dumps
 
 _OF_EVERY_LAYER = frozenset(vars(nn.Module()))
@@ -46,6 +47,10 @@ def version_of(value: object) -> int:
     return value._version if isinstance(value, torch.Tensor) and not value.is_inference() else 0
 
 
+def _checksum(value: object) -> int:
+    return checksum(value) if isinstance(value, torch.Tensor) else 0
+
+
 class Layers:
     """Describes how the layers differ from those at `join`, so that a process can skip the code that changed them."""
 
@@ -54,9 +59,14 @@ class Layers:
         self._first = self.all()
         self._first_paths = {layer: path for path, layer in self._first.items()}
         self._first_values = {
-            layer: {name: (value, version_of(value)) for name, value in plain_attributes(layer).items()}
+            layer: {name: (value, _checksum(value)) for name, value in plain_attributes(layer).items()}
             for layer in self._first_paths
         }
+
+    def first_checksums(self) -> dict[str, int]:
+        """Return those of the tensors that were plain attributes at `join`. They are saved only once they change."""
+        firsts = ((path, *each) for path, layer in self._first.items() for each in self._first_values[layer].items())
+        return {f"{path}.{name}": number for path, name, (_, number) in firsts if number}
 
     def all(self) -> dict[str, nn.Module]:
         """Return each layer once, by its path, parents first."""
@@ -80,7 +90,7 @@ class Layers:
         return {
             name: value
             for name, value in plain_attributes(layer).items()
-            if name not in first or first[name][0] is not value or first[name][1] != version_of(value)
+            if name not in first or first[name][0] is not value or first[name][1] != _checksum(value)
         }
 
     def restore(self, state: dict[str, Any]) -> None:

@@ -54,6 +54,8 @@ class LoopState:
         #: Return the digest of the current batch, and the script's variables that a late process would miss.
         self.batch_digest: Callable[[], str] = str
         self.unsaved: Callable[[], list[str]] = list
+        #: The checksums of the script's plain tensors and arrays at the start of the loop.
+        self.constants: dict[str, int] = {}
         #: The objects at the top of the epoch, without the optimizers' moments, and perhaps without their tensors.
         self._top: dict[str, Any] = {}
 
@@ -98,6 +100,8 @@ class LoopState:
             "top": self._top if is_in_steps else {},
             "batch": self.batch_digest() if is_in_steps else "",
             "unsaved": self.unsaved(),
+            "constants": self.constants,
+            "epochs": self.epochs,
         }
 
     @property

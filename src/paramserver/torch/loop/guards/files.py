@@ -1,0 +1,38 @@
+"""Notices a loop that changes a file which the code before it has used. A restarted process runs that code again."""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+
+from paramserver.torch.loop.replica import process
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
+
+_READ = (
+    "{} has changed since the script read it before this loop, so a restarted process would read something else. Give "
+    "each fold or phase its own file. Remove code that resumes from a checkpoint, because the run does that itself"
+)
+
+_EMPTIED = 'the script opens {} with "w" before the loop, so a restarted process erases its earlier lines. Use "a"'
+
+#: The time of the last change of each file that was used outside the loops, and its message.
+_watched: dict[str, tuple[int, str]] = {}
+
+
+def watch_files() -> None:
+    """Begin a loop."""
+    for name, is_emptied in [*process.recent.items()]:
+        with suppress(OSError):
+            if not name.startswith(("/proc/", "/sys/", "/dev/")):
+                _watched[name] = os.stat(name).st_mtime_ns, _EMPTIED if is_emptied else _READ
+
+
+def check_files() -> None:
+    """Warn of the files that have changed since `watch_files`."""
+    for name, (changed_at, message) in _watched.items():
+        with suppress(OSError):
+            if os.stat(name).st_mtime_ns != changed_at:
+                warn_once(log, message.format(os.path.basename(name)))
