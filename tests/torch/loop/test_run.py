@@ -358,3 +358,33 @@ def test_a_seed_or_a_restored_generator_repeats_the_random_numbers_of_a_loop(sha
             validations.append([torch.rand(1).item() for _ in run.divide(3)])
     assert validations[0] == validations[1]
     assert len({*validations[0]}) == 3
+
+
+def test_numpy_and_pytorch_draw_different_numbers() -> None:
+    for _ in join(nn.Linear(3, 1)).steps(1):
+        assert torch.randint(256, [8]).tolist() != np.random.randint(256, size=8).tolist()
+
+
+def test_the_seed_of_a_loader_and_a_seed_after_join_change_the_order() -> None:
+    def order(seed: int, loader_seed: int) -> list[int]:
+        torch.manual_seed(0)
+        run = join(nn.Linear(3, 1))
+        torch.manual_seed(seed)
+        loader = DataLoader(range(32), 32, shuffle=True, generator=torch.Generator().manual_seed(loader_seed))
+        return [row for step in run.steps(loader) for rows in step for row in rows.tolist()]
+
+    assert order(2, 1) != order(1, 1) == order(1, 1) != order(1, 2)
+
+
+def test_a_layer_whose_hash_changes_is_restored() -> None:
+    class Metric(nn.Module):  # type: ignore[misc, unused-ignore]
+        count = 0
+
+        def __hash__(self) -> int:
+            return self.count
+
+    metric, late = Metric(), Metric()
+    first, second = (join(nn.Linear(3, 1), each)._loop.state for each in (metric, late))
+    metric.count = 5
+    second.load(first.save())
+    assert late.count == 5

@@ -94,6 +94,8 @@ class Loop:
     def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
         """Yield the epochs that are left, and then end the loop. Without `has_code`, an epoch has only its steps."""
         state, self.has_begun, self.state.epochs = self.state, True, count
+        if torch.initial_seed() != state.last_seed and not self._resume.is_pending:
+            state.position.seed = torch.initial_seed()
         try:
             yield from self._resume.check_finished_run(self.inner)
             self._resume.enter_epoch()

@@ -22,7 +22,8 @@ def is_seeded() -> bool:
 def seed_all(seed: int) -> None:
     """Seed the global generators of Python, numpy and PyTorch."""
     random.seed(seed)
-    np.random.seed(seed)
+    # numpy and PyTorch have the same algorithm, and would draw the same integers from the same seed.
+    np.random.seed(seed_of(seed))
     # `torch.manual_seed` takes ten times as long, because it prepares every kind of device.
     if torch.cuda.is_initialized() or torch.backends.mps.is_available():
         torch.manual_seed(seed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import operator
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -11,16 +12,22 @@ from itertools import tee
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from paramserver.torch.loop.data.batch import Batch, part_sizes, rows_of, short_digest, split
 from paramserver.torch.loop.data.source import Expected, Source
 from paramserver.torch.loop.seeds import seed_all, seed_of
 from paramserver.torch.loop.state.variables import copied
 from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
 
 #: The index of a batch, a part, and its rows.
 Key = tuple[int, int, Sequence[Any]]
+
+#: For the generator of each loader, the last seed from `source_of`, and the last one from the script.
+_seeds: dict[torch.Generator, tuple[int, int]] = {}
 
 
 def iterable_of(data: Any) -> Iterable[Any]:
@@ -48,9 +55,17 @@ def source_of(data: Any, shards: int, seed: int) -> Source:
             "instead, and the batch size of all processes together"
         )
     for generator in generators_of(data):
-        generator.manual_seed(seed)
+        ours, theirs = _seeds.get(generator, (None, 0))
+        theirs = theirs if generator.initial_seed() == ours else generator.initial_seed()
+        _seeds[generator] = generator.manual_seed(seed_of(seed, theirs)).initial_seed(), theirs
     if not _collates_parts(data):
         return Source(data, lambda _, item: split(item, shards, None), seed)
+    if shards > 1 and type(data.batch_sampler) is not BatchSampler:
+        warn_once(
+            log,
+            "each part gets consecutive rows of a batch from the batch_sampler. If the position of a row matters, "
+            "as with labelled rows first, pass zip(labelled_loader, other_loader) instead",
+        )
     # A `worker_init_fn` may open files or change the dataset, so only the loader's own workers can load its rows.
     if not (isinstance(data.dataset, IterableDataset) or (data.num_workers and data.worker_init_fn)):
         return _Indexed(data, shards, seed)

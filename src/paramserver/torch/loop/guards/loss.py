@@ -14,29 +14,18 @@ from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
-#: How PyTorch's losses note `reduction="sum"`.
-_SUM = 2
+#: How PyTorch's losses note their `reduction`.
+_MEAN, _SUM = 1, 2
 
-_OF_PENALTIES = {
-    "Abs",
-    "Add",
-    "Cat",
-    "Div",
-    "LinalgVectorNorm",
-    "Mm",
-    "Mul",
-    "Permute",
-    "Pow",
-    "Sigmoid",
-    "Slice",
-    "Sqrt",
-}
-_OF_PENALTIES |= {"Stack", "Sub", "Sum", "T", "Transpose", "View"}
+_OF_PENALTIES = {"Abs", "Add", "Cat", "Div", "Exp", "LinalgVectorNorm", "Mm", "Mul", "Neg", "Permute", "Pow", "Select"}
+_OF_PENALTIES |= {"Sigmoid", "Slice", "Sqrt", "Stack", "Sub", "Sum", "T", "Transpose", "Unbind", "View"}
 
 _REMEDY = (
     'For a sum over the rows, call step.backward(loss, reduction="sum"). For a mean over something else, such as '
     'tokens, pass its count as weight=. If it is a mean over the rows after all, pass reduction="mean"'
 )
+
+SEVERAL_MEANS = "Give each term that is a mean over something else its own `for batch in step:` and its own weight"
 
 
 def is_plain_sum(loss: torch.Tensor) -> bool:
@@ -44,25 +33,23 @@ def is_plain_sum(loss: torch.Tensor) -> bool:
     return getattr(loss.grad_fn, "_saved_reduction", None) == _SUM
 
 
-def check_mean(loss: torch.Tensor, rows: int, batch_rows: int) -> None:
-    """Warn if a term of a part's loss is a sum, or a mean over something else than the part's rows.
+def check_mean(loss: torch.Tensor, rows: int, batch_rows: int, weight: float | None) -> None:
+    """Warn if a term of a part's loss is a sum, or a mean over something else than its `weight` or its rows.
 
     Raises:
         RequestError: if that is certain.
     """
     for node, divisors in _terms(loss.grad_fn):
-        is_loss = getattr(node, "_saved_reduction", None) == _SUM
-        if is_loss and not divisors:
+        if getattr(node, "_saved_reduction", None) == _SUM and not divisors:
             raise RequestError(f"the loss contains a sum, but the parts of a batch are averaged. {_REMEDY}")
-        name, size = node.name().partition("Backward")[0], _size(node)
-        if is_loss or name in ("Sum", "Dot", "LinalgVectorNorm", "Norm"):
-            is_mean = any(round(each, 3) % rows == 0 and (each != batch_rows or each == size) for each in divisors)
-        else:
-            # A mean over a selection of the rows. `backward_is_uneven` examines a cross entropy.
-            is_mean = name.startswith("NllLoss") or not size % rows
-        if _is_penalty(node):
-            is_mean = rows not in divisors
-        if not is_mean or 1 / rows in divisors:
+        # A compiled loss cannot be examined.
+        if weight in (0, rows) or isinstance(node, torch.autograd.function.BackwardCFunction):
+            continue
+        if weight is not None:
+            counts = [float(getattr(node, "_saved_total_weight", _size(node)))] if _is_mean(node) else divisors
+            if not (_is_penalty(node) or any(round(each / weight, 3) % 1 == 0 for each in counts)):
+                warn_once(log, f"a term of the loss is not divided by the weight of step.backward. {SEVERAL_MEANS}")
+        elif 1 / rows in divisors or not _is_mean_over_rows(node, divisors, rows, batch_rows):
             warn_once(
                 log,
                 "a term of the loss does not look like a mean over the rows of the part, so its gradient is probably "
@@ -70,11 +57,28 @@ def check_mean(loss: torch.Tensor, rows: int, batch_rows: int) -> None:
             )
 
 
+def _is_mean_over_rows(node: Any, divisors: tuple[float, ...], rows: int, batch_rows: int) -> bool:
+    if _is_penalty(node):
+        return rows not in divisors
+    if _is_mean(node):
+        # `backward_is_uneven` examines a cross entropy.
+        return node.name().startswith("NllLoss") or not _size(node) % rows or rows in divisors
+    # A constant may be a multiple of the rows by chance. A count of the part divides twice the number of values,
+    # since many losses have a factor of one half.
+    counts, size = [round(each, 3) for each in divisors if each >= 1], _size(node)
+    return rows in counts or any(
+        not (each % rows or 2 * size % each) and (each != batch_rows or each == size) for each in counts
+    )
+
+
+def _is_mean(node: Any) -> bool:
+    return bool(node.name().startswith("MeanBackward") or getattr(node, "_saved_reduction", None) == _MEAN)
+
+
 def _size(node: Any) -> int:
-    """Return the number of elements that an operation reduces; 0 if it is unknown."""
-    if hasattr(node, "_saved_reduction") and hasattr(node, "_saved_self"):
-        return int(node._saved_self.numel())
-    return math.prod(node._saved_self_sym_sizes) if node.name().startswith(("SumBackward", "MeanBackward")) else 0
+    """Return the number of elements in the largest input of an operation."""
+    inputs = (each._input_metadata[number] for each, number in node.next_functions if each is not None)
+    return max((math.prod(each.shape) for each in inputs), default=1)
 
 
 def _inputs(node: Any) -> list[Any]:
@@ -82,7 +86,7 @@ def _inputs(node: Any) -> list[Any]:
 
 
 def _terms(root: Any) -> Iterator[tuple[Any, tuple[float, ...]]]:
-    """Yield the terms of which a loss is a weighted sum, each with the constants that it is divided by."""
+    """Yield the last operations that reduce several values to one, each with the constants that it is divided by."""
     waiting: list[tuple[Any, tuple[float, ...]]] = [] if root is None else [(root, ())]
     seen = set()
     while waiting:
@@ -91,12 +95,14 @@ def _terms(root: Any) -> Iterator[tuple[Any, tuple[float, ...]]]:
             continue
         seen.add(node)
         name, inputs = node.name().partition("Backward")[0], _inputs(node)
-        if name in ("Add", "Sub", "Rsub", "Neg", "ToCopy", "Pow"):
-            waiting += [(each, divisors) for each in inputs]
+        if name in ("Sum", "Mean") and inputs[0].name().startswith("Stack") and _size(inputs[0]) == 1:
+            waiting.append((inputs[0], (*divisors, _size(node)) if name == "Mean" else divisors))
         elif name in ("Mul", "Div") and len(inputs) == 1:
             constant = abs(float(node._saved_self if node.next_functions[0][0] is None else node._saved_other))
             if constant:
                 waiting.append((inputs[0], (*divisors, constant if name == "Div" else 1 / constant)))
+        elif _size(node) == 1:
+            waiting += [(each, divisors) for each in inputs]
         else:
             yield node, divisors
 

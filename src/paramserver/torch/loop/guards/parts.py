@@ -35,7 +35,7 @@ class PartGuard:
     def __init__(self, objects: Objects) -> None:
         self._objects = objects
         self._loops = self._equal_losses = 0
-        self._is_examining = self._has_had_loss = False
+        self._is_examining = False
         #: The part that is being examined, and the index of its step.
         self._part: Part | None = None
         self._index = 0
@@ -79,16 +79,13 @@ class PartGuard:
         with self._comparing(part) if self._is_examining else nullcontext():
             yield
         if len(part.sizes) > 1 and not part.losses and torch.is_grad_enabled():
-            gradients = [p.grad for p in part.parameters() if p.grad is not None]
-            if self._has_had_loss or not gradients:
-                warn_once(
-                    log,
-                    f"{line_of(script_frame())}: a part has skipped step.backward, but a plain loop would skip all of "
-                    "the batch or none. len(x) is the size of a part. To skip a short batch, use drop_last=True. "
-                    "To skip a step, check step.loss after the inner loop, and zero the gradients. Put an inner loop "
-                    "without a loss under torch.no_grad()",
-                )
-        self._has_had_loss |= bool(part.losses)
+            warn_once(
+                log,
+                f"{line_of(script_frame())}: a part has skipped step.backward. Call it instead of loss.backward(), so "
+                "that the loss can be checked. To skip a short batch, use drop_last=True, because len(x) is the size "
+                "of a part. To skip a step, check step.loss after the inner loop, and zero the gradients. Put an inner "
+                "loop without a loss under torch.no_grad()",
+            )
 
     @contextmanager
     def _comparing(self, part: Part) -> Iterator[None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -11,8 +12,11 @@ import torch
 
 from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.torch.loop.data.batch import Batch, split
-from paramserver.torch.loop.guards.loss import check_mean, is_plain_sum
+from paramserver.torch.loop.guards.loss import SEVERAL_MEANS, check_mean, is_plain_sum
 from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -127,18 +131,21 @@ class Step:
         if reduction == "sum" or (is_in_doubt and reduction is None and is_plain_sum(loss)):
             # The mean over the parts then gives the sum, and leaves an earlier gradient as it is.
             loss, is_in_doubt = loss * (sum(part.sizes) / part.rows), False
-        elif is_in_doubt and reduction is None and part.after_backward is not None:
-            check_mean(loss, part.rows, sum(part.sizes))
+        elif reduction is None and part.after_backward is not None and len(part.sizes) > 1:
+            check_mean(loss, part.rows, sum(part.sizes), None if weight is None else float(weight))
         weight = float(part.rows if weight is None else weight)
         if not 0 <= weight < math.inf:
             raise RequestError(f"weight is {weight}; a finite number of 0 or more is expected")
         if part.is_averaged and part.weight not in (None, weight):
             raise RequestError(
-                f"backward was called with the weights {part.weight:g} and {weight:g} for the same part. Use a "
-                "second `for batch in step:` for a loss that is a mean over something else"
+                f"backward was called with the weights {part.weight:g} and {weight:g} in one part. {SEVERAL_MEANS}"
             )
         scaled = loss if scaler is None else scaler.scale(loss)
-        if not weight:
+        # Such a loss has another term, which the weight 0 would drop.
+        has_rest = not weight and 0 < abs(loss.item()) < math.inf
+        if has_rest and part.is_averaged:
+            warn_once(log, f"a part has the weight 0, and is left out, but its loss is not 0. {SEVERAL_MEANS}")
+        if not weight and (part.is_averaged or not has_rest):
             _backward_of_nothing(scaled, part.parameters(), options)
         elif not (is_in_doubt and part.is_averaged):
             scaled.backward(**options)

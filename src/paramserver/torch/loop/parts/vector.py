@@ -6,6 +6,7 @@ After the addition, a flag is above 0 if any part has set it.
 
 from __future__ import annotations
 
+import logging
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -15,7 +16,15 @@ import torch
 from paramserver.torch.loop.parts.buffers import Buffers
 from paramserver.torch.loop.state.objects import Objects
 from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
 from paramserver.wire.tensors.layout import Array, is_finite
+
+log = logging.getLogger(__name__)
+
+NOT_FINITE = (
+    "a part has NaN or infinity in a gradient, which makes that whole tensor NaN. To replace single values, call "
+    "parameter.register_hook(torch.nan_to_num) before the loop"
+)
 
 
 class GradientVector:
@@ -30,6 +39,7 @@ class GradientVector:
         objects.exchanged |= objects.trainable()
         self._exchanged = {name: p for name, p in self.tensors.parameters.items() if p in objects.exchanged}
         self._others = {name: p for name, p in self.tensors.parameters.items() if name not in self._exchanged}
+        self._has_scaler = any(isinstance(each, torch.amp.GradScaler) for each in objects.others.values())
         self.buffers = Buffers(self.tensors.buffers)
         self._earlier = {p: p.grad for p in self.tensors.parameters.values()}
         sizes = [each.numel() for each in (*self._exchanged.values(), *self.buffers.statistics.values())]
@@ -93,6 +103,8 @@ class GradientVector:
             np.divide(total[place], (weight if number < len(self._exchanged) else rows) or 1, out=mean.numpy())
             if total[self._not_finite][number]:
                 mean.fill_(torch.nan)
+                if not self._has_scaler:
+                    warn_once(log, NOT_FINITE)
             self._means.append(mean if total[self._used][number] else None)
 
     @torch.no_grad()  # type: ignore[untyped-decorator, unused-ignore]

@@ -57,15 +57,18 @@ class Layers:
     def __init__(self, modules: Mapping[str, nn.Module]) -> None:
         self._modules = modules
         self._first = self.all()
-        self._first_paths = {layer: path for path, layer in self._first.items()}
+        # By id, because the hash of some layers changes with their state, as in torchmetrics.
+        self._first_paths = {id(layer): path for path, layer in self._first.items()}
         self._first_values = {
-            layer: {name: (value, _checksum(value)) for name, value in plain_attributes(layer).items()}
-            for layer in self._first_paths
+            id(layer): {name: (value, _checksum(value)) for name, value in plain_attributes(layer).items()}
+            for layer in self._first.values()
         }
 
     def first_checksums(self) -> dict[str, int]:
         """Return those of the tensors that were plain attributes at `join`. They are saved only once they change."""
-        firsts = ((path, *each) for path, layer in self._first.items() for each in self._first_values[layer].items())
+        firsts = (
+            (path, *each) for path, layer in self._first.items() for each in self._first_values[id(layer)].items()
+        )
         return {f"{path}.{name}": number for path, name, (_, number) in firsts if number}
 
     def all(self) -> dict[str, nn.Module]:
@@ -76,17 +79,17 @@ class Layers:
     def state(self) -> dict[str, Any]:
         """Return for each path where the layer comes from, its children, and the attributes that have changed."""
         layers, state = self.all(), dict[str, Any]()
-        paths = {layer: path for path, layer in layers.items()}
+        paths = {id(layer): path for path, layer in layers.items()}
         for path, layer in layers.items():
-            children = {name: paths.get(child) for name, child in layer._modules.items()}
-            if layer in self._first_paths:
-                state[path] = self._first_paths[layer], children, self._changed(layer)
+            children = {name: paths.get(id(child)) for name, child in layer._modules.items()}
+            if id(layer) in self._first_paths:
+                state[path] = self._first_paths[id(layer)], children, self._changed(layer)
             else:
                 state[path] = [type(layer).__module__, type(layer).__qualname__], children, _all_attributes(layer)
         return state
 
     def _changed(self, layer: nn.Module) -> dict[str, Any]:
-        first = self._first_values[layer]
+        first = self._first_values[id(layer)]
         return {
             name: value
             for name, value in plain_attributes(layer).items()
@@ -103,9 +106,9 @@ class Layers:
         for path, (origin, _, attributes) in state.items():
             if isinstance(origin, str):
                 layer = self._first[origin]
-                first = self._first_values[layer]
+                first = self._first_values[id(layer)]
                 vars(layer).update({name: first[name][0] for name in plain_attributes(layer).keys() & first})
-            elif (layer := now.get(path)) in self._first_paths or type(layer).__qualname__ != origin[1]:
+            elif id(layer := now.get(path)) in self._first_paths or type(layer).__qualname__ != origin[1]:
                 layer = _create(path, origin, attributes is not None)
             layers.setdefault(path, layer).__dict__.update(attributes or {})
         for path, (_, children, _) in state.items():
