@@ -24,15 +24,26 @@ class Saver:
         self.epoch, self.best = epoch, loss
 
 
+class Average:
+    def __init__(self) -> None:
+        self.values = [torch.ones(3)]
+
+    def state_dict(self) -> dict[str, int]:
+        return {}
+
+    def load_state_dict(self, _state: object) -> None: ...
+
+
 torch.manual_seed(0)
 X, model, saver = torch.randn(8, 3), torch.nn.Linear(3, 3), Saver()
 model.centre, model.features = torch.zeros(3), torch.from_numpy(np.random.rand(3))
 optimizer, best_weights = torch.optim.Adam(model.parameters()), copy.deepcopy(model.state_dict())
+centre = model.centre
 options = argparse.Namespace(**{f"option{number}": 0 for number in range(40)}, seen=0)
 if os.path.exists("last.pt"):
     torch.load("last.pt")
 log = Path("metrics.csv").open("w", buffering=1, encoding="utf-8")  # noqa: SIM115
-run = join(model, optimizer, save_every_s=0.01)
+run = join(model, optimizer, average := Average(), save_every_s=0.01)
 for epoch in run.epochs(int(os.environ["EPOCHS"])):
     torch.save(optimizer.state_dict(), "last.pt")
     for step in run.steps([X] * 2):
@@ -42,10 +53,11 @@ for epoch in run.epochs(int(os.environ["EPOCHS"])):
         disturb(f"step {step.number}")
         time.sleep(float(os.environ.get("PAUSE_S", "0")))
     options.seen += 1
+    average.values[0] *= 0.9
     model.centre.data += 1
     if saver.is_better(step.loss):
         saver.save(step.loss, epoch)
         best_weights = copy.deepcopy(model.state_dict())
     print(epoch, file=log)
 model.load_state_dict(best_weights)
-assert model.centre[0] == int(os.environ["EPOCHS"])
+assert centre[0] == int(os.environ["EPOCHS"])

@@ -388,3 +388,24 @@ def test_a_layer_whose_hash_changes_is_restored() -> None:
     metric.count = 5
     second.load(first.save())
     assert late.count == 5
+
+
+def test_a_fused_optimizer_continues_with_channels_last() -> None:
+    models = [nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last) for _ in range(2)]
+    optimizers = [torch.optim.Adam(each.parameters(), fused=True) for each in models]
+    first, second = (join(*each)._loop.state for each in zip(models, optimizers, strict=True))
+    for _ in range(2):
+        second.load(first.save())
+        for model, optimizer in zip(models, optimizers, strict=True):
+            model(X.view(1, 3, 4, 4)).square().mean().backward()
+            optimizer.step()
+    assert torch.equal(models[0].weight, models[1].weight)
+
+
+def test_a_trained_attribute_still_belongs_to_its_optimizer_after_a_restore() -> None:
+    model, late = nn.Linear(3, 1), nn.Linear(3, 1)
+    model.alpha, late.alpha = _, alpha = [torch.zeros(2, requires_grad=True) for _ in range(2)]
+    first, second = (join(each, torch.optim.SGD([each.alpha]))._loop.state for each in (model, late))
+    model.alpha.data += 1
+    second.load(first.save())
+    assert (late.alpha is alpha, alpha.requires_grad, alpha.tolist()) == (True, True, [1, 1])

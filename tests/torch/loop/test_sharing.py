@@ -113,7 +113,7 @@ def test_a_compiled_model_trains_on_two_processes(tmp_path: Path) -> None:
 def test_what_a_restart_would_lose_is_named(tmp_path: Path) -> None:
     start = partial(launch, tmp_path, "--processes", "1", script=SCRIPT.with_name("forgetful.py"))
     before = start(status=130, EPOCHS="50", DISTURB="interrupt@step 3", PAUSE_S="0.5")
-    assert "changes `best_weights['weight']`, `options.seen`, `saver.best`, which" in before
+    assert "changes `best_weights['weight']`, `options.seen`, `saver.best`, `Average.values[0]`, which" in before
     after = start(EPOCHS="48")
     for words in (
         "`model.features` has other values",

@@ -13,11 +13,11 @@ from paramserver.system.signals import Interruption
 from paramserver.torch.loop.data.batch import Batch
 from paramserver.torch.loop.data.loader import generators_of, source_of
 from paramserver.torch.loop.data.source import Source
-from paramserver.torch.loop.guards.bytecode import is_left_on_purpose
+from paramserver.torch.loop.guards.bytecode import is_exiting, is_left_on_purpose, line_of, script_frame
 from paramserver.torch.loop.guards.files import check_files, watch_files
 from paramserver.torch.loop.guards.optimizers import guard_optimizers
 from paramserver.torch.loop.guards.variables import Watch, warn_of_aliases
-from paramserver.torch.loop.parts.inner_loop import InnerLoop
+from paramserver.torch.loop.parts.inner_loop import DIVIDE, InnerLoop
 from paramserver.torch.loop.parts.rounds import Rounds, restarting
 from paramserver.torch.loop.parts.step import Step
 from paramserver.torch.loop.replica import process
@@ -43,6 +43,10 @@ UNSAVED = (
     "%s: this loop changes %s, which a restarted process would not get back. Keep such values in Variables, or in an "
     "object with a state_dict, and pass that to join. Pass iterators to run.steps, as in run.steps(zip(a, b))"
 )
+
+EXITS = "%s: this ends only one process, and any others continue. To stop the run, use `if run.broadcast(…): break`"
+
+MAIN_ONLY = "under `if run.is_main`, run.divide gives only some of the batches. Collect results with run.add"
 
 
 class Loop:
@@ -88,6 +92,8 @@ class Loop:
 
     def ask_is_main(self) -> bool:
         """See `Run.is_main`."""
+        if self.inner.running == DIVIDE and self.state.shards > 1 and self.has_rounds:
+            warn_once(log, MAIN_ONLY)
         self._has_skipped_main_code |= not self.peers.is_main
         return self.peers.is_main and not self._resume.is_checking_data
 
@@ -114,6 +120,8 @@ class Loop:
         except GeneratorExit:
             if is_left_on_purpose():
                 self.leave()
+            elif not self.is_alone and is_exiting(frame := script_frame()):
+                log.warning(EXITS, line_of(frame))
             raise
         finally:
             self.close()

@@ -53,6 +53,11 @@ def is_counting(frame: FrameType) -> bool:
     return bool(re.search(r"\b(enumerate|zip|islice)\(", before))
 
 
+def is_exiting(frame: FrameType) -> bool:
+    """Return whether the current line ends the program."""
+    return bool(re.search(r"\b(exit\(|quit\(|SystemExit)", linecache.getline(frame.f_code.co_filename, frame.f_lineno)))
+
+
 def is_left_on_purpose() -> bool:
     """Return whether the generator that calls this is being closed by `break` or `return`, and not by an exception.
 

@@ -57,6 +57,16 @@ def check_mean(loss: torch.Tensor, rows: int, batch_rows: int, weight: float | N
             )
 
 
+def check_sum(loss: torch.Tensor) -> None:
+    """Warn if a loss that is said to be a sum has a penalty or a mean, which would count once for each part."""
+    if any(_is_penalty(node) or (_is_mean(node) and not factors) for node, factors in _terms(loss.grad_fn)):
+        warn_once(
+            log,
+            'a loss with reduction="sum" contains a mean or a penalty, which counts once for each part. Pass that term '
+            "to a second call of step.backward, without reduction",
+        )
+
+
 def _is_mean_over_rows(node: Any, divisors: tuple[float, ...], rows: int, batch_rows: int) -> bool:
     if _is_penalty(node):
         return rows not in divisors

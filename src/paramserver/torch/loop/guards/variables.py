@@ -42,6 +42,8 @@ _DEPTH, _ENTRIES, _MOST = 4, 32, 500
 _IGNORED = {"paramserver", "logging", "tqdm", "rich", "wandb", "mlflow", "tensorboard", "tensorboardX", "matplotlib"}
 _IGNORED |= {"threading", "amp", "autograd", "profiler", "_dynamo"}
 
+_OF_OPTIMIZERS = "state", "param_groups", "defaults"
+
 #: For each loop, the variables that had a value when it first began. Others cannot carry one into it.
 _bound: dict[tuple[CodeType, int], list[str]] = {}
 
@@ -77,24 +79,18 @@ class Watch:
         parameters, buffers = objects.tensors()
         saved = [*objects.all.values(), *objects.layers.all().values(), *parameters.values()]
         saved += [getattr(*each) for each in buffers.values()]
+        left_out = _left_out(objects, {*map(id, saved)})
         saved += [value for each in objects.others.values() for value in getattr(each, "__dict__", {}).values()]
         saved += [group for each in objects.optimizers.values() for group in each.param_groups]
         watched, seen = {name: values.get(name) for name in self._watched}, set()
-        for owner, each in objects.others.items():
-            # A state_dict may leave out a counter.
-            numbers = {
-                k: v for k, v in getattr(each, "__dict__", {}).items() if type(v) in (int, float) and k[0] != "_"
-            }
-            if numbers and (owner in objects.optimizers or _is_of_project(type(each).__module__)):
-                kept = summary({"": each.state_dict()}).values()
-                watched |= {f"{owner}.{name}": value for name, value in numbers.items() if repr(value) not in kept}
         for path, layer in objects.layers.all().items():
             for name, value in other_attributes(layer).items():
+                is_result = only_overwrites(layer.__class__, name, in_all_methods=isinstance(value, list | dict))
                 # Many layers may share one configuration.
-                if isinstance(value, int | None) or not (id(value) in seen or only_overwrites(layer.__class__, name)):
+                if isinstance(value, int | None) or not (id(value) in seen or is_result):
                     watched[f"{path}.{name}"] = value
                     seen.add(id(value))
-        return summary(watched, {*map(id, saved)})
+        return summary(watched, {*map(id, saved)}) | left_out
 
     def changed(self) -> list[str]:
         """Return the variables that have changed since the watch began, such as `total` or `meter.sum`."""
@@ -103,6 +99,23 @@ class Watch:
     def checksums(self) -> dict[str, int]:
         """Return those of the tensors and arrays when the watch began."""
         return {path: each.checksum for path, each in self._before.items() if isinstance(each, _Array)}
+
+
+def _left_out(objects: Objects, skipped: Collection[int]) -> dict[str, object]:
+    """Summarise the counters and tensors that an optimizer, or an object of the project, omits from its state_dict."""
+    found: dict[str, object] = {}
+    for owner, each in objects.others.items():
+        if not (owner in objects.optimizers or _is_of_project(type(each).__module__)):
+            continue
+        own = {k: v for k, v in getattr(each, "__dict__", {}).items() if k[0] != "_" and k not in _OF_OPTIMIZERS}
+        kept = {getattr(v, "checksum", v) for v in summary({"": each.state_dict()}).values()} if own else set()
+        for name, value in own.items():
+            samples = summary({f"{owner}.{name}": value}, skipped)
+            if type(value) not in (int, float):
+                samples = {path: v for path, v in samples.items() if isinstance(v, _Array)}
+            if kept.isdisjoint(getattr(v, "checksum", v) for v in samples.values()):
+                found |= samples
+    return found
 
 
 def summary(values: Mapping[str, Any], skipped: Collection[int] = ()) -> dict[str, object]:
@@ -188,17 +201,24 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
         if _is_of_project(value.__name__ if isinstance(value, ModuleType) else value.__module__):
             public = {name: each for name, each in vars(value).items() if not name.startswith("_")}
             yield from ((f"{path}.{name}", each) for name, each in public.items() if not callable(each))
+            if isinstance(value, type):
+                # Their global variables.
+                methods = (each for each in vars(value).values() if isinstance(each, FunctionType))
+                yield from (entry for each in methods for entry in _entries(path, each) if not callable(entry[1]))
     elif isinstance(value, DataLoader):
         for name in ("sampler", "batch_sampler", "dataset"):
             if _is_of_project(type(owner := getattr(value, name)).__module__):
                 # The containers of a dataset with row numbers are usually caches, and the run seeds a `generator`.
-                kinds = object if name != "dataset" or isinstance(owner, IterableDataset) else (int, float)
+                is_indexed = name == "dataset" and not isinstance(owner, IterableDataset)
+                kinds = (int, float, np.ndarray, torch.Tensor) if is_indexed else object
                 entries = _entries(f"{path}.{name}", owner)
                 yield from (
                     each for each in entries if isinstance(each[1], kinds) and not each[0].endswith(".generator")
                 )
     else:
         kind: type = type(value)
+        if _is_of_project(kind.__module__):
+            yield kind.__name__, kind
         slots = {name: getattr(value, name, None) for name in getattr(kind, "__slots__", ())}
         for name, each in {**slots, **getattr(value, "__dict__", {})}.items():
             # One method may set the best score or weights, and another use them.

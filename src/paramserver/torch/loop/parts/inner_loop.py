@@ -24,6 +24,8 @@ from paramserver.wire.tensors.layout import Array
 #: A call of `add`: the index of its batch, the name of its `Variables`, and the values.
 Addition = tuple[int, str, dict[str, Any]]
 
+DIVIDE = "over run.divide"
+
 
 class InnerLoop:
     """Runs this process's share of a loop. Afterwards, all processes have the same state.
@@ -184,7 +186,7 @@ class InnerLoop:
                 f"run.divide got a {type(data).__name__}, which can be read only once. After a failure, another "
                 "process has to read it again: pass a DataLoader, a list or a number"
             )
-        self.running = "over run.divide"
+        self.running = DIVIDE
         place = f"run.divide before step {position.number}{self._take_seed()}"
         seed = seed_of("divide", self._seed)
 

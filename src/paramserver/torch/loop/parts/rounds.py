@@ -24,8 +24,9 @@ Compute = Callable[[int, Array], Generator[Any, None, Values]]
 
 OTHER_DATA = (
     "Every process needs the same data. Set the seed before a random split, and draw from the global generators of "
-    "random, numpy.random and torch. A restarted process skips the earlier epochs and steps, so pass everything that "
-    "the data depends on to join, and create iterators inside the epoch"
+    "random, numpy.random and torch, but not under `if run.is_main` just before a batch. A restarted process skips the "
+    "earlier epochs and steps, so pass everything that the data depends on to join, and create iterators inside the "
+    "epoch"
 )
 
 

@@ -12,7 +12,7 @@ import torch
 
 from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
 from paramserver.torch.loop.data.batch import Batch, split
-from paramserver.torch.loop.guards.loss import SEVERAL_MEANS, check_mean, is_plain_sum
+from paramserver.torch.loop.guards.loss import SEVERAL_MEANS, check_mean, check_sum, is_plain_sum
 from paramserver.wire.errors import RequestError
 from paramserver.wire.logs import warn_once
 
@@ -128,10 +128,13 @@ class Step:
         if reduction not in (None, "mean", "sum") or (reduction == "sum" and weight is not None):
             raise RequestError(f"reduction is {reduction!r}; it must be 'mean' or 'sum', and 'sum' takes no weight")
         is_in_doubt = weight is None and len(part.sizes) > 1
+        is_examined = part.after_backward is not None and len(part.sizes) > 1
         if reduction == "sum" or (is_in_doubt and reduction is None and is_plain_sum(loss)):
+            if is_examined:
+                check_sum(loss)
             # The mean over the parts then gives the sum, and leaves an earlier gradient as it is.
             loss, is_in_doubt = loss * (sum(part.sizes) / part.rows), False
-        elif reduction is None and part.after_backward is not None and len(part.sizes) > 1:
+        elif reduction is None and is_examined:
             check_mean(loss, part.rows, sum(part.sizes), None if weight is None else float(weight))
         weight = float(part.rows if weight is None else weight)
         if not 0 <= weight < math.inf:

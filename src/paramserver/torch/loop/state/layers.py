@@ -39,6 +39,8 @@ def other_attributes(layer: nn.Module) -> dict[str, Any]:
     hooks = [layer._forward_hooks, layer._forward_pre_hooks, layer._backward_hooks]
     hooks += [each._backward_hooks or () for each in layer._parameters.values() if each is not None]
     others = {name: None if _is_plain(value) else value for name, value in _own(layer).items()}
+    for key, parameter in layer._parameters.items():
+        others |= {f"{key}.{name}": value for name, value in getattr(parameter, "__dict__", {}).items()}
     return others | {"hooks": sum(map(len, hooks))}
 
 
@@ -89,9 +91,10 @@ class Layers:
         return state
 
     def _changed(self, layer: nn.Module) -> dict[str, Any]:
+        """Return the attributes that have changed. A tensor that has changed in place is in a list."""
         first = self._first_values[id(layer)]
         return {
-            name: value
+            name: [value] if name in first and first[name][0] is value else value
             for name, value in plain_attributes(layer).items()
             if name not in first or first[name][0] is not value or first[name][1] != _checksum(value)
         }
@@ -108,9 +111,11 @@ class Layers:
                 layer = self._first[origin]
                 first = self._first_values[id(layer)]
                 vars(layer).update({name: first[name][0] for name in plain_attributes(layer).keys() & first})
+                for name, value in attributes.items():
+                    vars(layer)[name] = _filled(first[name][0], *value) if isinstance(value, list) else value
             elif id(layer := now.get(path)) in self._first_paths or type(layer).__qualname__ != origin[1]:
                 layer = _create(path, origin, attributes is not None)
-            layers.setdefault(path, layer).__dict__.update(attributes or {})
+            layers.setdefault(path, layer).__dict__.update({} if isinstance(origin, str) else attributes or {})
         for path, (_, children, _) in state.items():
             wanted = {name: layers.get(child) for name, child in children.items()}
             if [*wanted.items()] != [*layers[path]._modules.items()]:
@@ -118,6 +123,15 @@ class Layers:
                 # A placeholder such as `self.adapter = None` would hide the layer.
                 for name in wanted:
                     layers[path].__dict__.pop(name, None)
+
+
+def _filled(own: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
+    """Give a tensor new values. An optimizer, other layers or the script may refer to it."""
+    if (own.shape, own.dtype) == (values.shape, values.dtype):
+        own.detach().copy_(values)
+    else:
+        own.data = values
+    return own
 
 
 def _all_attributes(layer: nn.Module) -> dict[str, Any] | None:

@@ -43,6 +43,10 @@ def dumps(state: object) -> bytes:
         if value is None or isinstance(value, bool | int | float | str):
             return value
         if isinstance(value, torch.Tensor) and value.layout == torch.strided:
+            # The order in memory is kept, because a fused optimizer relies on it, as with channels_last.
+            order = sorted(range(value.dim()), key=value.stride, reverse=True)
+            if not value.is_contiguous() and value.permute(order).is_contiguous():
+                return ["permuted", encode(value.permute(order)), np.argsort(order).tolist()]
             return ["tensor", add(value), value.device.type == "cpu"]
         if isinstance(value, torch.Tensor) and value.layout in (torch.sparse_coo, torch.sparse_csr):
             sparse = value.detach().to_sparse_coo()
@@ -71,6 +75,8 @@ def loads(data: bytes, device: torch.device | str = "cpu") -> Any:
             case ["tensor", name, is_on_cpu]:
                 # PyTorch aligns its own memory, and the last bits of its reductions may depend on that.
                 return tensors.pop(name).to("cpu" if is_on_cpu else device, copy=True)
+            case ["permuted", tensor, order]:
+                return decode(tensor).permute(order)
             case ["sparse", indices, values, shape, is_coo]:
                 sparse = torch.sparse_coo_tensor(decode(indices), decode(values), shape, check_invariants=True)
                 return sparse if is_coo else sparse.to_sparse_csr()
