@@ -55,7 +55,7 @@ def launch(
         int, typer.Option(min=0, metavar="N", help="Scripts: parts of a batch.", show_default="one for each process")
     ] = 0,
     threads: Annotated[int, typer.Option(min=1, help="Scripts: threads of each process. The bits depend on it.")] = 1,
-    continue_from: Annotated[str, _option("RUN", "Scripts: continue from this earlier run, although it differs.")] = "",
+    continue_from: Annotated[str, _option("ID", "Scripts: continue from this earlier run, although it differs.")] = "",
     hang_limit: Annotated[
         float, _option("SECONDS", "Scripts: restart a process that hangs this long.", "1800, in a loop")
     ] = 0,

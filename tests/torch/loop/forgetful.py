@@ -44,6 +44,7 @@ if os.path.exists("last.pt"):
     torch.load("last.pt")
 log = Path("metrics.csv").open("w", buffering=1, encoding="utf-8")  # noqa: SIM115
 run = join(model, optimizer, average := Average(), save_every_s=0.01)
+torch.save(int(os.environ["EPOCHS"]), "first.pt")
 for epoch in run.epochs(int(os.environ["EPOCHS"])):
     torch.save(optimizer.state_dict(), "last.pt")
     for step in run.steps([X] * 2):

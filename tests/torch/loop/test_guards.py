@@ -25,6 +25,12 @@ class Net(nn.Linear):
     def count(self): self.calls += 1
     def keep(self, x): self.last = x
 
+class Confusion:
+    def reset(self): self.array, self.tensor = np.zeros(3), torch.zeros(3)
+    def add_array(self): self.array[0] += 1
+    def add_tensor(self): self.tensor[0] += 1
+
+(confusion := Confusion()).reset()
 torch.manual_seed(0)
 model, other, totals = Net(3, 3), nn.Linear(3, 3), Variables(rows=0)
 model.spectral = nn.utils.spectral_norm(nn.Linear(3, 3))
@@ -101,6 +107,8 @@ def test_a_wrong_line_stops_only_a_run_with_several_parts(place: str, line: str,
         ("before", "loss = model(x).sum() / len(loader.dataset)", "not look like a mean"),
         ("inside", "step.backward(model(x).sum() + model.bias.norm(), reduction='sum')", "a mean or a penalty"),
         ("after", "for x in run.divide(loader): run.add(totals, rows=run.is_main)", "under `if run.is_main`"),
+        ("inside", "confusion.add_array()", "`confusion.array`"),
+        ("inside", "confusion.add_tensor()", "`confusion.tensor`"),
         ("inside", "scores[70_001] += 1", "`scores`"),
         ("inside", "visits[99] += 1", "`visits`"),
         ("before", "loss = loss * len(x)", 'reduction="sum"'),

@@ -123,3 +123,4 @@ def test_what_a_restart_would_lose_is_named(tmp_path: Path) -> None:
         "run.epochs got 48, but 50",
     ):
         assert (words in before, words in after) == (False, True), after
+    assert torch.load(tmp_path / "first.pt") == 50

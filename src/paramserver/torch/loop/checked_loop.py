@@ -6,7 +6,7 @@ import json
 import logging
 import os
 from collections.abc import Generator, Iterator
-from functools import partial
+from contextlib import ExitStack
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from paramserver.system.processes import kill
 from paramserver.system.signals import exit_now
 from paramserver.torch.loop.data.batch import Batch
 from paramserver.torch.loop.data.source import Source
+from paramserver.torch.loop.guards.files import saving_only
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.parts.step import Step
 from paramserver.training.runs.script_check import CHECK_VARIABLE, GRADIENT, WARNINGS, Trial
@@ -38,6 +39,9 @@ class CheckedLoop(Loop):
         # Otherwise the first process could take all steps while another one loads its data.
         (self._folder / f"{os.getpid()}.ready").touch()
         wait_until(lambda: len([*self._folder.glob("*.ready")]) >= self._trial.processes, timeout_s=_LOADING_S)
+        # A few steps must not replace a real model outside the copy of the project.
+        self._until_exit, root = ExitStack(), self._folder.parent.resolve()
+        self._until_exit.enter_context(saving_only(lambda file: file.resolve().is_relative_to(root)))
         super().__init__(*arguments)
 
     def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
@@ -49,7 +53,6 @@ class CheckedLoop(Loop):
             first.write_bytes(self.state.save())
         elif not self._resume.is_pending:
             self.state.restore(self.state.read(first.read_bytes()))
-        torch.save = partial(_save_inside, self._folder.parent.resolve(), torch.save)
         return super().epochs(count, has_code)
 
     def _steps(self, source: Source, batch: Batch | None, is_counted: bool) -> Iterator[Step]:
@@ -96,9 +99,3 @@ class CheckedLoop(Loop):
         (self._folder / f"{os.getpid()}.done").touch()
         self.close()
         exit_now(0)
-
-
-def _save_inside(root: Path, save: Any, obj: object, f: Any, *arguments: Any, **named: Any) -> None:
-    """Stand in for `torch.save`, so that a few steps do not replace a real model outside the copy of the project."""
-    if not isinstance(f, str | os.PathLike) or Path(f).resolve().is_relative_to(root):
-        save(obj, f, *arguments, **named)

@@ -16,7 +16,7 @@ from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.guards.bytecode import is_exiting, is_left_on_purpose, line_of, script_frame
 from paramserver.torch.loop.guards.files import check_files, watch_files
 from paramserver.torch.loop.guards.optimizers import guard_optimizers
-from paramserver.torch.loop.guards.variables import Watch, warn_of_aliases
+from paramserver.torch.loop.guards.variables import Watch, warn_of_aliases, warn_of_persistent_workers
 from paramserver.torch.loop.parts.inner_loop import DIVIDE, InnerLoop
 from paramserver.torch.loop.parts.rounds import Rounds, restarting
 from paramserver.torch.loop.parts.step import Step
@@ -79,6 +79,7 @@ class Loop:
             start = peers.enter()
             self.state = self._new_state(objects, Position(torch.initial_seed(), first_step), start.shards)
             self._resume = Resume(self.state, start, number, peers)
+            stack.push(self._resume.guards)
             self._stack = stack.pop_all()
         self.inner = InnerLoop(self.state, self._rounds)
 
@@ -145,6 +146,7 @@ class Loop:
     def _find_unsaved(self, watch: Watch) -> list[str]:
         """Return the plain variables that a loop has changed, and name them before a restart loses them."""
         warn_of_aliases(self.state.objects)
+        warn_of_persistent_workers(watch)
         check_files()
         names = watch.changed()
         if new := [each for each in names if each not in self._reported]:

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from paramserver.torch.loop.data.batch import Batch
 from paramserver.torch.loop.data.source import Source
+from paramserver.torch.loop.guards.files import is_new, saving_only
 from paramserver.torch.loop.parts.inner_loop import InnerLoop
 from paramserver.torch.loop.parts.rounds import OTHER_DATA
 from paramserver.torch.loop.replica import process
@@ -59,7 +60,10 @@ class Resume:
         self._state, self._start, self._number, self._peers = state, start._replace(state=None), number, peers
         self._saved = {} if start.state is None else state.read(start.state)
         self._target = Position(**copied(self._saved["position"])) if self._saved else state.position
-        self._hooks = ExitStack()
+        #: Those for the code that this process repeats.
+        self.guards = ExitStack()
+        if self._target.number > state.position.number:
+            self.guards.enter_context(saving_only(is_new))
         self._learnt = process.learnt.get(str(number), {})
         self.is_finished, state.position.seed = start.is_finished, self._target.seed
         if start.takes_over:
@@ -94,6 +98,7 @@ class Resume:
 
     def enter_epoch(self) -> None:
         """Restore the state at the top of the saved epoch, or at the end of the loop."""
+        self.guards.close()
         if not (saved := self._saved):
             return
         self._check_length({})
@@ -122,7 +127,7 @@ class Resume:
         """Warn if the script asks for an optimizer's state before `reach_step`."""
         for each in self._state.objects.optimizers.values():
             if self._target.epoch and hasattr(each, "_optimizer_state_dict_pre_hooks"):
-                self._hooks.enter_context(each.register_state_dict_pre_hook(lambda _: warn_once(log, NO_MOMENTS)))
+                self.guards.enter_context(each.register_state_dict_pre_hook(lambda _: warn_once(log, NO_MOMENTS)))
 
     def reach_step(self, source: Source, first: Batch, fingerprint: dict[str, Any]) -> Batch | None:
         """Restore the saved state, and return its batch; None if there is nothing to restore.
@@ -147,7 +152,7 @@ class Resume:
             self._start_again({DATA: hashed([fingerprint, index])})
         if differing:
             raise RequestError(f"this process has other data than the run ({'; '.join(differing)}). {OTHER_DATA}")
-        self._hooks.close()
+        self.guards.close()
         self._state.restore(saved)
         self._state.position.data, self._saved = theirs, {}
         return batch

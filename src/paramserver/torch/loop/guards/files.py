@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import torch
 
 from paramserver.torch.loop.replica import process
 from paramserver.wire.logs import warn_once
@@ -36,3 +41,26 @@ def check_files() -> None:
         with suppress(OSError):
             if os.stat(name).st_mtime_ns != changed_at:
                 warn_once(log, message.format(os.path.basename(name)))
+
+
+@contextmanager
+def saving_only(is_allowed: Callable[[Path], bool]) -> Iterator[None]:
+    """Let `torch.save` skip the other files in this block."""
+    original = torch.save
+
+    def save(obj: object, f: Any, *arguments: Any, **named: Any) -> None:
+        if not isinstance(f, str | os.PathLike) or is_allowed(Path(f)):
+            original(obj, f, *arguments, **named)
+
+    torch.save = save
+    try:
+        yield
+    finally:
+        torch.save = original
+
+
+def is_new(file: Path) -> bool:
+    """Return whether a restarted process may save a file before its loop, where its model is still untrained."""
+    if file.exists():
+        warn_once(log, f"torch.save before the loop does not replace {file}, because the run has trained since")
+    return not file.exists()

@@ -222,10 +222,10 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
         slots = {name: getattr(value, name, None) for name in getattr(kind, "__slots__", ())}
         for name, each in {**slots, **getattr(value, "__dict__", {})}.items():
             # One method may set the best score or weights, and another use them.
-            if not only_overwrites(kind, name, in_all_methods=isinstance(each, float | dict)):
+            if not only_overwrites(kind, name, in_all_methods=isinstance(each, float | dict | np.ndarray)):
                 yield f"{path}.{name}", each
             elif isinstance(each, int | float | str | tuple | dict | torch.Tensor | np.ndarray | None):
-                yield f"{path}.{name}", "ignored"
+                yield f"{path}.{name}", version_of(each) or "ignored"
             else:
                 # A list or a random generator also changes without being assigned.
                 yield f"{path}.{name}", len(each) if isinstance(each, list) else each
@@ -237,6 +237,17 @@ def _is_of_project(module: str) -> bool:
     return module == "__main__" or (
         file is not None and not (is_installed(Path(file)) or module.startswith("paramserver"))
     )
+
+
+def warn_of_persistent_workers(watch: Watch) -> None:
+    """Warn of a loader that the script has read itself, and whose workers keep their random numbers."""
+    for name, value in watch.values.items():
+        if issubclass(type(value), DataLoader) and getattr(value, "_iterator", None) is not None:
+            warn_once(
+                log,
+                f"`{name}` has persistent workers, so random numbers in a loop over it change with a restart. Leave "
+                "out persistent_workers, or pass the loader to run.divide",
+            )
 
 
 def warn_of_aliases(objects: Objects) -> None:
