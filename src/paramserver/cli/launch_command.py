@@ -142,7 +142,7 @@ def check(
     is 1 if something differs, or if there is a warning about the script.
     """
     from paramserver.client.script import script_job
-    from paramserver.training.runs.script_check import check_script
+    from paramserver.launch.script_check import check_script
 
     script_job(file, module=module)
     if not module and Path(file).is_relative_to(Path.cwd()):

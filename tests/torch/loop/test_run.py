@@ -6,6 +6,7 @@ import copy
 import itertools
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -409,3 +410,10 @@ def test_a_trained_attribute_still_belongs_to_its_optimizer_after_a_restore() ->
     model.alpha.data += 1
     second.load(first.save())
     assert (late.alpha is alpha, alpha.requires_grad, alpha.tolist()) == (True, True, [1, 1])
+
+
+def test_a_restored_defaultdict_keeps_its_default() -> None:
+    state = join(nn.Linear(3, 1), totals := Variables(sums=None))._loop.state
+    totals.sums = defaultdict(float, loss=2.0)
+    state.load(state.save())
+    assert (totals.sums["loss"], totals.sums["other"]) == (2, 0)

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 
 from paramserver.launch.local.processes import wait_until
+from paramserver.launch.script_check import CHECK_VARIABLE, GRADIENT, WARNINGS, Trial
 from paramserver.system.processes import kill
 from paramserver.system.signals import exit_now
 from paramserver.torch.loop.data.batch import Batch
@@ -22,7 +23,6 @@ from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.guards.files import saving_only
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.parts.step import Step
-from paramserver.training.runs.script_check import CHECK_VARIABLE, GRADIENT, WARNINGS, Trial
 
 #: Many mistakes show only in a later epoch, so the steps are spread over this many.
 _EPOCHS = 3

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from paramserver.client.script import job_of
+from paramserver.launch.script_check import CHECK_VARIABLE
 from paramserver.torch.arithmetic import ask_for_determinism, sample
 from paramserver.torch.loop.checked_loop import CheckedLoop
 from paramserver.torch.loop.local_loop import LocalLoop
@@ -23,7 +24,6 @@ from paramserver.torch.loop.replica.replica import Replica, find_server, replica
 from paramserver.torch.loop.run import Run
 from paramserver.torch.loop.state import identity
 from paramserver.torch.loop.state.objects import Objects
-from paramserver.training.runs.script_check import CHECK_VARIABLE
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import SHARDS

@@ -6,7 +6,7 @@ Reading creates only tensors, arrays and Python's own containers, so a state can
 from __future__ import annotations
 
 import json
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,6 +16,7 @@ import torch
 
 _MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "Size": torch.Size}
+_DEFAULTS: dict[str, Any] = {each.__name__: each for each in (int, float, list, dict, set)}
 
 
 def dumps(state: object) -> bytes:
@@ -51,6 +52,8 @@ def dumps(state: object) -> bytes:
         if isinstance(value, torch.Tensor) and value.layout in (torch.sparse_coo, torch.sparse_csr):
             sparse = value.detach().to_sparse_coo()
             return ["sparse", encode(sparse._indices()), encode(sparse._values()), value.shape, value.is_sparse]
+        if isinstance(value, defaultdict) and value.default_factory in _DEFAULTS.values():
+            return ["defaultdict", getattr(value.default_factory, "__name__", ""), encode(dict(value))]
         if isinstance(value, Mapping):
             return [kind if kind in _MAPPINGS else "dict", [[*map(encode, item)] for item in value.items()]]
         if isinstance(value, deque):
@@ -83,6 +86,8 @@ def loads(data: bytes, device: torch.device | str = "cpu") -> Any:
             case ["array" | "scalar" as kind, name, dtype, shape]:
                 array = np.frombuffer(tensors.pop(name).numpy().tobytes(), dtype).reshape(shape).copy()
                 return array if kind == "array" else array[()]
+            case ["defaultdict", default, items]:
+                return defaultdict(_DEFAULTS[default], decode(items))
             case ["deque", items, longest]:
                 return deque(map(decode, items), longest)
             case ["bytes", text]:
