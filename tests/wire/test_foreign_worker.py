@@ -191,7 +191,9 @@ def test_a_foreign_worker_draws_the_same_batches_as_ours(
     foreign = cluster.foreign("foreign", stubs, table)
     # This job comes first: after a job, our worker starts a new process, and might miss a second one that is so short.
     beside, status = cluster.train(job)
-    assert {worker.name for worker in status.workers if worker.pushes} == {"ours", "foreign"}
+    # For the same reason, ours may be missing from the last status. It has computed the other shards.
+    (pushes,) = (worker.pushes for worker in status.workers if worker.name == "foreign")
+    assert 0 < pushes < 13 * 3
     foreign.communicate(timeout=DEADLINE_S)
     ours, _ = cluster.train(job)
     np.testing.assert_allclose(flat(beside), flat(ours), rtol=1e-11)
