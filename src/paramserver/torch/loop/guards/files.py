@@ -31,8 +31,9 @@ def watch_files() -> None:
     """Begin a loop."""
     for name, is_emptied in [*process.recent.items()]:
         with suppress(OSError):
-            if not name.startswith(("/proc/", "/sys/", "/dev/")):
-                _watched[name] = os.stat(name).st_mtime_ns, _EMPTIED if is_emptied else _READ
+            # The files in which a kernel shows its state have no size.
+            if (found := os.stat(name)).st_size or is_emptied:
+                _watched[name] = found.st_mtime_ns, _EMPTIED if is_emptied else _READ
 
 
 def check_files() -> None:
