@@ -32,7 +32,7 @@ class Confusion:
 
 (confusion := Confusion()).reset()
 torch.manual_seed(0)
-model, other, totals = Net(3, 3), nn.Linear(3, 3), Variables(rows=0)
+model, other, totals = Net(3, 3), nn.Linear(3, 3), Variables(rows=0, loss_sum=0)
 model.spectral = nn.utils.spectral_norm(nn.Linear(3, 3))
 model.register_buffer("queue", torch.zeros(3))
 model.register_buffer("cache", torch.zeros(0), persistent=False)
@@ -40,6 +40,7 @@ optimizer, forgotten = (torch.optim.Adam(each.parameters()) for each in (model, 
 loader = torch.utils.data.DataLoader(torch.randn(48, 3), 8)
 run = join(model, optimizer, totals, shards={shards})
 scores, visits = np.zeros(100_000), [0] * 100
+leaf = torch.zeros(3, requires_grad=True)
 
 def train():
     hidden, correct, seen, meter, generator = 0, 0, [], types.SimpleNamespace(sum=0), np.random.default_rng(0)
@@ -109,6 +110,8 @@ def test_a_wrong_line_stops_only_a_run_with_several_parts(place: str, line: str,
         ("after", "for x in run.divide(loader): run.add(totals, rows=run.is_main)", "under `if run.is_main`"),
         ("inside", "confusion.add_array()", "`confusion.array`"),
         ("inside", "confusion.add_tensor()", "`confusion.tensor`"),
+        ("before", "loss = mse_loss(model(x + leaf), x)", "changes `leaf`"),
+        ("inside", "run.add(totals, loss_sum=loss.item())", "if `loss_sum` is a mean"),
         ("inside", "scores[70_001] += 1", "`scores`"),
         ("inside", "visits[99] += 1", "`visits`"),
         ("before", "loss = loss * len(x)", 'reduction="sum"'),

@@ -12,25 +12,29 @@ from types import FrameType, SimpleNamespace
 from typing import Any
 
 from paramserver.torch.loop.guards.bytecode import line_of, script_frame
+from paramserver.torch.loop.parts.step import Part
 from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
 
-def check_added(values: dict[str, Any], batch_rows: int) -> None:
+def check_added(values: dict[str, Any], part: Part) -> None:
     """Warn of a fraction that is not written as a sum, unless the call also counts the parts to divide it by."""
-    frame = script_frame()
+    frame, batch_rows = script_frame(), sum(part.sizes)
     written = _arguments(frame.f_code.co_filename, frame.f_lineno)
     if any(type(each) is int and each == 1 for each in values.values()):
         return
     for name, given in values.items():
         value = given[0] if isinstance(given, list) and len(given) == 1 else given
         is_fraction = (isinstance(value, float) or getattr(value, "shape", None) == ()) and float(value) % 1 > 0
-        if is_fraction and "sum" not in name and not _is_sum(written.get(name, written.get(None)), frame, batch_rows):
+        if not is_fraction:
+            continue
+        is_sum = "sum" in name or _is_sum(written.get(name, written.get(None)), frame, batch_rows)
+        if float(value) in part.losses or not is_sum:
             warn_once(
                 log,
                 f"{line_of(frame)}: if `{name}` is a mean, its total grows with the number of parts. Multiply it by "
-                f"step.rows, and divide the total by all rows. If it is a sum already, call it {name}_sum",
+                "step.rows, and divide the total by all rows. If it is a sum already, put `sum` in its name",
             )
 
 

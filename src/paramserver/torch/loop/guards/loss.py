@@ -49,7 +49,7 @@ def check_mean(loss: torch.Tensor, rows: int, batch_rows: int, weight: float | N
             counts = [float(getattr(node, "_saved_total_weight", _size(node)))] if _is_mean(node) else divisors
             if not (_is_penalty(node) or any(round(each / weight, 3) % 1 == 0 for each in counts)):
                 warn_once(log, f"a term of the loss is not divided by the weight of step.backward. {SEVERAL_MEANS}")
-        elif 1 / rows in divisors or not _is_mean_over_rows(node, divisors, rows, batch_rows):
+        elif (_is_mean(node) and 1 / rows in divisors) or not _is_mean_over_rows(node, divisors, rows, batch_rows):
             warn_once(
                 log,
                 "a term of the loss does not look like a mean over the rows of the part, so its gradient is probably "
@@ -57,13 +57,13 @@ def check_mean(loss: torch.Tensor, rows: int, batch_rows: int, weight: float | N
             )
 
 
-def check_sum(loss: torch.Tensor) -> None:
+def check_sum(loss: torch.Tensor, rows: int) -> None:
     """Warn if a loss that is said to be a sum has a penalty or a mean, which would count once for each part."""
-    if any(_is_penalty(node) or (_is_mean(node) and not factors) for node, factors in _terms(loss.grad_fn)):
+    if any(_is_penalty(node) or (_is_mean(node) and 1 / rows not in each) for node, each in _terms(loss.grad_fn)):
         warn_once(
             log,
             'a loss with reduction="sum" contains a mean or a penalty, which counts once for each part. Pass that term '
-            "to a second call of step.backward, without reduction",
+            'to a second call of step.backward, with reduction="mean"',
         )
 
 

@@ -67,7 +67,7 @@ class PartGuard:
     def check_added(self, values: dict[str, Any]) -> None:
         """Examine the arguments of `run.add`, if a part is being examined."""
         if self._part is not None and len(self._part.sizes) > 1:
-            check_added(values, sum(self._part.sizes))
+            check_added(values, self._part)
 
     @contextmanager
     def examining(self, part: Part) -> Iterator[None]:

@@ -163,7 +163,9 @@ def _sample(value: Any) -> object:
         is_large = value.nbytes > _BYTES if is_array else math.prod(value.shape) > _ELEMENTS
         some = value[tuple(slice(None, None, size // 8 or 1) for size in value.shape)] if is_large else value
         number = checksum(some) if torch.is_tensor(some) else zlib.crc32(some.tobytes() if is_array else digest(some))
-        return _Array(value.shape, number, version_of(value))
+        # The parts average only the gradients of parameters.
+        gradient = value.grad if type(value) is torch.Tensor and value.is_leaf else None
+        return _Array(value.shape, number, version_of(value) + version_of(gradient) + (gradient is not None))
     if isinstance(value, np.random.Generator):
         return repr(value.bit_generator.state)
     if isinstance(value, torch.Generator | np.random.RandomState | random.Random):

@@ -131,7 +131,7 @@ class Step:
         is_examined = part.after_backward is not None and len(part.sizes) > 1
         if reduction == "sum" or (is_in_doubt and reduction is None and is_plain_sum(loss)):
             if is_examined:
-                check_sum(loss)
+                check_sum(loss, part.rows)
             # The mean over the parts then gives the sum, and leaves an earlier gradient as it is.
             loss, is_in_doubt = loss * (sum(part.sizes) / part.rows), False
         elif reduction is None and is_examined:
