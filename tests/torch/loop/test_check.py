@@ -35,7 +35,7 @@ def check(folder: Path, *arguments: str | Path) -> tuple[int, str]:
         ("clock", 1, r"each part\s+Variables.loss differs before step 6"),
         ("rank", 1, r"each part\s+model.0.weight differs"),
         ("carried", 1, r"each part\s+model.0.weight differs"),
-        ("sum", 0, r"differs by 50.00%, and is 0.50 times as long"),
+        ("sum", 1, r"differs by 50.00%, and is 0.50 times as long"),
         ("none", 0, r"the same first gradient"),
     ],
 )

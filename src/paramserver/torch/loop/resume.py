@@ -40,8 +40,8 @@ OTHER_CONSTANT = (
 ALL_EPOCHS = "It needs the number of all epochs, because it skips the finished ones itself"
 
 NO_MOMENTS = (
-    "the script saves an optimizer at the top of an epoch, where a restarted process does not have its moments yet. "
-    "Save it after the steps"
+    "the script saves or uses an optimizer at the top of an epoch, where a restarted process does not have its moments "
+    "yet. Move that code after the steps"
 )
 
 
@@ -124,10 +124,11 @@ class Resume:
             log.warning(OTHER_CONSTANT, name)
 
     def guard_moments(self) -> None:
-        """Warn if the script asks for an optimizer's state before `reach_step`."""
+        """Warn if the script uses an optimizer's state before `reach_step`."""
         for each in self._state.objects.optimizers.values():
             if self._target.epoch and hasattr(each, "_optimizer_state_dict_pre_hooks"):
                 self.guards.enter_context(each.register_state_dict_pre_hook(lambda _: warn_once(log, NO_MOMENTS)))
+                self.guards.enter_context(each.register_step_pre_hook(lambda *_: warn_once(log, NO_MOMENTS)))
 
     def reach_step(self, source: Source, first: Batch, fingerprint: dict[str, Any]) -> Batch | None:
         """Restore the saved state, and return its batch; None if there is nothing to restore.

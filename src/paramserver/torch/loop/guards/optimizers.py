@@ -30,7 +30,8 @@ def guard_optimizers(state: LoopState, is_in_parts: Callable[[], bool], is_share
         # An optimizer that lives for a single step, as for an adversarial example, is no part of the run.
         elif is_shared and first_steps.setdefault(optimizer, state.position.number) != state.position.number:
             parameters = {p for group in optimizer.param_groups for p in group["params"]}
-            if any(optimizer.state.values()) or not parameters <= {*state.objects.tensors().parameters.values()}:
+            has_state = any(optimizer.state.values()) or "initial_lr" in optimizer.param_groups[0]
+            if has_state or not parameters <= {*state.objects.tensors().parameters.values()}:
                 raise RequestError(
                     f"the loop uses an optimizer ({type(optimizer).__name__}) that was not passed to join, so it would "
                     "differ between processes or after a restart. Create it before join, and pass it with its modules. "

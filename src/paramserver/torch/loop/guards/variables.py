@@ -42,7 +42,7 @@ _DEPTH, _ENTRIES, _MOST = 4, 32, 500
 _IGNORED = {"paramserver", "logging", "tqdm", "rich", "wandb", "mlflow", "tensorboard", "tensorboardX", "matplotlib"}
 _IGNORED |= {"threading", "amp", "autograd", "profiler", "_dynamo"}
 
-_OF_OPTIMIZERS = "state", "param_groups", "defaults"
+_OF_OPTIMIZERS = "state", "param_groups", "defaults", "_step_count"
 
 #: For each loop, the variables that had a value when it first began. Others cannot carry one into it.
 _bound: dict[tuple[CodeType, int], list[str]] = {}
@@ -107,7 +107,7 @@ def _left_out(objects: Objects, skipped: Collection[int]) -> dict[str, object]:
     for owner, each in objects.others.items():
         if not (owner in objects.optimizers or _is_of_project(type(each).__module__)):
             continue
-        own = {k: v for k, v in getattr(each, "__dict__", {}).items() if k[0] != "_" and k not in _OF_OPTIMIZERS}
+        own = {k: v for k, v in getattr(each, "__dict__", {}).items() if k not in _OF_OPTIMIZERS}
         kept = {getattr(v, "checksum", v) for v in summary({"": each.state_dict()}).values()} if own else set()
         for name, value in own.items():
             samples = summary({f"{owner}.{name}": value}, skipped)
@@ -163,9 +163,7 @@ def _sample(value: Any) -> object:
         is_large = value.nbytes > _BYTES if is_array else math.prod(value.shape) > _ELEMENTS
         some = value[tuple(slice(None, None, size // 8 or 1) for size in value.shape)] if is_large else value
         number = checksum(some) if torch.is_tensor(some) else zlib.crc32(some.tobytes() if is_array else digest(some))
-        # The parts average only the gradients of parameters.
-        gradient = value.grad if type(value) is torch.Tensor and value.is_leaf else None
-        return _Array(value.shape, number, version_of(value) + version_of(gradient) + (gradient is not None))
+        return _Array(value.shape, number, _changes(value))
     if isinstance(value, np.random.Generator):
         return repr(value.bit_generator.state)
     if isinstance(value, torch.Generator | np.random.RandomState | random.Random):
@@ -180,6 +178,12 @@ def _sample(value: Any) -> object:
         rest = islice(value.values() if isinstance(value, dict) else value, _ENTRIES, _ELEMENTS)
         return len(value), hash(tuple(each for each in rest if type(each) in (bool, int, float) and each == each))
     return type(value)
+
+
+def _changes(value: Any) -> int:
+    """Count the changes of a tensor, and those of its gradient, because the parts average only those of parameters."""
+    gradient = value.grad if type(value) is torch.Tensor and value.is_leaf else None
+    return version_of(value) + version_of(gradient) + (gradient is not None)
 
 
 def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
@@ -208,6 +212,7 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
                 methods = (each for each in vars(value).values() if isinstance(each, FunctionType))
                 yield from (entry for each in methods for entry in _entries(path, each) if not callable(entry[1]))
     elif isinstance(value, DataLoader):
+        yield f"{path}.dataset.tensors", getattr(value.dataset, "tensors", None)
         for name in ("sampler", "batch_sampler", "dataset"):
             if _is_of_project(type(owner := getattr(value, name)).__module__):
                 # The containers of a dataset with row numbers are usually caches, and the run seeds a `generator`.
@@ -223,8 +228,9 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
             yield kind.__name__, kind
         slots = {name: getattr(value, name, None) for name in getattr(kind, "__slots__", ())}
         for name, each in {**slots, **getattr(value, "__dict__", {})}.items():
-            # One method may set the best score or weights, and another use them.
-            if not only_overwrites(kind, name, in_all_methods=isinstance(each, float | dict | np.ndarray)):
+            # One method may set a best score, a flag or class weights, and another use them.
+            is_kept = isinstance(each, bool | float | dict | np.ndarray) or (torch.is_tensor(each) and each.dim() == 1)
+            if not only_overwrites(kind, name, in_all_methods=is_kept):
                 yield f"{path}.{name}", each
             elif isinstance(each, int | float | str | tuple | dict | torch.Tensor | np.ndarray | None):
                 yield f"{path}.{name}", version_of(each) or "ignored"
