@@ -49,7 +49,7 @@ def test_a_project_trains_as_its_plain_loop_on_any_number_of_processes(
     assert first.wait() == -signal.SIGKILL
     assert all("17" in each.lines("computes") for each in (first, second, late))
     assert not re.search(
-        r"differed|other values|line \d+:|does not include", first.output + second.output + late.output
+        r"differe?[ds]|not the same|line \d+:|does not include", first.output + second.output + late.output
     )
 
     plain = scripts.script(FOLDER / f"{name}_plain.py", INSTRUMENTED="yes", REPLAY="batches")

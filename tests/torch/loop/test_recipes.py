@@ -44,4 +44,4 @@ def test_a_recipe_equals_its_plain_loop(scripts: Scripts, name: str, way: str) -
         torch.testing.assert_close(weights, expected, rtol=0, atol=0 if way == "alone" else 1e-6)
         assert each.lines("correct") == [str(correct)]
         assert each.lines("computes").count("20") == (way != "alone")
-        assert not re.search(r"differed|other values|line \d+:|does not include", each.output)
+        assert not re.search(r"differe?[ds]|not the same|line \d+:|does not include", each.output)

@@ -8,6 +8,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -417,3 +418,10 @@ def test_a_restored_defaultdict_keeps_its_default() -> None:
     totals.sums = defaultdict(float, loss=2.0)
     state.load(state.save())
     assert (totals.sums["loss"], totals.sums["other"]) == (2, 0)
+
+
+def test_a_load_state_dict_that_appends_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    rows = [1, 2]
+    state = join(nn.Linear(3, 1), SimpleNamespace(state_dict=rows.copy, load_state_dict=rows.extend))._loop.state
+    state.load(state.save())
+    assert "must replace all values" in caplog.text

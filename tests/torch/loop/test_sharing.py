@@ -116,7 +116,7 @@ def test_what_a_restart_would_lose_is_named(tmp_path: Path) -> None:
     assert "changes `best_weights['weight']`, `options.seen`, `saver.best`, `Average.values[0]`, which" in before
     after = start(EPOCHS="48")
     for words in (
-        "`model.features` has other values",
+        "`model.features` is not the same",
         "last.pt has changed",
         'metrics.csv with "w"',
         "does not have its moments",

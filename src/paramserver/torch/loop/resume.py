@@ -33,7 +33,7 @@ NOT_RESTORED = (
 )
 
 OTHER_CONSTANT = (
-    "`%s` has other values than in the process that has saved the state. If it is random, set the seeds of torch, "
+    "`%s` is not the same here as in the process that saved the state. If it is random, set the seeds of torch, "
     "numpy and random at the top of the script. Otherwise keep it in Variables, and pass those to join"
 )
 

@@ -41,8 +41,8 @@ class Part:
 class Step:
     """One batch. Iterate over it to get this process's parts, and call `backward` for each.
 
-    After that inner loop, every `.grad` is the gradient of the whole batch, in every process. As in a plain loop, it is
-    added to a gradient that you have not zeroed. You can iterate again, for example for the second loss of a GAN.
+    After that inner loop, each parameter has the gradient of the whole batch, in every process. As in a plain loop, it
+    is added to a gradient that you have not zeroed. You can iterate again, for example for the second loss of a GAN.
 
     Attributes:
         number: the number of steps before this one in the run.

@@ -31,7 +31,7 @@ def _bytes(tensor: torch.Tensor) -> Any:
     if tensor.layout != torch.strided:
         sparse = tensor.detach().to_sparse_coo().coalesce()
         return np.concatenate([_bytes(sparse.indices()), _bytes(sparse.values())])
-    flat = tensor.detach().cpu().reshape(-1).contiguous()
+    flat = tensor.detach().cpu().resolve_conj().reshape(-1).contiguous()
     # A tensor with one element or none counts as contiguous with any stride.
     return flat.as_strided(flat.shape, [1]).view(torch.uint8).numpy()
 

@@ -50,7 +50,7 @@ def version_of(value: object) -> int:
 
 
 def _checksum(value: object) -> int:
-    return checksum(value) if isinstance(value, torch.Tensor) else 0
+    return checksum(value) if isinstance(value, torch.Tensor) and not value.is_meta else 0
 
 
 class Layers:

@@ -16,6 +16,7 @@ from paramserver.torch.loop.state.layers import Layers
 from paramserver.torch.loop.state.state_file import dumps
 from paramserver.torch.loop.state.variables import Variables, never_assigned, restore_in_place
 from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
@@ -164,7 +165,7 @@ class Objects:
                 groups = [[parameters[key] for key in group] for group in state["groups"][name]]
                 _restore_optimizer(each, groups, state["others"][name])
             else:
-                each.load_state_dict(state["others"][name])
+                _restore_other(name, each, state["others"][name])
         for name, kept in state["in place"].items():
             restore_in_place(self.others[name], kept)
 
@@ -223,6 +224,17 @@ def _overwrite(own: Any, values: torch.Tensor) -> None:
     # A constant buffer may be an expanded view, to which nothing can be written.
     if checksum(own) != checksum(values):
         own.detach().copy_(values)
+
+
+def _restore_other(name: str, own: Any, state: Any) -> None:
+    expected = digest(state)
+    own.load_state_dict(state)
+    if not isinstance(own, Variables) and digest(own.state_dict()) != expected:
+        warn_once(
+            log,
+            f"the state_dict of the {name} differs from the one that it has just loaded, so the result may be wrong. "
+            "Its load_state_dict must replace all values, because it can be called several times",
+        )
 
 
 def _restore_optimizer(optimizer: Any, parameters: list[list[nn.Parameter]], state: dict[str, Any]) -> None:
