@@ -423,5 +423,8 @@ def test_a_restored_defaultdict_keeps_its_default() -> None:
 def test_a_load_state_dict_that_appends_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     rows = [1, 2]
     state = join(nn.Linear(3, 1), SimpleNamespace(state_dict=rows.copy, load_state_dict=rows.extend))._loop.state
-    state.load(state.save())
+    state.load(saved := state.save())
+    assert (rows, caplog.text) == ([1, 2], "")
+    rows.pop()
+    state.load(saved)
     assert "must replace all values" in caplog.text

@@ -227,9 +227,14 @@ def _overwrite(own: Any, values: torch.Tensor) -> None:
 
 
 def _restore_other(name: str, own: Any, state: Any) -> None:
-    expected = digest(state)
+    if isinstance(own, Variables):
+        own.load_state_dict(state)
+        return
+    # Loading may replace a tensor that another object shares, and the main process has not loaded its first state.
+    if digest(own.state_dict()) == (expected := digest(state)):
+        return
     own.load_state_dict(state)
-    if not isinstance(own, Variables) and digest(own.state_dict()) != expected:
+    if digest(own.state_dict()) != expected:
         warn_once(
             log,
             f"the state_dict of the {name} differs from the one that it has just loaded, so the result may be wrong. "
