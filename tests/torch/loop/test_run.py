@@ -408,7 +408,7 @@ def test_a_trained_attribute_still_belongs_to_its_optimizer_after_a_restore() ->
     model, late = nn.Linear(3, 1), nn.Linear(3, 1)
     model.alpha, late.alpha = _, alpha = [torch.zeros(2, requires_grad=True) for _ in range(2)]
     first, second = (join(each, torch.optim.SGD([each.alpha]))._loop.state for each in (model, late))
-    model.alpha.data += 1
+    model.alpha.detach().add_(1)
     second.load(first.save())
     assert (late.alpha is alpha, alpha.requires_grad, alpha.tolist()) == (True, True, [1, 1])
 
