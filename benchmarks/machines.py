@@ -125,6 +125,7 @@ class Machine:
         #: The first process. When it ends, the kernel ends all others.
         self._init: _Holder | None = None
         self._started: list[Process] = []
+        self._delay: _Holder | None = None
 
     def _new_net(self) -> _Holder:
         return _Holder([*self._switch.enter(), "unshare", "--net"], "ip link set dev lo up")
@@ -149,6 +150,15 @@ class Machine:
         queue = "pfifo" if mbit is None else f"tbf rate {round(mbit * 1e6)}bit burst {BURST_BYTES} latency 100ms"
         self._switch.run(f"tc qdisc replace dev {self._port} root {queue}")
         self.configure(f"tc qdisc replace dev eth0 root {queue}")
+
+    def delay(self, seconds: float) -> None:
+        """Delay each packet of the link, in both directions. `unplug` and `power_off` do not work after this."""
+        near, far, bridge = (f"{name}{self._port}" for name in ("near", "far", "own"))
+        self._switch.run(f"ip link add name {bridge} up type bridge", f"ip link set dev {self._port} master {bridge}")
+        for tap, master in ((near, bridge), (far, "switch")):
+            self._switch.run(f"ip tuntap add {tap} mode tap vnet_hdr", f"ip link set dev {tap} master {master} up")
+        script = Path(__file__).with_name("delay.py")
+        self._delay = _Holder(self._switch.enter(), f"exec '{sys.executable}' -IS '{script}' {seconds} {near} {far}")
 
     def unplug(self) -> None:
         """Silently drop all packets to and from this machine."""
@@ -250,6 +260,8 @@ class Machine:
         """Kill the machine and remove its link."""
         self.kill()
         self._net.end()
+        if self._delay is not None:
+            self._delay.end()
 
 
 class _Holder:

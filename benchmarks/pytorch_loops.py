@@ -1,7 +1,7 @@
-"""One of the two processes of `benchmarks.pytorch`: `pytorch_loops.py FOLDER MODEL:WAY:STEPS ...`.
+"""One process of `benchmarks.pytorch`: `pytorch_loops.py FOLDER SETTINGS WAY...`, where a way is `ddp` or `join`.
 
-WAY is `ddp`, or the number of shards for `join`. Both ways train the same model with the same optimizer and the same
-number of examples in a step. They take turns in the same processes, so that both meet the same load.
+Both ways train the same model with the same optimizer and the same number of examples in a step. They take turns in the
+same processes, so that both meet the same load. The end of each step goes to `FOLDER/steps-RANK.txt`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -20,72 +21,110 @@ from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-#: Number of steps that are not timed.
-WARM_UP = 4
+#: The examples of each process in a step, and the layers of the model that sleeps.
+ROWS, LAYERS = 32, 16
 
-#: The examples in a step, of both processes together.
-BATCH = 64
+#: DDP's default of 25 MB gives this many buckets to a model of 50 million parameters.
+BUCKETS = 8
 
 
-def project(name: str, rows: int) -> tuple[Any, Any]:
-    """Return a model and random data for it."""
+class Sleep(torch.autograd.Function):  # type: ignore[misc, unused-ignore]
+    """Sleeps as a process does while its GPU works: a third of the time forwards, and two thirds backwards."""
+
+    @staticmethod
+    def forward(context: Any, x: Any, weight: Any, seconds: float) -> Any:
+        """Sleep."""
+        context.seconds = seconds * len(x) / ROWS
+        time.sleep(context.seconds / 3)
+        context.save_for_backward(x, weight)
+        return x + weight[0]
+
+    @staticmethod
+    def backward(context: Any, gradient: Any) -> Any:
+        """Sleep, and return a gradient that depends on the examples."""
+        x, weight = context.saved_tensors
+        time.sleep(2 * context.seconds / 3)
+        return gradient, weight.detach() * x.mean(), None
+
+
+class Sleeper(nn.Module):  # type: ignore[misc, unused-ignore]
+    """A layer that needs no core, so that many machines fit on one host."""
+
+    def __init__(self, size: int, seconds: float) -> None:
+        super().__init__()
+        self.weight, self.seconds = nn.Parameter(torch.randn(size) / 100), seconds
+
+    def forward(self, x: Any) -> Any:
+        """Sleep."""
+        return Sleep.apply(x, self.weight, self.seconds)
+
+
+def project(settings: Any, rows: int, slowness: float) -> tuple[Any, Any, Any]:
+    """Return a model, its optimizer and random data."""
     torch.manual_seed(0)
-    if name == "convolutions":
+    if (name := settings.model) == "sleeper":
+        layers = [Sleeper(settings.size // LAYERS, slowness * settings.compute_s / LAYERS) for _ in range(LAYERS)]
+        inputs = torch.rand(rows, 10)
+    elif name == "convolutions":
         sizes = [(3, 32), (32, 64), (64, 128)]
         blocks = [(nn.Conv2d(a, b, 3, padding=1), nn.BatchNorm2d(b), nn.ReLU(), nn.MaxPool2d(2)) for a, b in sizes]
         layers = [*(layer for block in blocks for layer in block), nn.Flatten(), nn.Linear(2048, 10)]
         inputs = torch.randn(rows, 3, 32, 32)
     elif name == "transformer":
         encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(128, 4, 512, batch_first=True), 4)
-        layers = [nn.Embedding(2000, 128), encoder, nn.Flatten(), nn.Linear(32 * 128, 10)]
-        inputs = torch.randint(2000, (rows, 32))
+        layers = [nn.Embedding(settings.size, 128), encoder, nn.Flatten(), nn.Linear(32 * 128, 10)]
+        inputs = torch.randint(settings.size, (rows, 32))
     else:
-        width = {"small": 128, "wide": 2048}[name]
+        width = settings.size
         layers = [*(layer for _ in range(6) for layer in (nn.Linear(width, width), nn.ReLU())), nn.Linear(width, 10)]
         inputs = torch.randn(rows, width)
-    return nn.Sequential(*layers), TensorDataset(inputs, torch.randint(10, (rows,)))
+    model, kind = nn.Sequential(*layers), torch.optim.SGD if name == "sleeper" else torch.optim.AdamW
+    return model, kind(model.parameters(), lr=1e-3), TensorDataset(inputs, torch.randint(10, (rows,)))
 
 
-def with_ddp(model: Any, data: Any) -> Iterator[int]:
-    """Train, and yield this process's examples after each step."""
-    wrapped, optimizer = DistributedDataParallel(model), torch.optim.AdamW(model.parameters())
-    for x, y in DataLoader(data, BATCH // 2, sampler=DistributedSampler(data)):
+def with_ddp(settings: Any, model: Any, optimizer: Any, data: Any) -> Iterator[tuple[int, int]]:
+    """Train, and yield the number of each step with this process's examples."""
+    # Within a machine, small buckets only cost time.
+    bucket_mb = min(25, sum(p.nbytes for p in model.parameters()) / BUCKETS / 2**20) if settings.machines > 1 else None
+    wrapped = DistributedDataParallel(model, bucket_cap_mb=bucket_mb)
+    for number, (x, y) in enumerate(DataLoader(data, ROWS, sampler=DistributedSampler(data))):
         cross_entropy(wrapped(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
-        yield len(y)
+        yield number, len(y)
 
 
-def with_join(model: Any, data: Any, shards: int, name: str) -> Iterator[int]:
-    """Train, and yield this process's examples after each step."""
+def with_join(settings: Any, model: Any, optimizer: Any, data: Any) -> Iterator[tuple[int, int]]:
+    """Train, and yield the number of each step with this process's examples."""
     from paramserver.torch import join
 
-    optimizer = torch.optim.AdamW(model.parameters())
-    distributed.barrier()
-    for step in join(model, optimizer, shards=shards, name=name).steps(DataLoader(data, BATCH, shuffle=True)):
+    world = settings.machines * settings.processes
+    run = join(model, optimizer, **({"shards": world} | settings.join))
+    for step in run.steps(DataLoader(data, world * ROWS, shuffle=True)):
         rows = 0
         for x, y in step:
             step.backward(cross_entropy(model(x), y))
             rows += len(y)
         optimizer.step()
         optimizer.zero_grad()
-        yield rows
+        yield step.number, rows
 
 
 def main() -> None:
-    """Do the turns, and write each process's examples per second to `FOLDER/speeds-RANK.json`."""
-    folder, rank = Path(sys.argv[1]).absolute(), int(os.environ.get("FIRST_RANK", "0")) + int(os.environ["LOCAL_RANK"])
-    distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
-    speeds = []
-    for number, turn in enumerate(sys.argv[2:]):
-        name, way, steps = turn.split(":")
-        model, data = project(name, BATCH * (WARM_UP + int(steps)))
-        loop = with_ddp(model, data) if way == "ddp" else with_join(model, data, int(way), f"turn {number}")
-        # A process that joins late has fewer steps, so they are counted from the end.
-        first, *timed = [(time.perf_counter(), rows) for rows in loop][-int(steps) - 1 :]
-        speeds.append(sum(rows for _, rows in timed) / (timed[-1][0] - first[0]) if len(timed) == int(steps) else None)
-        distributed.barrier()
-    (folder / f"speeds-{rank}.json").write_text(json.dumps(speeds), encoding="utf-8")
+    """Do the turns."""
+    folder, settings, ways = Path(sys.argv[1]), SimpleNamespace(**json.loads(sys.argv[2])), sys.argv[3:]
+    machine, world = int(os.environ.get("MACHINE", "0")), settings.machines * settings.processes
+    rank = machine * settings.processes + int(os.environ["LOCAL_RANK"])
+    if "ddp" in ways:
+        distributed.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=world)
+    with (folder / f"steps-{rank}.txt").open("a", encoding="utf-8", buffering=1) as file:
+        for turn, way in enumerate(ways):
+            slowness = settings.last_slowness if machine == settings.machines - 1 else 1
+            objects = project(settings, world * ROWS * settings.steps, slowness)
+            for number, rows in (with_ddp if way == "ddp" else with_join)(settings, *objects):
+                print(turn, number, rows, os.getpid(), time.time(), file=file)
+            if "ddp" in ways:
+                distributed.barrier()
     # An ordinary end aborts now and then, because a thread of PyTorch still runs.
     os._exit(0)
 

@@ -48,8 +48,8 @@ def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = Fal
 
 def job_of(file: str, **settings: object) -> Job:
     """Return the job of a script without looking at its file."""
-    # The script chooses its shards, and how many steps it takes. A process without shards would miss the sums.
-    train = {"steps": MAX_STEPS, "reduce": "sum"}
+    # The script chooses its shards, and how many steps it takes. `server.script.planning` deals them out.
+    train = {"steps": MAX_STEPS}
     server = {"balance": "processes", **({"absent_s": 60} if settings.get("is_running") else {})}
     sections = {"task": {"use": file}, "data": {"source": file, "shards": 1}, "script": settings}
     return Job.from_dict({**sections, "train": train, "server": server}).with_all_set()

@@ -24,7 +24,6 @@ from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import script_service as script
 from paramserver.server.rpc import training_service as training
 from paramserver.server.rpc.control_service import ControlService
-from paramserver.server.rpc.data_port import DataPort
 from paramserver.server.rpc.guard import Guard
 from paramserver.server.rpc.key_service import KeyService, share_keys
 from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
@@ -48,6 +47,7 @@ from paramserver.wire.transport.address import (
     split_address,
 )
 from paramserver.wire.transport.data_channel import MAX_BYTES
+from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.grpc_channels import PINGS, add_port
 
 if TYPE_CHECKING:

@@ -9,6 +9,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 import grpc
 
@@ -20,7 +21,6 @@ from paramserver.wire.transport.address import likely_cause
 from paramserver.wire.transport.handshake import check_key
 from paramserver.worker.blas_threads import single_threaded_blas
 from paramserver.worker.exchange.stream import Stream
-from paramserver.worker.session import WorkerSession
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,20 @@ LEAVE_S = 1.0
 Locate = Callable[[], Sequence[str]]
 
 
-async def work_until_signalled(locate: Locate, worker_session: WorkerSession, patience_s: float) -> None:
+class Conversation(Protocol):
+    """The session of a worker or of a script's process; see `WorkerSession`."""
+
+    joined: bool
+    leave: pb.Leave
+
+    async def attach(self, streams: Sequence[Stream]) -> None:
+        """Prepare for new streams."""
+
+    async def follow(self, *streams: Stream) -> None:
+        """Join, and work until the streams end."""
+
+
+async def work_until_signalled(locate: Locate, worker_session: Conversation, patience_s: float) -> None:
     """Run `work` until a signal ends the process, see `signals`."""
     working = asyncio.current_task()
     assert working is not None
@@ -54,7 +67,7 @@ async def work_until_signalled(locate: Locate, worker_session: WorkerSession, pa
         await work(locate, worker_session, patience_s)
 
 
-async def work(locate: Locate, worker_session: WorkerSession, patience_s: float) -> None:
+async def work(locate: Locate, worker_session: Conversation, patience_s: float) -> None:
     """Work until the task is cancelled; then return the leases.
 
     Raises:
@@ -68,7 +81,7 @@ async def work(locate: Locate, worker_session: WorkerSession, patience_s: float)
         await _work_and_reconnect(locate, worker_session, patience_s)
 
 
-async def _work_and_reconnect(locate: Locate, worker_session: WorkerSession, patience_s: float) -> None:
+async def _work_and_reconnect(locate: Locate, worker_session: Conversation, patience_s: float) -> None:
     backoff_s, alone_since = FIRST_BACKOFF_S, time.monotonic()
     # `untaken_at` is the last attempt at which the worker's name was not refused.
     reminded_at = untaken_at = alone_since
@@ -124,7 +137,7 @@ async def _work_and_reconnect(locate: Locate, worker_session: WorkerSession, pat
         backoff_s = min(BACKOFF_FACTOR * backoff_s, LONGEST_BACKOFF_S)
 
 
-async def _follow(addresses: Sequence[str], worker_session: WorkerSession) -> tuple[str, Busy | None]:
+async def _follow(addresses: Sequence[str], worker_session: Conversation) -> tuple[str, Busy | None]:
     """Work until the stream ends. Return why it ended, and the error if another process has the worker's name.
 
     That process may be this worker's predecessor, which the server still thinks is alive, so a retry may succeed.
@@ -132,7 +145,7 @@ async def _follow(addresses: Sequence[str], worker_session: WorkerSession) -> tu
     async with contextlib.AsyncExitStack() as stack:
         streams = [await stack.enter_async_context(Stream(address)) for address in addresses]
         try:
-            await worker_session.link.attach(streams)
+            await worker_session.attach(streams)
             await worker_session.follow(*streams)
         except grpc.RpcError as error:
             failure = from_rpc_error(error, ",".join(addresses))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import grpc
 import numpy as np
@@ -108,8 +108,10 @@ class WorkerSession:
         self._last_steps: dict[int, int] = {}
         #: The current work.
         self.work = pb.Work()
-        #: The version of θ that the server named in it. `work.version` is the one that has arrived, which may be later.
-        self.assigned_version = 0
+
+    async def attach(self, streams: Sequence[Stream]) -> None:
+        """See `Link.attach`."""
+        await self.link.attach(streams)
 
     async def follow(self, *streams: Stream) -> None:
         """Join the servers, one for each stream, and work until the first one ends its stream.
@@ -121,7 +123,7 @@ class WorkerSession:
         """
         self.joined, self.sent, self._exchange = False, SentPushes(), None
         self.servers = Servers(streams, self.take_message)
-        await self.servers.join(self._join_message())
+        await self.servers.join(self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s))
         self.runner.heartbeats = Heartbeats(streams[0], self.link.meter)
         heartbeats = asyncio.create_task(self.runner.heartbeats.run())
         # If the stream breaks, the loop below reports it.
@@ -133,9 +135,6 @@ class WorkerSession:
         finally:
             heartbeats.cancel()
             self.sent.abandon()
-
-    def _join_message(self) -> pb.Join:
-        return self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s)
 
     async def take_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
         """Act on a message of the first server."""
@@ -179,7 +178,6 @@ class WorkerSession:
             return
         if work.HasField("heartbeat_s"):
             self.runner.heartbeats.set_interval(work.heartbeat_s)
-        self.assigned_version = work.version
         try:
             if exchange is not None:
                 work.version = await exchange.pull(work)

@@ -21,6 +21,7 @@ from paramserver.server.controller.remote_partition import Answer, RemotePartiti
 from paramserver.server.controller.timeline import Timeline
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
+from paramserver.server.engine.times import bottleneck
 from paramserver.server.partition import delivery
 from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, stream
 from paramserver.server.partition.export import receive_pieces as received_table
@@ -215,6 +216,11 @@ class Controller:
     def waits(self, now: float) -> list[pb.Wait]:
         """Describe the shards that hold the job up."""
         return self.engine.waits(now)
+
+    @property
+    def bottleneck(self) -> str:
+        """A sentence on what limits the speed; empty if that is not known yet."""
+        return bottleneck({name: worker.recent for name, worker in self.engine.workers.items() if worker.shards})
 
     # From messages to events.
 
@@ -787,14 +793,11 @@ class Controller:
         self._describe_data(session)
         store = self.partition.store
         if store is None:
-            session.send(encode(self._work_message(grant, in_step=False)))
+            session.send(encode(delivery.work_message(grant, in_step=False)))
             return
         # With tables, a pull also tells the other servers that earlier rows belong to no push.
         in_step = bool(self.remotes) and not store.is_volatile and store.tables is None
-        delivery.send_parameters(session, store, self._work_message(grant, in_step))
-
-    def _work_message(self, grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
-        return delivery.work_message(grant, in_step)
+        delivery.send_parameters(session, store, delivery.work_message(grant, in_step))
 
     def _describe_data(self, session: Session) -> None:
         """Send the statistics of all shards, unless the worker has them."""

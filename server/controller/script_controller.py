@@ -1,53 +1,59 @@
-"""The controller of a script: carries out the decisions of `server.script`, and adds up the vectors of each round."""
+"""The controller of a script: carries out the decisions of `server.script`."""
 
 from __future__ import annotations
 
 import logging
 import math
+import socket
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
-from paramserver.server.controller.controller import Action, Controller
+from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.history import History
 from paramserver.server.controller.script_watch import ScriptWatch
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.engine import Engine
-from paramserver.server.partition import delivery
-from paramserver.server.partition.intake import header_of
 from paramserver.server.partition.partition import Partition
-from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.script.blocks import Blocks
-from paramserver.server.script.loops import Admit, Begin, Effect, Loops, Refuse, Request
+from paramserver.server.script.engine import ScriptEngine
+from paramserver.server.script.loops import Admit, Begin, Effect, Loops, Offer, Refuse, Request
+from paramserver.server.script.planning import Traits
 from paramserver.server.script.processes import SETTLE_S, Process, Processes
+from paramserver.server.script.rounds import Close, GiveUp, Open, Send
 from paramserver.server.script.saved_state import Run, SavedState
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
+from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError
 from paramserver.wire.job.methods import BUILT_IN, load_nothing
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import Ending
-from paramserver.wire.tensors.layout import Layout
+from paramserver.wire.tensors.sum_tree import sum_tree
 from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
-from paramserver.wire.transport.framing import encode
+from paramserver.wire.transport.framing import encode, frame
 
 log = logging.getLogger(__name__)
 
 #: Between two saved states, at least this many times the duration of the last saving passes.
 PAUSE_FACTOR = 30
 
+#: The links are the limit if the processes wait for the sum for this share of the time.
+LINK_BOUND = 0.1
+
+#: No report adds more to the counts of the status.
+_MOST_BYTES = 1 << 40
+
 
 class ScriptController(Controller):
     """A job whose processes run the user's script, each with its own model and optimizer.
 
-    The leases, the sums and the transports are those of every job. The vector on the server is the sum of the last
-    round, not θ. The engine hears of a process only once `Loops` has admitted it, and each loop of the script gets a
-    new engine, whose version is the number of the open round.
+    The server holds no vector: the processes add theirs among themselves, as `Rounds` plans it. The engine hears of a
+    process only once `Loops` has admitted it, and each loop of the script gets a new engine.
 
     Each shard also attaches some bytes to a round, which all processes receive. A round may consist of these alone.
 
@@ -80,7 +86,8 @@ class ScriptController(Controller):
         self.owner, self._home = record.key, record.submitted_by.rpartition("@")[2]
         self._states = states
         self.processes = Processes(is_restored)
-        self.loops = Loops(self.processes, states.find, self._is_alive)
+        # A server without its disk knows no earlier plan, so their numbers come from the clock.
+        self.loops = Loops(self.processes, states.find, self._is_alive, last_plan=int(clock() * 1e6))
         self.loops.expected, self.blocks = script.expected, Blocks(self.loops)
         self.watch = ScriptWatch(self.loops, start.job, lambda text: self.notify(text), clock())
         #: For each process, the key with which it has joined, and the state that it may load.
@@ -88,8 +95,6 @@ class ScriptController(Controller):
         self._loadable: dict[str, SavedState] = {}
         #: The workers that have reported before they had this job.
         self._newcomers: set[str] = set()
-        #: What the processes learn about the current version. It is the same for all of them.
-        self._round = pb.Round()
         #: When the newest state was saved, and when the next is due. Before the first, when the job began.
         self.saved_at = self.save_at = clock()
         self._save_every_s = math.inf
@@ -105,16 +110,13 @@ class ScriptController(Controller):
     def _begin_engine(self, job: Job, round: int) -> None:
         # The script may be outside its loops for any time, so `ScriptWatch` decides when the job has waited too long.
         server = job.server.model_copy(update={"absent_s": 0.0, "stuck_s": self.watch.hang_s})
-        self.engine = Engine.of_script(job.model_copy(update={"server": server}), self.engine.term, round, self.clock())
+        self.engine = ScriptEngine(job.model_copy(update={"server": server}), self.engine.term, round, self.clock())
         self.partition, self.history = Partition(0, job, BUILT_IN, self.sessions), History()
-        self._round = pb.Round(number=round)
-        #: Those of the open round, by shard.
-        self._attachments: dict[int, pb.Attachment] = {}
         self.add_to(self._totals)
 
     def _is_alive(self, name: str) -> bool:
         # The engine hears of a process only after the decision to admit it.
-        return (worker := self.engine.workers.get(name)) is None or worker.alive
+        return (worker := self.engine.workers.get(name)) is None or worker.usable
 
     def takes_part(self, session: Session) -> bool:
         """See `Controller.takes_part`."""
@@ -133,7 +135,7 @@ class ScriptController(Controller):
             return
         fields = {"loop": loop.number, "identity": dict(loop.identity), "origin": dict(loop.origin)}
         round = loop.round if loop.HasField("round") else None
-        self._keys[session.name] = session.key
+        self._keys[session.name], session.extra_backlog = session.key, physical_bytes() // 4
         self.blocks.values = {**loop.blocks, **self.blocks.values}
         super().feed(ev.Left(session.name, "it has joined again", died=False))
         self.loops.request(
@@ -141,8 +143,8 @@ class ScriptController(Controller):
         )
         self._carry_out_all()
 
-    def _loop_job(self, loop: pb.Loop, shards: int) -> tuple[Job, Layout]:
-        """Return the job with the settings of a loop, and the loop's vector.
+    def _loop_job(self, loop: pb.Loop, shards: int) -> Job:
+        """Return the job with the settings of a loop.
 
         Raises:
             ParamserverError: if they are invalid.
@@ -150,33 +152,73 @@ class ScriptController(Controller):
         if loop.round >= MAX_STEPS or not loop.save_every_s > 0:
             raise RequestError(f"round {loop.round} or save_every_s = {loop.save_every_s:g} is out of range")
         sections = self.submitted.model_dump()
-        sections["data"]["shards"], sections["train"]["dtype"] = shards, loop.dtype
+        sections["data"]["shards"] = shards
         sections["wire"] |= {"push": loop.codec, "pull": loop.codec}
-        return Job.from_dict(sections), _layout(loop.size, loop.dtype)
+        return Job.from_dict(sections)
 
     def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """See `Controller.take`. A process that is not in the open loop may still send what it has computed."""
-        if self.loops.open is None or session.name not in self.loops.open.admitted:
+        loop, name, kind = self.loops.open, session.name, message.WhichOneof("kind")
+        if loop is None or name not in (taking_part := (*loop.admitted, *loop.leaving)):
             return
-        if session.has_begun and message.HasField("attachment"):
-            self._take_attachment(session, message.attachment)
-        else:
-            super().take(session, message, payload)
+        waits = kind == "progress" and self._take_progress(session, message.progress)
+        super().feed(ev.Pulled(name) if waits else ev.Heartbeat(name))
+        if kind == "connections":
+            self.loops.rounds.take_connections(name, message.connections)
+        if kind != "peer":
+            self._advance()
+        elif message.peer.process in taking_part and (receiver := self.sessions.get(message.peer.process)):
+            message.peer.process = name
+            receiver.send(frame(pb.TrainResponse(peer=message.peer), np.frombuffer(payload, np.uint8)))
 
-    def _take_attachment(self, session: Session, attachment: pb.Attachment) -> None:
-        if len(attachment.data) * self.job.data.shards > MAX_ATTACHED_BYTES:
-            raise ProtocolError(f"an attachment of {len(attachment.data)} bytes is too large")
-        if self.engine.check(session.name, attachment.shard, attachment.term, attachment.step) is None:
-            self._attachments[attachment.shard] = attachment
-        if attachment.HasField("push"):
-            self._do(self._handle(ev.Pushed((header_of(session.name, attachment.push),), attachment.push.pull)))
+    def _take_progress(self, session: Session, progress: pb.Progress) -> bool:
+        """Return whether the process now waits for others."""
+        name, rounds, now = session.name, self.loops.rounds, self.clock()
+        for part in progress.parts:
+            if len(part.attachment) * self.job.data.shards > MAX_ATTACHED_BYTES:
+                raise ProtocolError(f"an attachment of {len(part.attachment)} bytes is too large")
+            if not (math.isfinite(part.loss) and 0 <= part.weight < math.inf):
+                raise ProtocolError(f"a part has the loss {part.loss} and the weight {part.weight}")
+        session.received += min(progress.sent, _MOST_BYTES)
+        session.sent += min(progress.received, _MOST_BYTES)
+        self.watch.note_waiting(name, now)
+        if progress.parts and progress.plan == rounds.plan.number:
+            for first, count in sum_tree(self.job.data.shards).cover(rounds.deal.get(name, ())):
+                self.timeline.ended(name, first, progress.round, now, count=count)
+        return rounds.take(name, progress, now)
 
-    def _carry_out(self, effect: ev.Effect) -> Action[ev.Event | None]:
-        if isinstance(effect, ev.Accept) and effect not in self._received:
-            # The shard has no vector to hold.
-            self.timeline.ended(self.engine.shards[effect.shard].holder or "", *effect, self._now)
-            return None
-        return (yield from super()._carry_out(effect))
+    def _advance(self) -> None:
+        """Carry out the decisions about the rounds of the open loop."""
+        loops, processes, now, saves = self.loops, self.processes, self.clock(), False
+        if loops.open is None or self.engine.ended:
+            return
+        if loops.upload is None:
+            loops.rounds.awaited = None
+        leaving = [name for name in loops.open.leaving if name in self.sessions]
+        running = {*processes.running(), *loops.open.admitted}
+        is_wanted = loops.upload is None and loops.needs_state
+        for effect in loops.rounds.decide(loops.present, leaving, running, processes.main, is_wanted, now):
+            match effect:
+                case Close():
+                    self._close_round(effect)
+                    saves = is_wanted or (loops.upload is None and now >= self.save_at)
+                case Open(deal):
+                    super().feed(ev.Planned(deal, processes.main))
+                case Send(name, message):
+                    message.is_main, message.saves = processes.tell(name), saves and not loops.rounds.is_behind(name)
+                    self.sessions[name].send(encode(pb.TrainResponse(round=message)))
+                case GiveUp(name):
+                    loops.left(name)
+                    self._admit(self.sessions[name], Admit(name, -1, is_finished=True))
+
+    def _close_round(self, close: Close) -> None:
+        self.loops.close_round()
+        self.watch.close_round(self.clock())
+        headers = (
+            ev.GradientHeader(name, shard, 0, close.round, close.round, part.rows, part.loss, part.weight)
+            for shard, (name, part) in enumerate(close.parts)
+        )
+        super().feed(ev.Summed(tuple(headers)))
 
     def feed(self, event: ev.Event) -> None:
         """See `Controller.feed`."""
@@ -236,23 +278,16 @@ class ScriptController(Controller):
                     self._begin_loop(session.join.loop, effect)
                 case Admit():
                     self._admit(session, effect)
+        self._advance()
 
     def _begin_loop(self, loop: pb.Loop, begin: Begin) -> None:
         log.info("job %s continues at round %d of loop %d", self.job_id, begin.round, loop.number)
         for name in begin.dropped:
             self.sessions[name].close()
-        job, layout = self._loop_job(loop, self.loops.all[loop.number].shards)
-        self._begin_engine(job, begin.round)
-        self._new_vector(layout, begin.round)
+        self._begin_engine(self._loop_job(loop, self.loops.all[loop.number].shards), begin.round)
         self._save_every_s = loop.save_every_s
         # The processes may have the only copy of this round's state.
         self.save_at = -math.inf if loop.HasField("round") else self.clock() + loop.save_every_s
-
-    def _new_vector(self, layout: Layout, round: int) -> None:
-        self.partition.store = Store(self.job, BUILT_IN, layout, [np.zeros(layout.size, layout.dtype)], MAX_STEPS)
-        self.partition.store.restore(round, {})
-        for name in self.engine.workers.keys() & self.sessions.keys():
-            self.sessions[name].knows_layout, self.sessions[name].slots = False, {}
 
     def _admit(self, session: Session, admit: Admit) -> None:
         admission = pb.Admission(is_behind=admit.round < 0, round=max(admit.round, 0), notice=admit.notice)
@@ -264,6 +299,12 @@ class ScriptController(Controller):
         if not admit.is_finished:
             admission.shards, admission.saves = self.job.data.shards, admission.is_main and self.loops.needs_state
             self._start(session, admission)
+            self._add_platform(session, session.join.platform)
+            loop = session.join.loop
+            traits = Traits(loop.machine, session.join.host == socket.gethostname(), loop.spare_bytes)
+            self.loops.rounds.join(
+                session.name, traits, loop.round if loop.HasField("round") else admit.round, self.clock()
+            )
             return
         if admission.is_behind:
             super().feed(ev.Left(session.name, "it has to start again", died=False))
@@ -272,37 +313,11 @@ class ScriptController(Controller):
         started.heartbeat_s = self.engine.longest_heartbeat_s
         session.send(encode(pb.TrainResponse(job=started)))
 
-    def _apply(self, update: ev.Apply) -> ev.Event | None:
-        self.loops.close_round()
-        self.watch.close_round(self._now)
-        attachments, store = [self._attachments.pop(shard) for shard in range(self.job.data.shards)], self.store
-        self._round = pb.Round(
-            number=update.version,
-            has_sum=not any(each.HasField("push") for each in attachments),
-            attachments=[each.data for each in attachments],
-            saves=self.loops.needs_state or self._now >= self.save_at,
-        )
-        if self._round.has_sum:
-            return super()._apply(update)
-        assert store is not None
-        self._totals.examples += sum(c.samples for c in ev.addends(update.gradients))
-        store.incoming.held.clear()
-        store.restore(update.version, {})
-        if size := max(each.size for each in attachments):
-            self._new_vector(_layout(size, self.job.train.dtype), update.version)
-        return None
+    def _apply(self, update: ev.Apply) -> None:
+        self._totals.examples += sum(each.samples for each in update.gradients)
 
     def send_work(self, session: Session, grant: ev.Grant) -> None:
-        """See `Controller.send_work`. A vector that is no sum is left out."""
-        if not self._round.has_sum:
-            session.held = grant.version
-        super().send_work(session, grant)
-
-    def _work_message(self, grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
-        message = delivery.work_message(grant, in_step)
-        message.work.round.CopyFrom(self._round)
-        message.work.round.is_main = self.processes.tell(grant.worker)
-        return message
+        """Do nothing: `Rounds` has its own messages."""
 
     def check_caller(self, process: str, key: str) -> None:
         """Check that a process has joined with this key.
@@ -328,11 +343,14 @@ class ScriptController(Controller):
         name = offer.caller.process
         self.watch.note_waiting(name, self.clock())
         was_admitted = name in self.engine.workers
-        answer = self.loops.offer(name, offer.caller.loop, offer.round, offer.is_last)
+        answer = self.loops.offer(_offer_of(offer))
         if was_admitted and self.loops.open is not None and name in self.loops.open.leaving:
             super().feed(ev.Left(name, "it has reached the end of the loop", died=False))
+            self._advance()
         if answer is None:
             return None
+        if answer.send and self.loops.needs_state:
+            self.loops.rounds.await_processes(self.clock())
         reply = pb.SaveStateResponse(send=answer.send, is_behind=answer.is_behind, is_main=answer.is_main)
         if answer.state is not None and answer.state.digest != offer.digest[:64].hex():
             self._loadable[name], reply.differs = answer.state, True
@@ -344,8 +362,8 @@ class ScriptController(Controller):
         Raises:
             NotReady: if the job has continued without this process meanwhile.
         """
-        loop, answer = self.loops.open, self.answer_offer(offer)
-        if loop is None or answer is None or not answer.send:
+        loop = self.loops.open
+        if loop is None or self.loops.upload != _offer_of(offer) or (offer.is_last and offer.round != loop.round):
             raise NotReady("the job has continued without this process")
         run = loop.run.model_copy(update={"origin": loop.run.origin | dict(offer.origin)})
         state = SavedState(run=run, round=offer.round, is_last=offer.is_last, digest=offer.digest[:64].hex())
@@ -353,6 +371,11 @@ class ScriptController(Controller):
         self.save_at = math.inf
         self._states.add(state, chunks).add_done_callback(lambda done: self._note_written(done.result(), began))
         self._carry_out_all(self.loops.save(state))
+
+    def end_upload(self, offer: pb.SaveStateRequest) -> None:
+        """Stop waiting for a state, whether it has arrived or not."""
+        if self.loops.open is not None and self.loops.upload == _offer_of(offer):
+            self.loops.open.upload = None
 
     def _note_written(self, error: str, began: float) -> None:
         now = self.clock()
@@ -373,6 +396,17 @@ class ScriptController(Controller):
     def total_steps(self) -> int:
         """0, because only the script knows the number."""
         return 0
+
+    @property
+    def bottleneck(self) -> str:
+        """See `Controller.bottleneck`."""
+        times = [each.recent for each in self.engine.workers.values() if each.shards and each.recent.total]
+        share = min((each.transfer / each.total for each in times), default=0.0)
+        waits = f"the processes wait for the sum of their gradients for {share:.0%} of the time"
+        if len(self.loops.rounds.plan.machines) > 1 and share >= LINK_BOUND:
+            advice = 'join(…, wire="bfloat16") would halve the bytes. ' * (self.job.wire.push == "full")
+            return f"the links: {waits}. {advice}Larger batches or more local_steps would help"
+        return f"adding: {waits}. Larger batches would help" if share > 1 / 3 else super().bottleneck
 
     def waits(self, now: float) -> list[pb.Wait]:
         """See `Controller.waits`. Outside its loops, the script waits for no shard."""
@@ -397,5 +431,5 @@ class ScriptController(Controller):
         """Do nothing: there are no parameters to check."""
 
 
-def _layout(size: int, dtype: str) -> Layout:
-    return Layout.from_proto([pb.Tensor(name="sum", shape=[size])], dtype)
+def _offer_of(request: pb.SaveStateRequest) -> Offer:
+    return Offer(request.caller.process, request.caller.loop, request.round, request.is_last, request.digest[:64].hex())

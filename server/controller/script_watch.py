@@ -55,7 +55,8 @@ class ScriptWatch:
             self._round_began_at = now
         for name in running:
             worker = engine.workers.get(name) if loop is not None and name in loop.admitted else None
-            if name in self._loops.waiting or (worker is not None and worker.parked and worker.alive):
+            waits = worker is not None and worker.parked and worker.alive and not self._loops.rounds.is_behind(name)
+            if waits or name in self._loops.waiting:
                 self.note_waiting(name, now)
             since = max(self._waited_at.setdefault(name, now), -math.inf if worker is None else worker.assigned_at)
             self._waited_at[name] = since
@@ -70,6 +71,9 @@ class ScriptWatch:
                 self._name_failure(each.name, each.error)
         for worker_name, refusal in self._processes.refusals.items() if running else ():
             self._say(worker_name, f"worker {worker_name} takes no part: {refusal}")
+        for name, reason in self._loops.rounds.without_pieces.items():
+            text = f"the machine of worker {self._processes.worker_of(name)} computes, but adds no gradients: {reason}"
+            self._say(text, text)
         if loop is not None and len(self._loops.present) >= loop.shards and self._loops.waiting:
             parts = f"{loop.shards} part{'s' * (loop.shards > 1)}"
             advice = f"to use all {len(running)}, begin a new run with --shards {len(running)}"

@@ -51,16 +51,15 @@ def check_step(
     return None
 
 
-def check_numbers(c: GradientHeader, version: int, samples: tuple[int, int], policy: Policy) -> Refuse | None:
+def check_numbers(c: GradientHeader, version: int, most: int, policy: Policy) -> Refuse | None:
     """Return why the gradient of an accepted step is refused; None if it counts.
 
     Args:
         version: the current version of θ.
-        samples: the lowest and the highest number of examples in one step of the shard.
+        most: the highest number of examples in one step of the shard.
     """
-    fewest, most = samples
-    if not fewest <= c.samples <= most or not math.isfinite(c.loss):
-        reason = f"samples = {c.samples} and loss = {c.loss}; {fewest} to {most} samples and a finite loss are needed"
+    if not 1 <= c.samples <= most or not math.isfinite(c.loss):
+        reason = f"samples = {c.samples} and loss = {c.loss}; 1 to {most} samples and a finite loss are needed"
         return Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
     if not 0 <= c.weight < math.inf:
         reason = f"denominator = {c.denominator}; a finite number of 0 or more is needed"

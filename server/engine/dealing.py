@@ -40,15 +40,18 @@ def fastest_deal(tree: SumTree, speeds: Mapping[str, Speed], shards: Sequence[in
     deals = []
     for size in tree.group_sizes:
         if len(shards) % size == 0:
-            counts = _counts(speeds, len(shards) // size, size)
+            counts = fastest_counts(speeds, len(shards) // size, size)
             deals.append(_in_ranges(shards, sorted(counts.items(), key=lambda each: -each[1])))
     return min(deals, key=lambda deal: round_s(tree, speeds, deal))
 
 
-def _counts(speeds: Mapping[str, Speed], groups: int, size: int) -> dict[str, int]:
-    """Give each group to the worker that would finish it first. In a tie, one that has shards wins."""
-    counts = dict.fromkeys(speeds, 0)
-    offers = sorted((speed.round_s(size), 0, name) for name, speed in speeds.items())
+def fastest_counts(speeds: Mapping[str, Speed], groups: int, size: int, held: int = 0) -> dict[str, int]:
+    """Give each group of `size` shards to the worker that would finish it first, after `held` shards for each.
+
+    In a tie, the worker with more shards wins.
+    """
+    counts = dict.fromkeys(speeds, held)
+    offers = sorted((speed.round_s(held + size), -held, name) for name, speed in speeds.items())
     for _ in range(groups):
         name = offers[0][2]
         counts[name] += size

@@ -42,8 +42,8 @@ from paramserver.server.engine.times import DECAY, Seconds, split_turn
 from paramserver.server.engine.validation import SiteScores, Validation
 from paramserver.server.engine.waiting import Outlook, explain_wait, late_shards, longest_waits, name_of_work
 from paramserver.v1.paramserver_pb2 import Wait
-from paramserver.wire.job.methods import BUILT_IN, Methods
-from paramserver.wire.job.schema import HELD_OUT, MAX_STEPS, Job, TrainSection
+from paramserver.wire.job.methods import Methods
+from paramserver.wire.job.schema import HELD_OUT, Job, TrainSection
 from paramserver.wire.job.states import Cause, Ending
 from paramserver.wire.tensors.sum_tree import sum_tree
 
@@ -184,15 +184,6 @@ class Engine:
         engine.ended_at = now if engine.ended else math.nan
         return engine
 
-    @classmethod
-    def of_script(cls, job: Job, term: int, round: int, now: float) -> Self:
-        """Return an engine for a loop of a script, which needs no statistics and no first θ, and ends by `Finished`."""
-        engine = cls(job, BUILT_IN, term)
-        engine.version = engine._finished_steps = round
-        engine.clocks, engine.total_steps = [round] * job.data.shards, MAX_STEPS
-        engine._start_training(now)
-        return engine
-
     @property
     def term(self) -> int:
         """The last lease term that was issued."""
@@ -284,8 +275,12 @@ class Engine:
         gathers = self.phase == "statistics" and self.sites.are_incomplete and isinstance(event, _OF_SITES)
         if gathers and (broken := self.sites.gather()) is not None:
             self._end("failed", broken.reason, effects, now, broken.kind)
-        if self.phase in _ENDED:
-            return effects
+        if self.phase not in _ENDED:
+            self._give_work(worker if isinstance(event, _OF_ONE_WORKER) else None, event, effects, now)
+        return effects
+
+    def _give_work(self, sender: str | None, event: ev.Event, effects: list[Effect], now: float) -> None:
+        """Deal out free shards, and answer the pulls that an event has unblocked."""
         before, self._slowest = self._slowest, min(self.clocks)
         term, was_unbalanced = self.leases.term, self.leases.unbalanced
         if was_unbalanced:
@@ -298,12 +293,11 @@ class Engine:
         if self._job.data.sites and self._advance_scoring(effects, now):
             is_same = False
         pulling: Iterable[str] = () if self.phase in _ENDED else self.workers
-        if is_same and not self.policy.compares_all and isinstance(event, _OF_ONE_WORKER):
+        if is_same and not self.policy.compares_all and sender is not None:
             # This event cannot have unblocked any other worker.
-            pulling = (worker,)
+            pulling = (sender,)
         for name in pulling:
             self._answer_pull(name, effects, now)
-        return effects
 
     def check(self, worker: str, shard: int, term: int, step: int) -> ev.Refuse | None:
         """Return why a message about (shard, step) is refused; None if it is accepted. Changes nothing."""
@@ -332,8 +326,7 @@ class Engine:
             reason = f"the job is in its {self.phase} phase, not training"
             return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
         most = self.shards[c.shard].rows * self._job.train.local_steps
-        # Only a script knows its rows, and a part of a short batch may have none.
-        return admission.check_numbers(c, self.version, (1, most) if most else (0, MAX_STEPS), self.policy)
+        return admission.check_numbers(c, self.version, most, self.policy)
 
     def next_deadline(self) -> float:
         """Return when the next Tick is due (infinity: never)."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from paramserver.v1.paramserver_pb2 import ScoreSums
@@ -226,6 +226,19 @@ class Finished(NamedTuple):
     ending: Ending
 
 
+class Planned(NamedTuple):
+    """The processes of a script begin a round, each with its shards."""
+
+    deal: Mapping[str, Sequence[int]]
+    main: str
+
+
+class Summed(NamedTuple):
+    """All processes of a script have the sum of these gradients."""
+
+    gradients: tuple[GradientHeader, ...]
+
+
 class PolicyChanged(NamedTuple):
     """A client switches the policy; `train` is the new section, and `methods` are the objects that it names."""
 
@@ -277,6 +290,8 @@ Event = (
     | Measured
     | SearchEnded
     | Finished
+    | Planned
+    | Summed
     | PolicyChanged
     | StopRequested
     | Broken

@@ -226,7 +226,7 @@ class Store:
         self.is_whole = False
         self._shared.sequence[0] += 1
         try:
-            base = None if self._changes is None else self._changes.base(self.theta)
+            base = None if self._changes is None else self.theta.copy()
             norm = self.updater.apply(self.theta, blocks, version, step, headers, rows, gradient, squares)
             if self._changes is not None and base is not None:
                 self._change = self._changes.round(self.theta, base, version)
@@ -278,7 +278,7 @@ class Store:
 
     def change_for(self, held: int | None) -> Array | None:
         """Return the encoded change that brings a worker from version `held` to this one; None if it needs θ."""
-        return self._change if self._changes is not None and self._changes.fits(held, self.version) else None
+        return self._change if self._changes is not None and held == self.version - 1 else None
 
     def messages(self, last: pb.TrainResponse, on_channel: bool, change: Array | None = None) -> list[Message]:
         """Return the messages that carry θ, or its `change`, on a data channel or a stream. `last` has the work."""

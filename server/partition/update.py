@@ -19,7 +19,6 @@ from paramserver.server.partition.optimizers import StepInfo, fused, lbfgs, make
 from paramserver.server.partition.optimizers.custom import custom_optimizer
 from paramserver.server.partition.optimizers.groups import parts_by_block
 from paramserver.server.partition.optimizers.optimizer import drop_subnormal
-from paramserver.server.partition.optimizers.replace import REPLACE
 from paramserver.server.partition.optimizers.schedule import learning_rate
 from paramserver.server.partition.round_sum import Blocks, Terms
 from paramserver.system.cores import usable_cores
@@ -66,9 +65,7 @@ class Updater:
         self._total_steps = total_steps
         if fuse is None:
             fuse = kernels.AVAILABLE and layout.size >= COMPILED_FROM
-        if job.is_script:
-            self._optimizer = REPLACE
-        elif methods.optimizer is None:
+        if methods.optimizer is None:
             self._optimizer = make_optimizer(job.optimizer, fuse)
         else:
             self._optimizer = custom_optimizer(methods.optimizer, job.optimizer.name)

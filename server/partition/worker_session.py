@@ -135,6 +135,8 @@ class Session:
     _outbox: deque[Sequence[Message]] = field(default_factory=deque)
     #: Bytes that were queued behind others since `_outbox` was last empty.
     _backlog: int = 0
+    #: Added to `MAX_BACKLOG_BYTES` if the server passes on whole vectors.
+    extra_backlog: int = 0
     #: Replaces the stream for answers. The channel then owns `_outbox`; answers queued earlier move to `_last`.
     _channel: DataChannel | None = None
     _last: deque[Sequence[Message]] = field(default_factory=deque)
@@ -194,7 +196,7 @@ class Session:
             self._backlog = 0
         else:
             self._backlog += sum(map(len, messages)) + _ANSWER_BYTES
-            if len(self._outbox) >= MAX_WAITING and self._backlog > MAX_BACKLOG_BYTES:
+            if len(self._outbox) >= MAX_WAITING and self._backlog > MAX_BACKLOG_BYTES + self.extra_backlog:
                 self.give_up()
         if not self.closed:
             self._outbox.append(messages)

@@ -13,7 +13,6 @@ from paramserver.server.controller.outbox import Outbox
 from paramserver.server.follower.follower import Follower
 from paramserver.server.partition.export import in_chunks, stream
 from paramserver.server.rpc.caller import AbortOnError, Context
-from paramserver.server.rpc.data_port import DataPort
 from paramserver.server.storage.key_list import KeyList
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.snapshot_transfer import chunks
@@ -21,6 +20,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError, status_code
 from paramserver.wire.transport.data_channel import DataChannel
+from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data
 

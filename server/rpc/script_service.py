@@ -62,19 +62,20 @@ class ScriptService(rpc.ScriptServiceServicer):
         async with AbortOnError(context):
             messages, began = aiter(requests), time.monotonic()
             offer = await _next(messages)
-            while (answer := self._run(offer.caller, context).answer_offer(offer)) is None:
-                if not offer.is_last and time.monotonic() > began + COMPARE_S:
+            while (answer := (run := self._run(offer.caller, context)).answer_offer(offer)) is None:
+                if not offer.is_last and time.monotonic() > max(began, run.received_at) + COMPARE_S:
                     answer = pb.SaveStateResponse()
                     break
                 await asyncio.sleep(_POLL_S + min(time.monotonic() - began, 10) / 100)
+            # A cancelled call may never resume this generator.
+            context.add_done_callback(lambda _context: run.end_upload(offer))  # type: ignore[arg-type]
             yield answer
             chunks, hasher, began = list[bytes](), hashlib.sha256(), time.monotonic()
             while answer.send:
                 message = await _next(messages)
                 chunks.append(message.payload)
                 hasher.update(chunks[-1])
-                run = self._run(offer.caller, context)
-                run.received_at = time.monotonic()
+                self._run(offer.caller, context).received_at = time.monotonic()
                 run.watch.note_waiting(offer.caller.process, run.received_at)
                 if message.last:
                     run.save(offer, chunks, hasher.hexdigest(), time.monotonic() - began)

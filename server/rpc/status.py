@@ -10,7 +10,6 @@ from paramserver.server.controller.job_list import with_progress
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine.activities import Activity, activities, why_they_wait
 from paramserver.server.engine.leases import WorkerState
-from paramserver.server.engine.times import bottleneck
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.v1 import paramserver_pb2 as pb
@@ -145,7 +144,7 @@ def describe_job(run: Controller, with_data: bool = True) -> pb.StatusResponse:
         submitted_by=run.submitted_by,
         platforms=[platform.to_proto() for platform in run.platforms],
         unrepeatable=run.unrepeatable,
-        bottleneck=bottleneck({name: worker.recent for name, worker in engine.workers.items() if worker.shards}),
+        bottleneck=run.bottleneck,
     )
     if engine.ended:
         reply.test.extend(pb.Metric(name=name, value=value) for name, value in engine.test_scores.items())

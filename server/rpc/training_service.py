@@ -17,11 +17,11 @@ from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc import permissions
 from paramserver.server.rpc.caller import Context, caller, meter_of
-from paramserver.server.rpc.data_port import DataPort
 from paramserver.system.linux.progress import silence_limit
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable, status_code
 from paramserver.wire.transport.connection import Connection
+from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data, decode_worker_message, encode, whole
 from paramserver.wire.transport.tcp import identity_of

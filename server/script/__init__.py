@@ -1,4 +1,4 @@
-"""The decisions about a script: which process is the main one, which may take part in a loop, and when the job ends.
+"""The decisions about a script: which process is the main one, who takes part in a round, and when the job ends.
 
 Like the engine, nothing here imports grpc, threading, time or random. `ScriptController` carries the decisions out.
 """

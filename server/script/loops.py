@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from paramserver.server.script.processes import Processes
+from paramserver.server.script.rounds import Rounds
 from paramserver.server.script.saved_state import Choice, Run, SavedState
 from paramserver.wire.job.identity import SHARDS, differences
 
@@ -61,6 +62,16 @@ class Begin(NamedTuple):
 Effect = Admit | Refuse | Begin
 
 
+class Offer(NamedTuple):
+    """A process offers its state; see `SaveStateRequest` in the protocol."""
+
+    process: str
+    loop: int
+    round: int
+    is_last: bool
+    digest: str
+
+
 class Answer(NamedTuple):
     """See `SaveStateResponse` in the protocol."""
 
@@ -84,6 +95,8 @@ class Loop:
     #: The processes that get work, the earliest first, and those that wait at the end for the main process.
     admitted: list[str] = field(default_factory=list)
     leaving: list[str] = field(default_factory=list)
+    #: The state that is arriving, while training continues.
+    upload: Offer | None = None
     #: For the first process that is admitted.
     choice: Choice = field(default_factory=lambda: Choice([]))
 
@@ -99,7 +112,7 @@ class Loops:
     A process can only take part in a round if it has the state of that round:
 
     - The main process opens a loop, from its saved state if there is one. A new loop gets one shard for each process.
-    - A new process waits until the main process has saved the state of the open round.
+    - A new process waits until the main process has saved a state from which it can catch up; see `Rounds`.
     - A process that has a state says in which round it is. If it is ahead, because the server was restarted, the loop
       moves forward to its round. If no such process is left, the loop moves back to its saved state.
     - A loop is finished when the main process has saved its last state. Every process then continues with that state.
@@ -114,15 +127,20 @@ class Loops:
     Args:
         find: returns the states of a run that can be loaded.
         is_alive: returns whether an admitted process is answering.
+        last_plan: see `Rounds`.
     """
 
-    def __init__(self, processes: Processes, find: Callable[[Run], Choice], is_alive: Callable[[str], bool]) -> None:
+    def __init__(
+        self, processes: Processes, find: Callable[[Run], Choice], is_alive: Callable[[str], bool], last_plan: int
+    ) -> None:
         self.processes, self._find, self._is_alive = processes, find, is_alive
         self.waiting: dict[str, Request] = {}
         self._asked_at: dict[str, float] = {}
         #: By their numbers.
         self.all: dict[int, Loop] = {}
         self.open: Loop | None = None
+        #: Those of the open loop.
+        self.rounds = Rounds(1, 0, last_plan)
         #: What `find` has returned for the waiting processes.
         self._found: dict[str, Choice] = {}
         #: See `ScriptSection.expected`, and the time between two reports of a worker.
@@ -139,6 +157,7 @@ class Loops:
         """Forget a process whose stream has ended."""
         self.waiting.pop(name, None)
         self._found.pop(name, None)
+        self.rounds.lose(name)
         if self.open is not None and name in self.open.admitted:
             self.open.admitted.remove(name)
 
@@ -154,6 +173,12 @@ class Loops:
         is_wanted = loop is not None and any(each.run.loop == loop.run.loop for each in self.waiting.values())
         return is_wanted and loop is not None and len(self.present) < loop.shards
 
+    @property
+    def upload(self) -> Offer | None:
+        """The state that the main process is sending."""
+        upload = None if self.open is None else self.open.upload
+        return upload if upload is not None and upload.process == self.processes.main else None
+
     def close_round(self) -> None:
         """Open the next round. A main process that has missed this one is replaced."""
         assert self.open is not None
@@ -164,11 +189,12 @@ class Loops:
             self.processes.replace_main("has missed a step")
             self._name_main()
 
-    def offer(self, name: str, number: int, round: int, is_last: bool) -> Answer | None:
+    def offer(self, offer: Offer) -> Answer | None:
         """Answer a process that offers the state of a round; None if it has to wait and ask again.
 
         Only the main process sends states. At the end of a loop, the others wait for it, so that one can take over.
         """
+        name, number, round, is_last, digest = offer
         loop = self.all.get(number)
         if loop is None or name in self.processes.restart:
             return Answer(is_behind=True)
@@ -176,14 +202,18 @@ class Loops:
             return Answer(is_main=is_last and self.processes.tell(name), state=loop.saved)
         if loop is not self.open or round != loop.round or name not in (*loop.admitted, *loop.leaving):
             return Answer(is_behind=is_last)
+        self.rounds.reach(name, round)
         if name == self.processes.main:
-            # A restarted server must know that this process runs the code after the loop.
-            if is_last and not self.processes.is_confirmed:
+            # A restarted server must know that this process runs the code after the loop. And the sums end with it.
+            if is_last and (not self.processes.is_confirmed or any(map(self.rounds.is_behind, self.present))):
                 return None
+            loop.upload = offer
             return Answer(send=True, is_main=is_last and self.processes.tell(name))
         if is_last and name in loop.admitted:
             loop.admitted.remove(name)
             loop.leaving.append(name)
+        if not is_last and self.upload is not None and (self.upload.round, self.upload.digest) == (round, digest):
+            return Answer()
         return None if is_last or self.processes.main in self.present else Answer()
 
     def forget(self, state: SavedState) -> None:
@@ -197,7 +227,7 @@ class Loops:
         """Take a state of the open loop from the main process."""
         loop = self.open
         assert loop is not None
-        loop.saved = state
+        loop.saved, loop.upload = state, None
         if not state.is_last:
             return []
         others = [name for name in loop.admitted if name != self.processes.main]
@@ -330,15 +360,15 @@ class Loops:
         elif name == main and not self.present:
             self._begin(name, loop, saved_round, effects)
             answer = Admit(name, saved_round, loop.saved, False, loop.choice.takes_over, loop.choice.notice)
-        elif loop.is_shared and saved_round == loop.round and (name == main or main in loop.admitted):
-            answer = Admit(name, loop.round, loop.saved)
+        elif loop.is_shared and self.rounds.can_replay(saved_round) and (name == main or main in loop.admitted):
+            answer = Admit(name, saved_round, loop.saved)
         else:
             return None
         if len(self.present) >= loop.shards and name != main:
             # It waits in reserve, as a new process.
             return None if request.round is None else Admit(name, -1, is_finished=True)
         if len(loop.admitted) >= loop.shards:
-            # A process without a shard would miss the sums. One that is silent makes room, or else the latest.
+            # Every process needs a shard. One that is silent makes room, or else the latest.
             loop.admitted.remove(extra := min(reversed(loop.admitted), key=self._is_alive))
             effects.append(Admit(extra, -1, is_finished=True))
             if extra == main:
@@ -348,4 +378,5 @@ class Loops:
 
     def _begin(self, name: str, loop: Loop, round: int, effects: list[Effect]) -> None:
         effects.append(Begin(name, round, tuple(loop.admitted)))
-        loop.round, loop.admitted, loop.leaving = round, [], []
+        loop.round, loop.admitted, loop.leaving, loop.upload = round, [], [], None
+        self.rounds = Rounds(loop.shards, round, self.rounds.plan.number)

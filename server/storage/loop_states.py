@@ -20,6 +20,7 @@ from pathlib import Path
 from paramserver.server.script.saved_state import Choice, Run, SavedState, choose
 from paramserver.server.storage.state_directory import KEPT
 from paramserver.system.disk import sync_folder
+from paramserver.system.linux.malloc import release_free_memory
 from paramserver.system.new_files import PRIVATE, atomically
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import NotReady
@@ -103,6 +104,7 @@ class LoopStates:
         self._states[self._serial], self._unwritten[self._serial] = state, chunks
         self._writing.add(task := asyncio.create_task(self._write(self._serial, state, chunks)))
         task.add_done_callback(self._writing.discard)
+        task.add_done_callback(lambda _task: release_free_memory())
         return task
 
     async def _write(self, serial: int, state: SavedState, chunks: Sequence[bytes]) -> str:

@@ -24,11 +24,11 @@ from paramserver.server.app import OPTIONS, add_services, make_job_manager
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine.engine import Engine
 from paramserver.server.follower.follower import Follower
-from paramserver.server.rpc.data_port import DataPort
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, theta_sha256
 from paramserver.wire.tensors.partitions import ALONE, Place
+from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.grpc_channels import add_port
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity

@@ -115,10 +115,6 @@ class Exchange:
             return pb.Assignment.KIND_GRADIENT in kinds
         return not kinds <= {pb.Assignment.KIND_STATISTICS, pb.Assignment.KIND_INITIAL}
 
-    def is_at(self, version: int) -> bool:
-        """Return whether all of `theta` still has this version. It may not if the worker has lost its shards."""
-        return all(server.is_at(version) for server in self.servers)
-
     def check_theta(self) -> None:
         """Check that θ can be used.
 

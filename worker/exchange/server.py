@@ -153,14 +153,9 @@ class Server:
         # An answer may arrive twice.
         if not work.last or self.version == work.version:
             return
-        if not self._changes.fits(self.version, work.version):
+        if self.version != work.version - 1:
             raise ProtocolError(f"received the change to version {work.version}, but θ has version {self.version}")
         self._changes.apply(self._change, self._values)
-
-    def is_at(self, version: int) -> bool:
-        """Return whether the range has this version, and has had it since it was taken."""
-        is_in_place = self._mapped is not None and not self._values.flags.writeable
-        return self.version == version and not (is_in_place and self.map(self._part).sequence[0] != 2 * version)
 
     async def pull(self, version: int, in_step: bool) -> None:
         """Bring the copy of the range to `version` or a later one. The first server is never pulled.

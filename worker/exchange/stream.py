@@ -121,6 +121,10 @@ class Stream:
         """Whether messages have moved from gRPC to a data channel."""
         return self._data_channel is not None
 
+    def stop_polling(self) -> None:
+        """Always sleep until the next message arrives."""
+        self._polls_from = float("inf")
+
     async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
         """Send a message and its tensor bytes; wait if the server cannot keep up.
 
@@ -153,10 +157,10 @@ class Stream:
                     raise await self._failure() from None
         self.last_sent = time.monotonic()
 
-    def send_soon(self, message: pb.TrainRequest) -> None:
+    def send_soon(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
         """Send a message on the data channel, without waiting until it is sent."""
         assert self._data_channel is not None
-        self._data_channel.outbox.append([frame(message)])
+        self._data_channel.outbox.append([frame(message, payload)])
         self._data_channel.flush()
         self.last_sent = time.monotonic()
 

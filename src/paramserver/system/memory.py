@@ -6,6 +6,7 @@ import mmap
 import os
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 
 def physical_bytes() -> int:
@@ -15,6 +16,18 @@ def physical_bytes() -> int:
 
         return psutil.virtual_memory().total
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+def available_bytes() -> int:
+    """Return how much more memory this process could use, within the limit of its container."""
+    import psutil
+
+    available: int = psutil.virtual_memory().available
+    for names in (("memory.max", "memory.current"), ("memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes")):
+        with suppress(OSError, ValueError):
+            limit, used = (int(Path("/sys/fs/cgroup", name).read_bytes()) for name in names)
+            available = min(available, max(0, limit - used))
+    return available
 
 
 def anonymous(length: int) -> mmap.mmap:

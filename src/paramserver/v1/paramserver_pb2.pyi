@@ -96,7 +96,7 @@ WORKER_ACTIVITY_WAITS: WorkerActivity
 WORKER_ACTIVITY_FINISHED: WorkerActivity
 
 class TrainRequest(_message.Message):
-    __slots__ = ("join", "pull", "shard_stats", "initial", "push", "heartbeat", "leave", "failure", "share", "slot", "pushes", "pull_rows", "push_rows", "move", "scores", "attachment", "filler", "payload")
+    __slots__ = ("join", "pull", "shard_stats", "initial", "push", "heartbeat", "leave", "failure", "share", "slot", "pushes", "pull_rows", "push_rows", "move", "scores", "progress", "connections", "peer", "filler", "payload")
     JOIN_FIELD_NUMBER: _ClassVar[int]
     PULL_FIELD_NUMBER: _ClassVar[int]
     SHARD_STATS_FIELD_NUMBER: _ClassVar[int]
@@ -112,7 +112,9 @@ class TrainRequest(_message.Message):
     PUSH_ROWS_FIELD_NUMBER: _ClassVar[int]
     MOVE_FIELD_NUMBER: _ClassVar[int]
     SCORES_FIELD_NUMBER: _ClassVar[int]
-    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    PEER_FIELD_NUMBER: _ClassVar[int]
     FILLER_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     join: Join
@@ -130,13 +132,15 @@ class TrainRequest(_message.Message):
     push_rows: PushRows
     move: Move
     scores: Scores
-    attachment: Attachment
+    progress: Progress
+    connections: Connections
+    peer: Peer
     filler: bytes
     payload: bytes
-    def __init__(self, join: _Optional[_Union[Join, _Mapping]] = ..., pull: _Optional[_Union[PullWork, _Mapping]] = ..., shard_stats: _Optional[_Union[ShardStats, _Mapping]] = ..., initial: _Optional[_Union[Initial, _Mapping]] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., share: _Optional[_Union[Share, _Mapping]] = ..., slot: _Optional[_Union[Slot, _Mapping]] = ..., pushes: _Optional[_Union[Pushes, _Mapping]] = ..., pull_rows: _Optional[_Union[PullRows, _Mapping]] = ..., push_rows: _Optional[_Union[PushRows, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., scores: _Optional[_Union[Scores, _Mapping]] = ..., attachment: _Optional[_Union[Attachment, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, join: _Optional[_Union[Join, _Mapping]] = ..., pull: _Optional[_Union[PullWork, _Mapping]] = ..., shard_stats: _Optional[_Union[ShardStats, _Mapping]] = ..., initial: _Optional[_Union[Initial, _Mapping]] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., share: _Optional[_Union[Share, _Mapping]] = ..., slot: _Optional[_Union[Slot, _Mapping]] = ..., pushes: _Optional[_Union[Pushes, _Mapping]] = ..., pull_rows: _Optional[_Union[PullRows, _Mapping]] = ..., push_rows: _Optional[_Union[PushRows, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., scores: _Optional[_Union[Scores, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., connections: _Optional[_Union[Connections, _Mapping]] = ..., peer: _Optional[_Union[Peer, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class TrainResponse(_message.Message):
-    __slots__ = ("welcome", "job", "stats", "layout", "work", "refusal", "ended", "rows", "moved", "acknowledged", "filler", "payload")
+    __slots__ = ("welcome", "job", "stats", "layout", "work", "refusal", "ended", "rows", "round", "moved", "acknowledged", "peer", "filler", "payload")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
     STATS_FIELD_NUMBER: _ClassVar[int]
@@ -145,8 +149,10 @@ class TrainResponse(_message.Message):
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     MOVED_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    PEER_FIELD_NUMBER: _ClassVar[int]
     FILLER_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
@@ -157,11 +163,13 @@ class TrainResponse(_message.Message):
     refusal: Refusal
     ended: JobEnded
     rows: Rows
+    round: Round
     moved: Moved
     acknowledged: Acknowledged
+    peer: Peer
     filler: bytes
     payload: bytes
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., job: _Optional[_Union[JobStarted, _Mapping]] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., work: _Optional[_Union[Work, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., rows: _Optional[_Union[Rows, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., job: _Optional[_Union[JobStarted, _Mapping]] = ..., stats: _Optional[_Union[DatasetStats, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., work: _Optional[_Union[Work, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., ended: _Optional[_Union[JobEnded, _Mapping]] = ..., rows: _Optional[_Union[Rows, _Mapping]] = ..., round: _Optional[_Union[Round, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., peer: _Optional[_Union[Peer, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("payload",)
@@ -290,7 +298,7 @@ class JobStarted(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ...) -> None: ...
 
 class Loop(_message.Message):
-    __slots__ = ("job_id", "number", "round", "identity", "size", "dtype", "shards", "codec", "save_every_s", "origin", "is_longer", "blocks")
+    __slots__ = ("job_id", "number", "round", "identity", "machine", "spare_bytes", "shards", "codec", "save_every_s", "origin", "is_longer", "blocks")
     class IdentityEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -316,8 +324,8 @@ class Loop(_message.Message):
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
-    SIZE_FIELD_NUMBER: _ClassVar[int]
-    DTYPE_FIELD_NUMBER: _ClassVar[int]
+    MACHINE_FIELD_NUMBER: _ClassVar[int]
+    SPARE_BYTES_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     CODEC_FIELD_NUMBER: _ClassVar[int]
     SAVE_EVERY_S_FIELD_NUMBER: _ClassVar[int]
@@ -328,15 +336,15 @@ class Loop(_message.Message):
     number: int
     round: int
     identity: _containers.ScalarMap[str, str]
-    size: int
-    dtype: str
+    machine: str
+    spare_bytes: int
     shards: int
     codec: str
     save_every_s: float
     origin: _containers.ScalarMap[str, str]
     is_longer: bool
     blocks: _containers.ScalarMap[str, bytes]
-    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., size: _Optional[int] = ..., dtype: _Optional[str] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ..., origin: _Optional[_Mapping[str, str]] = ..., is_longer: bool = ..., blocks: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., machine: _Optional[str] = ..., spare_bytes: _Optional[int] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ..., origin: _Optional[_Mapping[str, str]] = ..., is_longer: bool = ..., blocks: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Admission(_message.Message):
     __slots__ = ("round", "loads", "is_main", "is_finished", "is_earlier", "takes_over", "is_behind", "notice", "shards", "saves")
@@ -362,22 +370,6 @@ class Admission(_message.Message):
     saves: bool
     def __init__(self, round: _Optional[int] = ..., loads: bool = ..., is_main: bool = ..., is_finished: bool = ..., is_earlier: bool = ..., takes_over: bool = ..., is_behind: bool = ..., notice: _Optional[str] = ..., shards: _Optional[int] = ..., saves: bool = ...) -> None: ...
 
-class Attachment(_message.Message):
-    __slots__ = ("shard", "term", "step", "data", "push", "size")
-    SHARD_FIELD_NUMBER: _ClassVar[int]
-    TERM_FIELD_NUMBER: _ClassVar[int]
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    DATA_FIELD_NUMBER: _ClassVar[int]
-    PUSH_FIELD_NUMBER: _ClassVar[int]
-    SIZE_FIELD_NUMBER: _ClassVar[int]
-    shard: int
-    term: int
-    step: int
-    data: bytes
-    push: Push
-    size: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., data: _Optional[bytes] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., size: _Optional[int] = ...) -> None: ...
-
 class RunBlockRequest(_message.Message):
     __slots__ = ("caller", "block", "is_done", "value")
     CALLER_FIELD_NUMBER: _ClassVar[int]
@@ -396,19 +388,159 @@ class RunBlockResponse(_message.Message):
     value: bytes
     def __init__(self, value: _Optional[bytes] = ...) -> None: ...
 
-class Round(_message.Message):
-    __slots__ = ("number", "has_sum", "attachments", "saves", "is_main")
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
+class Progress(_message.Message):
+    __slots__ = ("round", "plan", "parts", "vector_bytes", "has_sum", "computing_s", "bytes_per_s", "sent", "received")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    PLAN_FIELD_NUMBER: _ClassVar[int]
+    PARTS_FIELD_NUMBER: _ClassVar[int]
+    VECTOR_BYTES_FIELD_NUMBER: _ClassVar[int]
     HAS_SUM_FIELD_NUMBER: _ClassVar[int]
-    ATTACHMENTS_FIELD_NUMBER: _ClassVar[int]
+    COMPUTING_S_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    SENT_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    plan: int
+    parts: _containers.RepeatedCompositeFieldContainer[Part]
+    vector_bytes: int
+    has_sum: bool
+    computing_s: float
+    bytes_per_s: float
+    sent: int
+    received: int
+    def __init__(self, round: _Optional[int] = ..., plan: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ..., vector_bytes: _Optional[int] = ..., has_sum: bool = ..., computing_s: _Optional[float] = ..., bytes_per_s: _Optional[float] = ..., sent: _Optional[int] = ..., received: _Optional[int] = ...) -> None: ...
+
+class Part(_message.Message):
+    __slots__ = ("attachment", "loss", "weight", "rows")
+    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    attachment: bytes
+    loss: float
+    weight: float
+    rows: int
+    def __init__(self, attachment: _Optional[bytes] = ..., loss: _Optional[float] = ..., weight: _Optional[float] = ..., rows: _Optional[int] = ...) -> None: ...
+
+class Connections(_message.Message):
+    __slots__ = ("unreachable", "broken")
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    BROKEN_FIELD_NUMBER: _ClassVar[int]
+    unreachable: _containers.RepeatedScalarFieldContainer[str]
+    broken: str
+    def __init__(self, unreachable: _Optional[_Iterable[str]] = ..., broken: _Optional[str] = ...) -> None: ...
+
+class Round(_message.Message):
+    __slots__ = ("number", "follows", "plan", "result", "keep_from", "saves", "is_main")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_FIELD_NUMBER: _ClassVar[int]
+    PLAN_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    KEEP_FROM_FIELD_NUMBER: _ClassVar[int]
     SAVES_FIELD_NUMBER: _ClassVar[int]
     IS_MAIN_FIELD_NUMBER: _ClassVar[int]
     number: int
-    has_sum: bool
-    attachments: _containers.RepeatedScalarFieldContainer[bytes]
+    follows: int
+    plan: Plan
+    result: RoundResult
+    keep_from: int
     saves: bool
     is_main: bool
-    def __init__(self, number: _Optional[int] = ..., has_sum: bool = ..., attachments: _Optional[_Iterable[bytes]] = ..., saves: bool = ..., is_main: bool = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., follows: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., result: _Optional[_Union[RoundResult, _Mapping]] = ..., keep_from: _Optional[int] = ..., saves: bool = ..., is_main: bool = ...) -> None: ...
+
+class Plan(_message.Message):
+    __slots__ = ("number", "machines")
+    class Process(_message.Message):
+        __slots__ = ("name", "shards")
+        NAME_FIELD_NUMBER: _ClassVar[int]
+        SHARDS_FIELD_NUMBER: _ClassVar[int]
+        name: str
+        shards: _containers.RepeatedScalarFieldContainer[int]
+        def __init__(self, name: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    class Machine(_message.Message):
+        __slots__ = ("processes", "owns")
+        PROCESSES_FIELD_NUMBER: _ClassVar[int]
+        OWNS_FIELD_NUMBER: _ClassVar[int]
+        processes: _containers.RepeatedCompositeFieldContainer[Plan.Process]
+        owns: bool
+        def __init__(self, processes: _Optional[_Iterable[_Union[Plan.Process, _Mapping]]] = ..., owns: bool = ...) -> None: ...
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    MACHINES_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    machines: _containers.RepeatedCompositeFieldContainer[Plan.Machine]
+    def __init__(self, number: _Optional[int] = ..., machines: _Optional[_Iterable[_Union[Plan.Machine, _Mapping]]] = ...) -> None: ...
+
+class RoundResult(_message.Message):
+    __slots__ = ("round", "plan", "attachments", "vector_bytes", "source")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    PLAN_FIELD_NUMBER: _ClassVar[int]
+    ATTACHMENTS_FIELD_NUMBER: _ClassVar[int]
+    VECTOR_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    plan: int
+    attachments: _containers.RepeatedScalarFieldContainer[bytes]
+    vector_bytes: int
+    source: str
+    def __init__(self, round: _Optional[int] = ..., plan: _Optional[int] = ..., attachments: _Optional[_Iterable[bytes]] = ..., vector_bytes: _Optional[int] = ..., source: _Optional[str] = ...) -> None: ...
+
+class Peer(_message.Message):
+    __slots__ = ("process", "call", "invitation", "hello", "piece", "fetch", "gone")
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
+    CALL_FIELD_NUMBER: _ClassVar[int]
+    INVITATION_FIELD_NUMBER: _ClassVar[int]
+    HELLO_FIELD_NUMBER: _ClassVar[int]
+    PIECE_FIELD_NUMBER: _ClassVar[int]
+    FETCH_FIELD_NUMBER: _ClassVar[int]
+    GONE_FIELD_NUMBER: _ClassVar[int]
+    process: str
+    call: str
+    invitation: Invitation
+    hello: Hello
+    piece: Piece
+    fetch: Piece
+    gone: Piece
+    def __init__(self, process: _Optional[str] = ..., call: _Optional[str] = ..., invitation: _Optional[_Union[Invitation, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., fetch: _Optional[_Union[Piece, _Mapping]] = ..., gone: _Optional[_Union[Piece, _Mapping]] = ...) -> None: ...
+
+class Invitation(_message.Message):
+    __slots__ = ("hosts", "port", "token")
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
+    PORT_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    hosts: _containers.RepeatedScalarFieldContainer[str]
+    port: int
+    token: bytes
+    def __init__(self, hosts: _Optional[_Iterable[str]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ...) -> None: ...
+
+class Hello(_message.Message):
+    __slots__ = ("probe", "content")
+    PROBE_FIELD_NUMBER: _ClassVar[int]
+    CONTENT_FIELD_NUMBER: _ClassVar[int]
+    probe: SharedMemory
+    content: bytes
+    def __init__(self, probe: _Optional[_Union[SharedMemory, _Mapping]] = ..., content: _Optional[bytes] = ...) -> None: ...
+
+class Piece(_message.Message):
+    __slots__ = ("round", "plan", "vector_bytes", "start", "stop", "shard", "shards", "memory", "stamp")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    PLAN_FIELD_NUMBER: _ClassVar[int]
+    VECTOR_BYTES_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    STOP_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_FIELD_NUMBER: _ClassVar[int]
+    STAMP_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    plan: int
+    vector_bytes: int
+    start: int
+    stop: int
+    shard: int
+    shards: int
+    memory: SharedMemory
+    stamp: int
+    def __init__(self, round: _Optional[int] = ..., plan: _Optional[int] = ..., vector_bytes: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., memory: _Optional[_Union[SharedMemory, _Mapping]] = ..., stamp: _Optional[int] = ...) -> None: ...
 
 class Caller(_message.Message):
     __slots__ = ("job_id", "process", "loop")
@@ -711,14 +843,13 @@ class SiteDigests(_message.Message):
     def __init__(self, exact: _Optional[str] = ..., unordered: _Optional[str] = ...) -> None: ...
 
 class Work(_message.Message):
-    __slots__ = ("version", "offset", "last", "assignments", "heartbeat_s", "sums", "round", "is_change", "number", "in_step")
+    __slots__ = ("version", "offset", "last", "assignments", "heartbeat_s", "sums", "is_change", "number", "in_step")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_S_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
     IS_CHANGE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     IN_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -728,11 +859,10 @@ class Work(_message.Message):
     assignments: _containers.RepeatedCompositeFieldContainer[Assignment]
     heartbeat_s: float
     sums: bool
-    round: Round
     is_change: bool
     number: int
     in_step: bool
-    def __init__(self, version: _Optional[int] = ..., offset: _Optional[int] = ..., last: bool = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., heartbeat_s: _Optional[float] = ..., sums: bool = ..., round: _Optional[_Union[Round, _Mapping]] = ..., is_change: bool = ..., number: _Optional[int] = ..., in_step: bool = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., offset: _Optional[int] = ..., last: bool = ..., assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., heartbeat_s: _Optional[float] = ..., sums: bool = ..., is_change: bool = ..., number: _Optional[int] = ..., in_step: bool = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("kind", "shard", "term", "step")

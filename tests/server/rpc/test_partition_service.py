@@ -12,12 +12,12 @@ import grpc
 import pytest
 
 from paramserver.server.controller.outbox import Outbox
-from paramserver.server.rpc.data_port import DataPort
 from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.data_channel import DataChannel
+from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.tcp import connect
 

@@ -151,11 +151,11 @@ def test_frozen_parameters_are_not_saved_and_a_damaged_state_is_refused() -> Non
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 100_000).requires_grad_(False), nn.Linear(1, 1))
     state = join(model, Variables(text="marker"))._loop.state
-    data = state.save()
+    data = b"".join(state.save()[1])
     assert len(data) < 10_000
-    state.load(data)
+    state.load([data])
     with pytest.raises(StateError, match="the saved state cannot be read"):
-        state.load(data[:-1])
+        state.load([data[:-1]])
 
 
 def test_data_with_its_own_generator_is_reported(caplog: pytest.LogCaptureFixture) -> None:
@@ -277,19 +277,19 @@ def test_a_state_restores_later_layers_and_keeps_the_scripts_references() -> Non
         None,
     )
     optimizer.param_groups[0]["lr"], group = 0.5, late_optimizer.param_groups[0]
-    second.load(first.save())
+    second.load(first.save()[1])
     assert (late.scale, late.mask, group["lr"], group is late_optimizer.param_groups[0]) == (2, None, 0.5, True)
     assert torch.equal(late.adapter(X), model.adapter(X))
     model.adapter = nn.LSTM(3, 3)
     with pytest.raises(StateError, match=r"model.adapter \(LSTM\) was added .* before join"):
-        second.load(first.save())
+        second.load(first.save()[1])
 
 
 def test_a_state_keeps_moments_that_are_more_precise_than_their_parameter() -> None:
     model = nn.Linear(3, 1, dtype=torch.bfloat16)
     state = join(model, optimizer := torch.optim.SGD(model.parameters()))._loop.state
     optimizer.state[model.bias]["moment"] = torch.tensor([1 + 2**-20])
-    state.load(state.save())
+    state.load([b"".join(state.save()[1])])
     assert optimizer.state[model.bias]["moment"].item() == 1 + 2**-20
 
 
@@ -388,7 +388,7 @@ def test_a_layer_whose_hash_changes_is_restored() -> None:
     metric, late = Metric(), Metric()
     first, second = (join(nn.Linear(3, 1), each)._loop.state for each in (metric, late))
     metric.count = 5
-    second.load(first.save())
+    second.load(first.save()[1])
     assert late.count == 5
 
 
@@ -397,7 +397,7 @@ def test_a_fused_optimizer_continues_with_channels_last() -> None:
     optimizers = [torch.optim.Adam(each.parameters(), fused=True) for each in models]
     first, second = (join(*each)._loop.state for each in zip(models, optimizers, strict=True))
     for _ in range(2):
-        second.load(first.save())
+        second.load(first.save()[1])
         for model, optimizer in zip(models, optimizers, strict=True):
             model(X.view(1, 3, 4, 4)).square().mean().backward()
             optimizer.step()
@@ -409,22 +409,22 @@ def test_a_trained_attribute_still_belongs_to_its_optimizer_after_a_restore() ->
     model.alpha, late.alpha = _, alpha = [torch.zeros(2, requires_grad=True) for _ in range(2)]
     first, second = (join(each, torch.optim.SGD([each.alpha]))._loop.state for each in (model, late))
     model.alpha.detach().add_(1)
-    second.load(first.save())
+    second.load(first.save()[1])
     assert (late.alpha is alpha, alpha.requires_grad, alpha.tolist()) == (True, True, [1, 1])
 
 
 def test_a_restored_defaultdict_keeps_its_default() -> None:
     state = join(nn.Linear(3, 1), totals := Variables(sums=None))._loop.state
     totals.sums = defaultdict(float, loss=2.0)
-    state.load(state.save())
+    state.load([b"".join(state.save()[1])])
     assert (totals.sums["loss"], totals.sums["other"]) == (2, 0)
 
 
 def test_a_load_state_dict_that_appends_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     rows = [1, 2]
     state = join(nn.Linear(3, 1), SimpleNamespace(state_dict=rows.copy, load_state_dict=rows.extend))._loop.state
-    state.load(saved := state.save())
+    state.load([saved := b"".join(state.save()[1])])
     assert (rows, caplog.text) == ([1, 2], "")
     rows.pop()
-    state.load(saved)
+    state.load([saved])
     assert "must replace all values" in caplog.text

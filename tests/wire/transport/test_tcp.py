@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.rpc.data_port import MAX_UNAUTHENTICATED, DataPort
 from paramserver.system.sockets import disable_pacing
 from paramserver.wire.transport.address import join_address
+from paramserver.wire.transport.data_port import MAX_UNAUTHENTICATED, DataPort
 from paramserver.wire.transport.tcp import connect, identity_of
 
 paced = pytest.mark.skipif(not hasattr(socket, "TCP_CONGESTION"), reason="not on this system")

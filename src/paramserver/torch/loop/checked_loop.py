@@ -46,13 +46,13 @@ class CheckedLoop(Loop):
 
     def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
         """See `Loop`. All trials begin from the objects and the seed of the first."""
-        for name in ("guards", "loop"):
+        for name in ("guards", "loop", "parts.step", "state"):
             handler = logging.FileHandler(self._folder / WARNINGS, encoding="utf-8")
             logging.getLogger(f"{__package__}.{name}").addHandler(handler)
         if not (first := self._folder.with_name("first.safetensors")).exists():
-            first.write_bytes(self.state.save())
+            first.write_bytes(b"".join(self.state.save()[1]))
         elif not self._resume.is_pending:
-            self.state.restore(self.state.read(first.read_bytes()))
+            self.state.restore(self.state.read([first.read_bytes()]))
         return super().epochs(count, has_code)
 
     def _steps(self, source: Source, batch: Batch | None, is_counted: bool) -> Iterator[Step]:

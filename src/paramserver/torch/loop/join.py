@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import torch
 
@@ -17,7 +17,7 @@ from paramserver.torch.loop.local_loop import LocalLoop
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.main_first import broadcasts, last_loop
 from paramserver.torch.loop.outer_step import LocalSteps, OuterStep
-from paramserver.torch.loop.parts.vector import GradientVector
+from paramserver.torch.loop.parts.vector import Wire
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import Alone, Peers
 from paramserver.torch.loop.replica.replica import Replica, find_server, replicas
@@ -39,6 +39,7 @@ _chosen: list[int] = []
 def join(
     *objects: Any,
     shards: int | None = None,
+    wire: Literal["bfloat16"] | None = None,
     local_steps: int | LocalSteps = 1,
     server: Server | None = None,
     name: str = "",
@@ -73,6 +74,8 @@ def join(
         shards: the number of parts of a batch, and so the most processes that can help. By default it is the number
             of processes at the start of the run. If you set it, the bits are the same on any number of processes.
             `launch --shards` overrides it.
+        wire: "bfloat16" rounds the gradients of the parts and their sums to 16 bits, which halves the bytes between
+            machines. The parameters keep their type. The gradients of bfloat16 parameters always travel like this.
         local_steps: for a slow network, the steps between two exchanges, such as 25; or `LocalSteps` with further
             settings. Each shard then trains by itself, and only the change of the model is sent, in 4 bits. The bits
             of the result then depend on which process has computed what. See docs/local-steps.md.
@@ -88,6 +91,10 @@ def join(
     """
     if shards is not None and not (isinstance(shards, int) and shards >= 1):
         raise RequestError(f"shards is {shards!r}; a whole number of 1 or more is expected")
+    if wire not in (None, "bfloat16"):
+        raise RequestError(f"wire is {wire!r}; it must be 'bfloat16' or None")
+    if wire and local_steps != 1:
+        raise RequestError("local_steps sends no gradients, so leave out wire; LocalSteps(bits=…) sets its rounding")
     server, tracked = find_server(server), Objects(objects)
     local = (
         None if local_steps == 1 else local_steps if isinstance(local_steps, LocalSteps) else LocalSteps(local_steps)
@@ -101,26 +108,28 @@ def join(
             # It starts lazily, which would look like a change inside the first part.
             each.scale(torch.zeros((), device=tracked.device))
     settings = pb.Loop(shards=int(os.environ.get(process.SHARDS_VARIABLE, "0")) or shards)
-    settings.codec, settings.save_every_s = local.codec if local else "full", save_every_s or (300 if local else 30)
-    return Run(partial(_open_loop, tracked, OuterStep(tracked, local) if local else None, settings, server, name))
+    is_halved = wire or all(p.dtype == torch.bfloat16 for p in tracked.exchanged)
+    settings.codec = local.codec if local else "bf16" if is_halved else "full"
+    settings.save_every_s = save_every_s or (300 if local else 30)
+    outer = OuterStep(tracked, local) if local else None
+    return Run(partial(_open_loop, tracked, outer, Wire(rounds=bool(wire)), settings, server, name))
 
 
 def _open_loop(
-    objects: Objects, outer: OuterStep | None, settings: pb.Loop, server: Server, name: str, first_step: int
+    objects: Objects, outer: OuterStep | None, wire: Wire, settings: pb.Loop, server: Server, name: str, first_step: int
 ) -> Loop:
-    size = outer.layout.size if outer else GradientVector(objects).size
-    dtype = "float64" if not outer and any(p.dtype == torch.float64 for p in objects.exchanged) else "float32"
-    peers: Peers = Alone(size, dtype, settings.shards or 1)
+    peers: Peers = Alone(settings.shards or 1)
     number = len(replicas) if process.JOB_ID else None
     if server:
-        request = pb.Loop(number=number, size=size, dtype=dtype, shards=next(iter(_chosen), 0), blocks=broadcasts)
+        request = pb.Loop(number=number, shards=next(iter(_chosen), 0), blocks=broadcasts)
         request.MergeFrom(settings)
         request.origin.update(identity.origin_of(objects) | ({SHARDS: str(settings.shards)} if settings.shards else {}))
         request.identity.update(identity.of_objects(objects) | ({"the name": name} if name else identity.of_script()))
         request.identity["local_steps"] = str(outer.settings if outer else 1)
+        request.identity["wire"] = "bfloat16" if wire.rounds else "None"
         replicas.append(peers := _replica(server, request, name, sample(objects.device)))
     kind = partial(LocalLoop, outer) if outer else CheckedLoop if CHECK_VARIABLE in os.environ else Loop
-    loop = kind(objects, peers, number, first_step)
+    loop = kind(objects, peers, wire, number, first_step)
     last_loop[:] = [loop] if process.JOB_ID else []
     if server and not settings.shards:
         _chosen[:] = [loop.state.shards]

@@ -8,19 +8,21 @@ from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
+import numpy as np
+
 from paramserver.torch.loop.data.batch import Batch
 from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.outer_step import OuterStep
+from paramserver.torch.loop.parts.encodings import Quantized
 from paramserver.torch.loop.parts.inner_loop import mean_loss
 from paramserver.torch.loop.parts.rounds import Values
 from paramserver.torch.loop.parts.step import Step
-from paramserver.torch.loop.replica.peers import Peers
 from paramserver.torch.loop.state.loop_state import LoopState, Position
 from paramserver.torch.loop.state.objects import Objects
 from paramserver.torch.loop.state.state_file import dumps, loads
 from paramserver.wire.errors import RequestError
-from paramserver.wire.tensors.layout import Array
+from paramserver.worker.adding.vectors import OwnSum
 
 log = logging.getLogger(__name__)
 
@@ -61,11 +63,11 @@ class LocalLoop(Loop):
     process computes.
     """
 
-    def __init__(self, outer: OuterStep, objects: Objects, peers: Peers, number: int | None, first_step: int) -> None:
+    def __init__(self, outer: OuterStep, *arguments: Any) -> None:
         self._outer = outer
         #: The shards that this process has begun in the current round.
         self._begun: list[int] = []
-        super().__init__(objects, peers, number, first_step)
+        super().__init__(*arguments)
 
     def _new_state(self, objects: Objects, position: Position, shards: int) -> LoopState:
         state = LocalState(objects, position, shards)
@@ -113,24 +115,26 @@ class LocalLoop(Loop):
         state, outer, layout = self.state, self._outer, self._outer.layout
         first, parts = (state.position.index, state.position.number), state.parts
         # In the computer's memory, because that of a GPU is scarce.
-        start, total = dumps(state.objects.state()), list[Array]()
+        start, change = dumps(state.objects.state()), np.empty(layout.size, np.float32)
+        encoding = Quantized(layout.size, "full" if self.is_alone else outer.settings.codec, step=first[1])
         outer.begin_round()
 
-        def compute(shard: int, out: Array | None) -> Generator[Step, None, Values]:
+        def compute(shard: int, out: OwnSum | None) -> Generator[Step, None, Values]:
             if self._begun:
                 state.objects.restore(loads(start, state.objects.device))
             (state.position.index, state.position.number), state.parts = first, dict(parts)
             values = yield from self._local_steps(batches, shard)
             if out is not None:
-                outer.pack(layout.views(out), shard)
+                outer.pack(layout.views(change), shard)
+                encoding.encode(change, out.values, 0, (shard, 1))
             return values
 
         place, data = f"the exchange after step {first[1]}", batches[0].digest()
-        results = yield from self._rounds.run(place, compute, data, layout.size, lambda s, _: total.append(s.copy()))
+        results = yield from self._rounds.run(place, compute, data, encoding, lambda s, _: encoding.decode(s, change))
         if not self._begun:
-            # A process that has just joined may get no shard, but its scheduler has to advance too.
+            # A process that catches up gets no shard, but its scheduler has to advance too.
             yield from compute(0, None)
-        outer.apply(layout.views(total[0]), state.shards)
+        outer.apply(layout.views(change), state.shards)
         self.inner.apply(results)
 
     def _local_steps(self, batches: list[Batch], shard: int) -> Generator[Step, None, Values]:
@@ -138,7 +142,7 @@ class LocalLoop(Loop):
 
         def part(step: Step, batch: Batch) -> Iterator[Any]:
             self.inner.begin(step, batch)
-            results.append((yield from self.inner.compute(step, batch, shard, is_averaged=False)))
+            results.append((yield from self.inner.compute(step, batch, shard)))
             step.loss, self.state.parts[shard] = mean_loss(results[-1:]), results[-1]["state"]
             if shard >= len(batch.sizes):
                 # Another shard has the same rows.

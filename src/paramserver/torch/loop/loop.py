@@ -20,6 +20,7 @@ from paramserver.torch.loop.guards.variables import Watch, warn_of_aliases, warn
 from paramserver.torch.loop.parts.inner_loop import DIVIDE, InnerLoop
 from paramserver.torch.loop.parts.rounds import Rounds, restarting
 from paramserver.torch.loop.parts.step import Step
+from paramserver.torch.loop.parts.vector import Wire
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import Alone, FellBehind, Peers
 from paramserver.torch.loop.resume import Resume
@@ -56,15 +57,15 @@ class Loop:
     number of parts, whose gradients are always added in the same order, and because random numbers follow from the
     position in the run. So it does not matter which process computes a part.
 
-    A generator cannot skip the code after its loop, which would validate or save a stale model. So a process that has
-    missed a step starts its script again, and joins like a new one; see `Resume`.
+    A process that has missed steps takes them with the sums of the others. If those are gone, it starts its script
+    again and joins like a new one, because a generator cannot skip the code after its loop; see `Resume`.
 
     Args:
         number: the number of this loop in its script; None unless a worker has started the script.
         first_step: the number of steps in the earlier loops of the run.
     """
 
-    def __init__(self, objects: Objects, peers: Peers, number: int | None, first_step: int) -> None:
+    def __init__(self, objects: Objects, peers: Peers, wire: Wire, number: int | None, first_step: int) -> None:
         self.peers, self._rounds, self.is_alone = peers, Rounds(peers, objects.device), isinstance(peers, Alone)
         self.has_begun = self.is_closed = self._is_in_steps = False
         #: A digest of the last state; empty unless the loop has ended.
@@ -81,7 +82,7 @@ class Loop:
             self._resume = Resume(self.state, start, number, peers)
             stack.push(self._resume.guards)
             self._stack = stack.pop_all()
-        self.inner = InnerLoop(self.state, self._rounds)
+        self.inner = InnerLoop(self.state, self._rounds, wire)
 
     def _new_state(self, objects: Objects, position: Position, shards: int) -> LoopState:
         return LoopState(objects, position, shards)

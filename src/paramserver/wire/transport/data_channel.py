@@ -26,7 +26,7 @@ from paramserver.wire.transport.pings import Pings
 #: Maximum length of a message, as on the gRPC stream.
 MAX_BYTES = 16 << 20
 
-#: The attachments of all shards of a script share one message with the last chunk of the sum.
+#: The attachments of all shards of a script share one message.
 MAX_ATTACHED_BYTES = 7 << 20
 
 _LENGTH = struct.Struct("<I")

@@ -14,12 +14,12 @@ from paramserver.torch.loop.data.loader import source_of
 from paramserver.torch.loop.guards.parts import PartGuard
 from paramserver.torch.loop.parts.rounds import Rounds, Values
 from paramserver.torch.loop.parts.step import Part, Step
-from paramserver.torch.loop.parts.vector import GradientVector
+from paramserver.torch.loop.parts.vector import GradientVector, Wire
 from paramserver.torch.loop.seeds import is_seeded, seed_of
 from paramserver.torch.loop.state.loop_state import LoopState
 from paramserver.torch.loop.state.variables import Variables, copied
 from paramserver.wire.errors import RequestError
-from paramserver.wire.tensors.layout import Array
+from paramserver.worker.adding.vectors import OwnSum
 
 #: A call of `add`: the index of its batch, the name of its `Variables`, and the values.
 Addition = tuple[int, str, dict[str, Any]]
@@ -33,7 +33,8 @@ class InnerLoop:
     A part changes the state only through what it returns, so it does not matter where or how often it is computed.
     """
 
-    def __init__(self, state: LoopState, rounds: Rounds) -> None:
+    def __init__(self, state: LoopState, rounds: Rounds, wire: Wire) -> None:
+        self._wire = wire
         self._state, self._rounds, self.guard = state, rounds, PartGuard(state.objects)
         #: The loop that is running, for messages; empty if none is.
         self.running = ""
@@ -114,7 +115,7 @@ class InnerLoop:
         place = self.begin(step, batch)
         if self._state.shards == 1:
             # This is the plain loop. The round only tells the server of the step.
-            results = [(yield from self.compute(step, batch, 0, is_averaged=False))]
+            results = [(yield from self.compute(step, batch, 0))]
             self._rounds.gather(place, lambda: {key: results[0][key] for key in ("loss", "weight", "rows")})
         else:
             while not (results := (yield from self._average(step, batch, place))):
@@ -126,41 +127,43 @@ class InnerLoop:
 
     def _average(self, step: Step, batch: Batch, place: str) -> Generator[Any, None, list[Values]]:
         """Return the results of all parts; none if they have to be computed again."""
-        vector, has_computed = GradientVector(self._state.objects), False
+        vector, has_computed = GradientVector(self._state.objects, self._wire), False
 
-        def compute(part: int, out: Array | None) -> Generator[Any, None, Values]:
+        def compute(part: int, out: OwnSum | None) -> Generator[Any, None, Values]:
             nonlocal has_computed
             if out is not None and part < len(batch.sizes):
-                vector.begin_part()
-                values, has_computed = (yield from self.compute(step, batch, part)), True
-                return {**values, **vector.pack(out, values["weight"], values["rows"])}
+                vector.begin_part(out)
+                values, has_computed = (yield from self.compute(step, batch, part, vector)), True
+                return {**values, **vector.pack(values["weight"], values["rows"])}
             if not has_computed:
                 # The code after the loop may rely on the loop having run, so a process without a part repeats one.
                 vector.begin_part()
-                _, has_computed = (yield from self.compute(step, batch, 0)), True
+                _, has_computed = (yield from self.compute(step, batch, 0, vector)), True
                 vector.buffers.undo()
             if out is not None:
-                out[:] = 0
-            return {"loss": math.nan, "weight": 0, "rows": 0, "additions": [], "missing": []}
+                out.values[:] = 0
+            return {"loss": math.nan, "weight": 0, "rows": 0, "additions": []}
 
-        results = yield from self._rounds.run(place, compute, batch.digest(), vector.size, vector.read)
-        if missing := {name for each in results for name in each["missing"]}:
-            # No optimizer has these parameters, but their gradients may be used, for example for clipping.
-            self._state.objects.exchanged.update(vector.tensors.parameters[name] for name in missing)
+        results = yield from self._rounds.run(place, compute, batch.digest(), vector.encoding, vector.read)
+        if vector.must_repeat(results):
             vector.begin_part()
             return []
         yield from compute(0, None)
         vector.apply(results)
         return results
 
-    def compute(self, step: Step, batch: Batch, number: int, is_averaged: bool = True) -> Generator[Any, None, Values]:
+    def compute(
+        self, step: Step, batch: Batch, number: int, vector: GradientVector | None = None
+    ) -> Generator[Any, None, Values]:
         """Yield one part to the user's loop, and return its results other than gradients and buffers."""
         state, self._additions = self._state, []
         self.own.add(number)
         # With local steps, a shard needs a gradient even if the batch is short.
         data = self._load(step, batch, source := min(number, len(batch.sizes) - 1))
         own = batch.sizes[source], batch.sizes, copied(state.parts.get(number))
-        part = step._current = Part(number, *own, is_averaged, lambda: [*state.objects.tensors().parameters.values()])
+        part = step._current = Part(number, *own, bool(vector), lambda: [*state.objects.tensors().parameters.values()])
+        if vector is not None:
+            part.sending = vector.sending
         with self.guard.examining(part):
             state.seed("part", self._seed, number)
             yield data
@@ -190,7 +193,7 @@ class InnerLoop:
         place = f"run.divide before step {position.number}{self._take_seed()}"
         seed = seed_of("divide", self._seed)
 
-        def compute(shard: int, _out: Array | None = None) -> Generator[Any, None, Values]:
+        def compute(shard: int, _out: OwnSum | None = None) -> Generator[Any, None, Values]:
             self._additions, first = [], ""
             with closing(source_of(data, 1, seed)) as source:
                 source.prefetch(lambda index: [0] * (index % shards == shard))

@@ -11,16 +11,18 @@ from typing import Any
 import torch
 
 from paramserver.torch.loop.replica import process
-from paramserver.torch.loop.replica.peers import Contribution, FellBehind, Peers
+from paramserver.torch.loop.replica.peers import FellBehind, Peers
 from paramserver.torch.loop.state.state_file import dumps, loads
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.tensors.layout import Array
+from paramserver.worker.adding.vectors import Encoding, OwnSum
 
 #: What a shard contributes besides its vector. The server's status shows "loss", "weight" and "rows".
 Values = dict[str, Any]
 
-#: Computes a shard and fills its vector. What it yields goes to the user's loop.
-Compute = Callable[[int, Array], Generator[Any, None, Values]]
+#: Computes a shard and fills its vector, if the round has vectors. What it yields goes to the user's loop.
+Compute = Callable[[int, OwnSum | None], Generator[Any, None, Values]]
 
 OTHER_DATA = (
     "Every process needs the same data. Set the seed before a random split, and draw from the global generators of "
@@ -43,14 +45,14 @@ class Rounds:
         place: str,
         compute: Compute,
         data: str = "",
-        size: int = 0,
+        encoding: Encoding | None = None,
         use: Callable[[Array, list[Values]], None] | None = None,
     ) -> Generator[Any, None, list[Values]]:
         """Compute this process's shards, and return the values of all shards in order.
 
         Args:
             place: where the script is, for messages. It must be equal in all processes, and so must `data`.
-            size: the length of the vectors; 0 if there are none.
+            encoding: that of the vectors; None if there are none.
             use: gets their sum, which is valid only during the call.
 
         Raises:
@@ -68,25 +70,30 @@ class Rounds:
                 )
             if {*digests} != {data}:
                 raise RequestError(f"the processes have different batches at {place}. {OTHER_DATA}")
-            # Otherwise this round has only changed the length of the vectors.
-            if None not in values:
-                results.extend(values)
-                if use is not None and total is not None:
-                    use(total, results)
+            results.extend(values)
+            if use is not None and encoding is not None:
+                if total is None or total.size != encoding.nbytes:
+                    raise RequestError(
+                        f"the processes train different parameters at {place}. Add, freeze and convert parameters in "
+                        "all of them alike, not under `if run.is_main`"
+                    )
+                use(total, results)
 
+        parts: dict[int, pb.Part] = {}
         with restarting():
-            while not results:
-                while (assigned := self.peers.next_shard()) is not None:
-                    shard, out = assigned
-                    values = (yield from compute(shard, out)) if size in (0, out.size) else None
-                    self.peers.push(self._contribution(_write(place, data, values), values, size))
-                self.peers.take_sum(take)
+            while (assigned := self.peers.next_shard(encoding)) is not None:
+                shard, out = assigned
+                # If the round is repeated, only vectors are lost.
+                if out is not None or shard not in parts:
+                    parts[shard] = self._part(place, data, (yield from compute(shard, out)))
+                self.peers.push(parts[shard])
+            self.peers.take_sum(take)
         return results
 
     def gather(self, place: str, values: Callable[[], Values]) -> list[Values]:
         """Do a round that runs none of the user's code."""
 
-        def compute(_shard: int, _out: Array) -> Generator[Any, None, Values]:
+        def compute(_shard: int, _out: OwnSum | None) -> Generator[Any, None, Values]:
             yield from ()
             return values()
 
@@ -96,27 +103,28 @@ class Rounds:
             return list(end.value)
         raise AssertionError("nothing is yielded")
 
-    def _read(self, attachment: bytes) -> tuple[str, str, Values | None]:
+    def _read(self, attachment: bytes) -> tuple[str, str, Values]:
         text, _, rest = attachment.partition(b"\n")
         place, data, values = json.loads(text)
         return place, data, values | loads(rest, self._device) if rest else values
 
-    def _contribution(self, attachment: bytes, values: Values | None, size: int) -> Contribution:
-        if values is None:
-            return Contribution(attachment, self._loss, resize_to=size)
+    def _part(self, place: str, data: str, values: Values) -> pb.Part:
         self._loss = loss if math.isfinite(loss := values.get("loss", math.nan)) else self._loss
-        return Contribution(attachment, self._loss, values.get("weight", 1), values.get("rows", 0), size > 0)
+        weight, rows = values.get("weight", 1), values.get("rows", 0)
+        return pb.Part(attachment=_write(place, data, values), loss=self._loss, weight=weight, rows=rows)
 
 
-def _write(place: str, data: str, values: Values | None) -> bytes:
+def _write(place: str, data: str, values: Values) -> bytes:
     """Return an attachment. Most have only numbers, for which JSON is several times faster than `encoded`."""
-    rest = {key: each for key, each in (values or {}).items() if not _is_trivial(each)}
-    text = json.dumps([place, data, values and values | dict.fromkeys(rest)])
+    rest = {key: each for key, each in values.items() if not _is_trivial(each)}
+    text = json.dumps([place, data, values | dict.fromkeys(rest)])
     return b"%s\n%s" % (text.encode(), encoded(rest) if rest else b"")
 
 
 def _is_trivial(value: object) -> bool:
-    return value is None or type(value) in (bool, int, float, str) or (type(value) in (list, dict) and not value)
+    if type(value) is list:
+        return all(type(each) in (int, str) for each in value)
+    return value is None or type(value) in (bool, int, float, str) or (type(value) is dict and not value)
 
 
 def encoded(value: object) -> bytes:

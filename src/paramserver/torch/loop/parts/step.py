@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -31,6 +32,8 @@ class Part:
     #: Whether its gradient is averaged with those of other parts.
     is_averaged: bool
     parameters: Callable[[], list[torch.nn.Parameter]]
+    #: Gets the weight, and lets gradients leave during a backward pass in its block.
+    sending: Callable[[float], AbstractContextManager[Any]] = nullcontext
     #: Set if the guards examine this part. It is called after each backward pass.
     after_backward: Callable[[], None] | None = None
     #: Its losses, scaled so that the weighted mean over all parts is the loss of the batch.
@@ -148,11 +151,15 @@ class Step:
         has_rest = not weight and 0 < abs(loss.item()) < math.inf
         if has_rest and part.is_averaged:
             warn_once(log, f"a part has the weight 0, and is left out, but its loss is not 0. {SEVERAL_MEANS}")
-        if not weight and (part.is_averaged or not has_rest):
-            _backward_of_nothing(scaled, part.parameters(), options)
-        elif not (is_in_doubt and part.is_averaged):
-            scaled.backward(**options)
-        elif backward_is_uneven(scaled, part.rows, **options):
+        is_uneven = False
+        with part.sending(weight):
+            if not weight and (part.is_averaged or not has_rest):
+                _backward_of_nothing(scaled, part.parameters(), options)
+            elif is_in_doubt and part.is_averaged:
+                is_uneven = backward_is_uneven(scaled, part.rows, **options)
+            else:
+                scaled.backward(**options)
+        if is_uneven:
             raise RequestError(
                 f"{UNEVEN}, so the parts of a batch cannot be weighted by their rows. Pass what the mean divides "
                 "by, as in step.backward(loss, weight=(labels != -100).sum()) or weight=class_weights[labels].sum(). "

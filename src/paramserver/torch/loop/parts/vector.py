@@ -1,111 +1,203 @@
 """The gradients and the statistics of a part, as one vector that can be added to those of the other parts.
 
-The vector holds each gradient times the weight of its loss, the change of each statistic times the rows, and flags.
-After the addition, a flag is above 0 if any part has set it.
+The vector holds each gradient times the weight of its loss, and the change of each statistic times the rows.
 """
 
 from __future__ import annotations
 
 import logging
-from itertools import accumulate, pairwise
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
 import torch
 
 from paramserver.torch.loop.parts.buffers import Buffers
+from paramserver.torch.loop.parts.encodings import Floats, tensor_of
+from paramserver.torch.loop.parts.transfers import ToHost, empty_for, to_device
+from paramserver.torch.loop.state.digest import fast_hash
 from paramserver.torch.loop.state.objects import Objects
 from paramserver.wire.errors import RequestError
 from paramserver.wire.logs import warn_once
-from paramserver.wire.tensors.layout import Array, is_finite
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.adding.vectors import OwnSum
 
 log = logging.getLogger(__name__)
 
-NOT_FINITE = (
-    "a part has NaN or infinity in a gradient, which makes that whole tensor NaN. To replace single values, call "
-    "parameter.register_hook(torch.nan_to_num) before the loop"
+CHANGED = (
+    "a gradient has changed after its backward pass had sent it, so the inner loop of this step runs again. The result "
+    "is right. From now on such gradients are sent at the end of their part, which is slower. To avoid that, call "
+    "step.backward once in a part, with the sum of the losses, and change gradients only after the inner loop"
 )
+
+_encoding = lru_cache(maxsize=1)(Floats)
+
+
+@dataclass(slots=True)
+class Wire:
+    """How the gradients of a run travel."""
+
+    #: Whether all are rounded to bfloat16.
+    rounds: bool
+    #: The names of the parameters whose gradients have changed after their backward pass.
+    late: set[str] = field(default_factory=set)
+
+
+def _wide(dtype: torch.dtype) -> torch.dtype:
+    return dtype if dtype == torch.float64 else torch.float32
 
 
 class GradientVector:
-    """Moves the results of one inner loop between the user's modules and vectors of `size` elements.
+    """Moves the results of one inner loop between the user's modules and vectors with the given `encoding`.
 
     Each part starts with the gradients from before the loop, as each process of `DistributedDataParallel` does. Their
     mean is the same gradient again, unless the parts have zeroed it. So `zero_grad` works anywhere, in any form.
+
+    A gradient may leave as soon as the backward pass has made it. What counts is its value at the end of the part, so
+    its bits are compared then. PyTorch's version counters would miss a change through `.data` or numpy.
     """
 
-    def __init__(self, objects: Objects) -> None:
-        self.tensors = objects.tensors()
+    def __init__(self, objects: Objects, wire: Wire) -> None:
+        self._objects, self._wire, (parameters, buffers) = objects, wire, objects.tensors()
         objects.exchanged |= objects.trainable()
-        self._exchanged = {name: p for name, p in self.tensors.parameters.items() if p in objects.exchanged}
-        self._others = {name: p for name, p in self.tensors.parameters.items() if name not in self._exchanged}
-        self._has_scaler = any(isinstance(each, torch.amp.GradScaler) for each in objects.others.values())
-        self.buffers = Buffers(self.tensors.buffers)
-        self._earlier = {p: p.grad for p in self.tensors.parameters.values()}
-        sizes = [each.numel() for each in (*self._exchanged.values(), *self.buffers.statistics.values())]
-        # Two flags for each tensor: whether it has a value, since a gradient of None also stops weight decay; and
-        # whether it has NaN or infinity, which cannot be sent, and which `GradScaler` needs.
-        places = [slice(*each) for each in pairwise(accumulate([*sizes, len(sizes), len(sizes)], initial=0))]
-        *self._places, self._used, self._not_finite = places
-        self.size: int = self._not_finite.stop
+        self._exchanged = {name: p for name, p in parameters.items() if p in objects.exchanged}
+        self._others = {name: p for name, p in parameters.items() if name not in self._exchanged}
+        self.buffers = Buffers(buffers)
+        self._earlier = [(p, p.grad) for p in parameters.values()]
+        #: The tensors of the vector, by their numbers.
+        self._targets = [*self._exchanged.values(), *self.buffers.statistics.values()]
+        sizes = [(_wide(each.dtype), each.numel()) for each in self._targets]
+        for number, parameter in enumerate(self._exchanged.values()):
+            if wire.rounds or parameter.dtype == torch.bfloat16:
+                sizes[number] = torch.bfloat16, parameter.numel()
+        self.encoding = _encoding(tuple(sizes))
         #: The means over all parts, from `read` until `apply`.
         self._means: list[torch.Tensor | None] = []
+        #: Guards all of the current part. Each GPU of a model calls its hooks in its own thread.
+        self._lock = threading.Lock()
 
-    def begin_part(self) -> None:
-        """Return to the gradients from before the loop."""
-        for parameter, earlier in self._earlier.items():
+    def begin_part(self, out: OwnSum | None = None) -> None:
+        """Return to the gradients from before the loop. Without `out`, the part does not count."""
+        for parameter, earlier in self._earlier:
             parameter.grad = None if earlier is None else earlier.detach().clone()
+        self._out, self._copies = out, ToHost()
+        #: The hash of each gradient that has left, and how many tensors each piece still lacks.
+        self._sent, self._lacking = dict[int, bytes](), Counter[int]()
+        # On the CPUs of one machine, nothing is idle that could add meanwhile.
+        if out is not None and out.leaves and (out.machines > 1 or self._objects.device.type != "cpu"):
+            self._lacking.update(start for number in range(len(self._targets)) for start in self._pieces(out, number))
+
+    def _pieces(self, out: OwnSum, number: int) -> range:
+        place = self.encoding.places[number]
+        return range(place.start - place.start % out.piece_bytes, place.stop, out.piece_bytes)
+
+    @contextmanager
+    def sending(self, weight: float) -> Iterator[None]:
+        """Let each gradient leave as soon as a backward pass in this block has made it."""
+        with ExitStack() as hooks:
+            for number, (name, parameter) in enumerate(self._exchanged.items() if self._lacking else ()):
+                if parameter.requires_grad and name not in self._wire.late:
+                    hook = partial(self._send, number, weight)
+                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(hook))
+            yield
+        self._write_copies(weight, waits=True)
+
+    def _send(self, number: int, weight: float, parameter: torch.Tensor) -> None:
+        with self._lock:
+            if number not in self._sent and parameter.grad is not None and not parameter.grad.is_sparse:
+                self._sent[number] = b""
+                self._copies.start(number, parameter.grad.detach())
+                self._write_copies(weight, waits=False)
+
+    def _write_copies(self, weight: float, waits: bool) -> None:
+        for number, gradient in self._copies.arrived(waits):
+            self._write(number, gradient, weight)
+            self._sent[number] = fast_hash(gradient)
+
+    def _write(self, number: int, values: torch.Tensor | None, factor: float) -> None:
+        assert self._out is not None
+        data, dtype = self._out.values[self.encoding.places[number]], self.encoding.dtypes[number]
+        if values is None or not factor:
+            data[:] = 0
+        elif data.size:
+            # The product is rounded only once, and cannot overflow a narrow type.
+            values = values if values.dtype == dtype else values.to(_wide(values.dtype))
+            torch.mul(values, factor, out=tensor_of(data, dtype).view(values.shape))
+        if self._lacking:
+            self._lacking.subtract(pieces := self._pieces(self._out, number))
+            self._out.written(start for start in pieces if not self._lacking[start])
 
     @torch.no_grad()  # type: ignore[untyped-decorator, unused-ignore]
-    def pack(self, out: Array, weight: float, rows: int) -> dict[str, Any]:
-        """Write what a part has produced to `out`. Return what the other processes need besides.
+    def pack(self, weight: float, rows: int) -> dict[str, Any]:
+        """Write the rest of what a part has produced. Return what the other processes need besides.
 
         Raises:
             RequestError: if a gradient is sparse.
         """
-        for number, (name, parameter) in enumerate(self._exchanged.items()):
-            if parameter.grad is not None and parameter.grad.is_sparse:
-                raise RequestError(
-                    f"the gradient of {name} is sparse. Leave out sparse=True, or let the server hold the embedding "
-                    "table: paramserver.train(module, data), see docs/embeddings.md"
-                )
-            self._write(out, number, parameter.grad, weight)
-            if weight:
-                parameter.grad = None
-        changed = self.buffers.undo()
-        for number, (name, before) in enumerate(self.buffers.statistics.items(), len(self._exchanged)):
+        names, values = [*self._exchanged], [p.grad for p in self._exchanged.values()]
+        if sparse := [name for name, each in zip(names, values, strict=True) if each is not None and each.is_sparse]:
+            raise RequestError(
+                f"the gradient of {sparse[0]} is sparse. Leave out sparse=True, or let the server hold the embedding "
+                "table: paramserver.train(module, data), see docs/embeddings.md"
+            )
+        buffers = self.buffers.undo()
+        for name, before in self.buffers.statistics.items():
             # The change, because the mean of equal numbers is not always that number.
             after = self.buffers.after.get(name)
-            self._write(out, number, None if after is None else torch.where(after == before, 0, after - before), rows)
-        return {"buffers": changed, "missing": [name for name, p in self._others.items() if p.grad is not None]}
+            values.append(None if after is None else torch.where(after == before, 0, after - before))
+        copies, changed = ToHost(), {*self._sent}
+        # Those that have left are compared last, while the others travel.
+        for number in sorted(range(len(values)), key=self._sent.__contains__):
+            if (each := values[number]) is not None:
+                copies.start(number, each)
+            elif number not in self._sent:
+                self._write(number, None, 0)
+        for number, each in copies.arrived(waits=True):
+            if number not in self._sent:
+                self._write(number, each, weight if number < len(names) else rows)
+            elif self._sent[number] == fast_hash(each):
+                changed.remove(number)
+        for parameter in self._exchanged.values() if weight else ():
+            parameter.grad = None
+        return {
+            "buffers": buffers,
+            # A gradient of None also stops weight decay.
+            "unused": [number for number, each in enumerate(values) if each is None],
+            "changed": [names[number] for number in changed],
+            "missing": [name for name, p in self._others.items() if p.grad is not None],
+        }
 
-    def _write(self, out: Array, number: int, values: torch.Tensor | None, factor: float) -> None:
-        target = out[self._places[number]]
-        out[self._used][number], out[self._not_finite][number] = values is not None, 0
-        if values is None or not factor:
-            target[:] = 0
-            return
-        view = torch.from_numpy(target).view(values.shape)
-        if (values.dtype, values.device) == (view.dtype, view.device):
-            torch.mul(values, factor, out=view)
-        else:
-            view.copy_(values).mul_(factor)
-        if not is_finite(target):
-            target[:], out[self._not_finite][number] = 0, 1
+    def must_repeat(self, results: list[dict[str, Any]]) -> bool:
+        """Return whether the sum lacks something, and see to it that the next one does not."""
+        missing, changed = ({name for each in results for name in each.get(key, ())} for key in ("missing", "changed"))
+        # No optimizer has these parameters, but their gradients may be used, for example for clipping.
+        self._objects.exchanged.update(self._others[name] for name in missing)
+        self._wire.late |= changed
+        if changed:
+            warn_once(log, CHANGED)
+        return bool(missing or changed)
 
+    @np.errstate(all="ignore")
     def read(self, total: Array, results: list[dict[str, Any]]) -> None:
         """Divide the sum of all vectors, into new memory."""
         weight, rows = (sum(each[key] for each in results) for key in ("weight", "rows"))
-        dtype = getattr(torch, total.dtype.name)
-        for number, place in enumerate(self._places):
+        unused = set.intersection(*({*each["unused"]} for each in results if "unused" in each))
+        for number, target in enumerate(self._targets):
+            data, dtype = total[self.encoding.places[number]], self.encoding.dtypes[number]
+            if number in unused:
+                self._means.append(None)
+                continue
             # PyTorch aligns its own memory, and the last bits of its reductions may depend on that.
-            mean = torch.empty(place.stop - place.start, dtype=dtype, device="cpu")
-            np.divide(total[place], (weight if number < len(self._exchanged) else rows) or 1, out=mean.numpy())
-            if total[self._not_finite][number]:
-                mean.fill_(torch.nan)
-                if not self._has_scaler:
-                    warn_once(log, NOT_FINITE)
-            self._means.append(mean if total[self._used][number] else None)
+            flat = (mean := empty_for(target, _wide(dtype))).numpy().reshape(-1)
+            if dtype == torch.bfloat16:
+                data = mean.view(-1).copy_(tensor_of(data, dtype)).numpy()
+            np.divide(data.view(flat.dtype), (weight if number < len(self._exchanged) else rows) or 1, out=flat)
+            self._means.append(to_device(mean if target.is_floating_point() else mean.round_(), target))
 
     @torch.no_grad()  # type: ignore[untyped-decorator, unused-ignore]
     def apply(self, results: list[dict[str, Any]]) -> None:
@@ -116,11 +208,9 @@ class GradientVector:
                 parameter.grad = None
             # Without a weight there is no mean. Every part has then left the same gradient.
             elif has_weight or parameter.grad is None:
-                parameter.grad = mean.view(parameter.shape).to(parameter)
-                if not parameter.is_contiguous():
-                    # Fused optimizers need the strides of the parameter, as with channels_last.
-                    parameter.grad = torch.empty_like(parameter).copy_(parameter.grad)
+                # Fused optimizers need the strides of the parameter, as with channels_last.
+                parameter.grad = mean if parameter.is_contiguous() else torch.empty_like(parameter).copy_(mean)
         for buffer, mean in zip(self.buffers.statistics.values(), self._means[len(self._exchanged) :], strict=True):
             if mean is not None:
-                buffer += (mean if buffer.is_floating_point() else mean.round()).view(buffer.shape).to(buffer)
+                buffer += mean
         self.buffers.apply([each["buffers"] for each in results if each["rows"]])

@@ -6,35 +6,21 @@ sum of the vectors. Any process can compute any shard.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, Protocol
 
-import numpy as np
-
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.tensors.layout import Array
-from paramserver.wire.tensors.sum_tree import PartialSums, sum_tree
+from paramserver.wire.tensors.sum_tree import Node, sum_tree
+from paramserver.worker.adding.vectors import Encoding, OwnSum, Pool, Vector
 
 
 class FellBehind(ParamserverError):
     """This process has missed a sum, so its state is useless. It has to start again."""
 
 
-class Contribution(NamedTuple):
-    """What a shard gives a round; see `Attachment` in the protocol."""
-
-    attachment: bytes
-    #: For the status: a finite mean over `weight` things.
-    loss: float
-    weight: float = 1.0
-    rows: int = 0
-    #: The vector of `next_shard` is written, and all its values are finite.
-    has_vector: bool = False
-    #: Without a vector: its length from the next round on; 0 if that stays.
-    resize_to: int = 0
-
-
-#: Gets the sum of a round, or None if a shard had no vector, and the attachments in the order of their shards.
+#: Gets the sum of a round, or None if it has none, and the attachments in the order of their shards.
 UseSum = Callable[[Array | None, list[bytes]], None]
 
 
@@ -43,7 +29,7 @@ class Start(NamedTuple):
 
     shards: int
     #: None if the process keeps its own.
-    state: bytes | None = None
+    state: Iterable[bytes] | None = None
     is_finished: bool = False
     is_earlier: bool = False
     takes_over: bool = False
@@ -59,10 +45,10 @@ class State(Protocol):
     def digest(self) -> bytes:
         """Return a hash of the values."""
 
-    def save(self) -> bytes:
-        """Return the state."""
+    def save(self) -> tuple[int, Iterator[bytes]]:
+        """Copy the state, and return its length and its bytes, which another thread may read later."""
 
-    def load(self, data: bytes) -> str:
+    def load(self, data: Iterable[bytes]) -> str:
         """Replace the state with one that `save` has returned, and name the first value that this changes."""
 
 
@@ -75,10 +61,13 @@ class Peers(Protocol):
     def enter(self) -> Start:
         """Wait until this process may take part."""
 
-    def next_shard(self) -> tuple[int, Array] | None:
-        """Return a shard to compute in this round, and its vector; None once the sum is known."""
+    def next_shard(self, encoding: Encoding | None) -> tuple[int, OwnSum | None] | None:
+        """Return a shard to compute in this round, with a vector if there is an encoding; None once the round is over.
 
-    def push(self, contribution: Contribution) -> None:
+        A shard may come again, if the round is repeated.
+        """
+
+    def push(self, part: pb.Part) -> None:
         """Finish the shard that `next_shard` has returned."""
 
     def take_sum(self, use: UseSum) -> None:
@@ -99,46 +88,39 @@ class Alone:
 
     is_main = True
 
-    def __init__(self, size: int, dtype: str, shards: int) -> None:
-        self._size, self._dtype, self._shards = size, dtype, shards
-        self._free: list[Array] = []
-        self._begin_round()
-
-    def _begin_round(self) -> None:
-        self._given: list[Contribution] = []
-        self._partial = PartialSums[Array](sum_tree(self._shards), range(self._shards))
+    def __init__(self, shards: int) -> None:
+        self._shards, self._pool, self._attachments = shards, Pool(), list[bytes]()
+        self._sum: OwnSum | None = None
+        self._total: Vector | None = None
 
     def enter(self) -> Start:
         """See `Peers`."""
         return Start(self._shards)
 
-    def next_shard(self) -> tuple[int, Array] | None:
+    def next_shard(self, encoding: Encoding | None) -> tuple[int, OwnSum | None] | None:
         """See `Peers`."""
-        if len(self._given) == self._shards:
+        if (shard := len(self._attachments)) == self._shards:
             return None
-        self._free = self._free or [np.empty(self._size, self._dtype)]
-        return len(self._given), self._free[-1]
+        if not shard and encoding is not None:
+            self._sum = OwnSum(sum_tree(self._shards), range(self._shards), encoding, 1, self._pool, self._keep)
+        if self._sum is not None:
+            self._sum.begin(shard)
+        return shard, self._sum
 
-    def push(self, contribution: Contribution) -> None:
+    def _keep(self, _root: Node, total: Vector, _starts: list[int]) -> None:
+        self._total = total
+
+    def push(self, part: pb.Part) -> None:
         """See `Peers`."""
-        self._given.append(contribution)
-        if not contribution.has_vector:
-            return
-        node, vector, tree = (len(self._given) - 1, 1), self._free.pop(), sum_tree(self._shards)
-        while node != tree.root:
-            if (halves := self._partial.pair(node, vector)) is None:
-                return
-            node, (vector, right) = tree.parent[node], halves
-            np.add(vector, right, out=vector)
-            self._free.append(right)
-        self._free.append(vector)
+        self._attachments.append(part.attachment)
+        if self._sum is not None:
+            self._sum.end()
 
     def take_sum(self, use: UseSum) -> None:
         """See `Peers`."""
-        use(self._free[-1] if self._given[0].has_vector else None, [each.attachment for each in self._given])
-        if size := self._given[0].resize_to:
-            self._size, self._free = size, []
-        self._begin_round()
+        use(None if self._total is None else self._total.values, self._attachments)
+        self._pool.free += [] if self._total is None else [self._total]
+        self._sum, self._total, self._attachments = None, None, []
 
     def checkpoint(self, state: State, is_urgent: bool = False) -> None:
         """Do nothing: a plain loop saves what it wants by itself."""
@@ -148,4 +130,4 @@ class Alone:
 
     def leave(self) -> None:
         """Free the buffers."""
-        self._free.clear()
+        self._pool.free.clear()

@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from functools import cache
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, partial
 from typing import Any
 
 import grpc
@@ -17,23 +18,25 @@ from paramserver.launch.ranks.environment import is_one_of_several
 from paramserver.models.framework_model import Sample
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.own_job import OwnJob
-from paramserver.torch.loop.replica.peers import Contribution, FellBehind, Start, State, UseSum
-from paramserver.torch.loop.replica.session import Assigned, ReplicaSession
+from paramserver.torch.loop.replica.peers import FellBehind, Start, State, UseSum
+from paramserver.torch.loop.replica.session import ReplicaSession
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ScriptServiceStub
-from paramserver.wire.errors import JobFailed, NotReady, RequestError, Unreachable, from_rpc_error
+from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_word
-from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of
 from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
+from paramserver.worker.adding.participant import Assigned, Closed
+from paramserver.worker.adding.vectors import Encoding, OwnSum
 from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.identity import Identity
 from paramserver.worker.options import new_name
 
 log = logging.getLogger(__name__)
 
-_CHUNK_BYTES = 1 << 20
+#: A larger state is sent while training continues.
+_SMALL_STATE_BYTES = 1 << 20
 
 DRIFTED = (
     "%s differed between the processes, so the result may be wrong. They continue with the state of the main process. "
@@ -77,10 +80,10 @@ def script_service(server: Server) -> Iterator[Any]:
 class Replica:
     """The connection of one process to the server of its job. It implements `Peers` for a `Run`.
 
-    The server only adds vectors: the model and the optimizer are in the processes. In each round, the loop takes
-    shards from `next_shard` and pushes their gradients, and every process receives the same sum.
+    The model and the optimizer are in the processes. In each round, the loop takes shards from `next_shard` and writes
+    their vectors. The session's thread adds them to those of the other processes, and all receive the same sum.
 
-    A process never skips the sum of a round. If it has missed one, it raises `FellBehind`.
+    A process never skips the sum of a round. If it cannot get one that it has missed, it raises `FellBehind`.
 
     Args:
         sample: a sample of the framework's arithmetic, which shows whether all processes compute alike.
@@ -95,8 +98,15 @@ class Replica:
         self._own = None if job is None else OwnJob(server, job, self._identity.name, self._interrupt)
         loop.job_id = process.JOB_ID if self._own is None else self._own.job_id
         self._caller = pb.Caller(job_id=loop.job_id, process=self._identity.name, loop=loop.number)
-        #: The shard that the loop computes, or the first one of the next round.
+        #: The round in which the loop is, its result, and the newest assignment, which may be for a later round.
+        self._round = 0
+        self._closed: Closed | None = None
         self._assigned: Assigned | None = None
+        #: What the loop has computed of that assignment, and when it began.
+        self._parts: list[pb.Part] = []
+        self._sum: OwnSum | None = None
+        self._began_at = 0.0
+        self._upload: threading.Thread | None = None
         #: The names of the values that have differed from those of the main process.
         self._drifted: set[str] = set()
         self._is_save_due = self.is_finished = False
@@ -115,7 +125,7 @@ class Replica:
         if admission.notice:
             log.warning("%s", admission.notice)
         self._loop.shards, self._is_save_due = admission.shards, admission.saves
-        self.is_finished, self._session.round = admission.is_finished, admission.round
+        self.is_finished, self._round = admission.is_finished, admission.round
         state = self._download(admission.round) if admission.loads else None
         return Start(admission.shards, state, admission.is_finished, admission.is_earlier, admission.takes_over)
 
@@ -127,7 +137,7 @@ class Replica:
             self._session.stop()
         return event
 
-    def _next_event(self) -> pb.Admission | Assigned:
+    def _next_event(self) -> pb.Admission | Assigned | Closed:
         event = self._session.events.get()
         if isinstance(event, BaseException):
             raise event
@@ -140,97 +150,132 @@ class Replica:
             raise error(f"the job was {to_word(pb.JobState, event.status)}: {event.reason}")
         if isinstance(event, pb.Admission) and event.is_behind:
             raise FellBehind("the others have continued without this process")
-        self.is_main = event.round.is_main if isinstance(event, Assigned) else event.is_main
+        self.is_main = event.message.is_main if isinstance(event, Closed) else event.is_main
         return event
 
-    def next_shard(self) -> tuple[int, Array] | None:
+    def next_shard(self, encoding: Encoding | None) -> tuple[int, OwnSum | None] | None:
         """See `Peers`.
 
         Raises:
             JobFailed: if the job was stopped or has failed.
         """
-        own = self._session.round
-        while self._assigned is None:
+        session = self._session
+        while self._closed is None:
+            if session.events.empty():
+                if self._assigned is None or self._assigned.round != self._round:
+                    session.call(session.participant.ask, self._round)
+                elif len(self._parts) < len(self._assigned.role.shards):
+                    return self._begin_shard(self._assigned, encoding)
             if isinstance(event := self._next_event(), Assigned):
-                self._assigned = event
-            elif event.is_finished or (event.round != own and event.loads):
-                raise FellBehind(f"the run continues at round {event.round}, and this process is in {own}")
-        round = self._assigned.round
-        if round.number == own:
-            return self._assigned.shard, self._assigned.out
-        if round.number - 1 != own or not round.attachments:
-            raise FellBehind(f"the others are in round {round.number}, and this process is in {own}")
+                self._assigned, self._parts, self._sum = event, [], None
+            elif isinstance(event, Closed):
+                self._closed = event
+            elif event.is_finished:
+                raise FellBehind(f"the loop has ended at round {event.round}, and this process is in {self._round}")
         return None
 
-    def push(self, contribution: Contribution) -> None:
+    def _begin_shard(self, assigned: Assigned, encoding: Encoding | None) -> tuple[int, OwnSum | None]:
+        role, participant = assigned.role, self._session.participant
+        if not self._parts:
+            self._began_at = time.perf_counter()
+        if not self._parts and encoding is not None:
+            post = partial(self._session.call, participant.post, assigned.attempt, encoding)
+            self._sum = OwnSum(role.tree, role.shards, encoding, len(role.adders), participant.pool, post)
+        shard = role.shards[len(self._parts)]
+        if self._sum is not None:
+            self._sum.begin(shard)
+        return shard, self._sum
+
+    def push(self, part: pb.Part) -> None:
         """See `Peers`.
 
         Raises:
             RequestError: if the attachment is too large.
         """
-        if (size := len(contribution.attachment)) > (most := MAX_ATTACHED_BYTES // self._loop.shards):
+        if (size := len(part.attachment)) > (most := MAX_ATTACHED_BYTES // self._loop.shards):
             raise RequestError(
                 f"the values of run.add, run.broadcast or step.state take {size:,} bytes, but each of "
                 f"{self._loop.shards} parts may send only {most:,} at once. Send less, or use a file"
             )
-        assigned, self._assigned = self._assigned, None
-        assert assigned is not None
-        assigned.result.set_result(contribution)
+        assert self._assigned is not None
+        self._parts.append(part)
+        with self._session.at_once():
+            if self._sum is not None:
+                self._sum.end()
+            if len(self._parts) == len(self._assigned.role.shards):
+                took_s = time.perf_counter() - self._began_at
+                self._session.call(self._session.participant.finish, self._assigned.attempt, self._parts, took_s)
 
     def take_sum(self, use: UseSum) -> None:
         """See `Peers`."""
-        assert self._assigned is not None
-        round = self._assigned.round
-        use(self._assigned.vector if round.has_sum else None, [*round.attachments])
-        if not self._assigned.is_intact():
-            raise FellBehind(f"the others have finished round {round.number} while this process was reading its sum")
-        self._session.round, self._is_save_due = round.number, round.saves
+        assert self._closed is not None
+        (message, total), self._closed, self._sum = self._closed, None, None
+        if total is None and message.result.vector_bytes:
+            raise FellBehind(f"no process has the sum of round {self._round} any more")
+        use(None if total is None else total.values, [*message.result.attachments])
+        if total is not None and not total.is_intact:
+            raise FellBehind(
+                f"the others have replaced the sum of round {self._round} while this process was reading it"
+            )
+        self._round, self._is_save_due = self._round + 1, message.saves
 
     def checkpoint(self, state: State, is_urgent: bool = False) -> None:
         """See `Peers`. If the server cannot take the state, training continues, and the server asks again."""
         if is_urgent or self._is_save_due:
             self._is_save_due = False
             with suppress(Unreachable, NotReady):
-                self._offer(state, is_last=False)
+                self._offer(state, is_last=False, waits=is_urgent)
 
     def finish(self, state: State) -> None:
         """See `Peers`."""
         while not self.is_finished:
             try:
-                self.is_main, self.is_finished = self._offer(state, is_last=True).is_main, True
+                self.is_main, self.is_finished = self._offer(state, is_last=True, waits=True).is_main, True
             except (Unreachable, NotReady):
                 # A restarted server has to hear of this process first.
                 self._session.stop()
-                round, self._session = self._session.round, ReplicaSession(self._identity, self._loop, self._platform)
-                self._session.round = round
+                self._session = ReplicaSession(self._identity, self._loop, self._platform)
+                self._session.participant.round = self._round
                 if (admission := self._connect()).is_finished:
                     self.is_finished = True
                     state.load(self._download(admission.round))
-                elif admission.round != round:
+                elif admission.round != self._round:
                     raise FellBehind(f"the others are in round {admission.round}") from None
 
-    def _offer(self, state: State, is_last: bool) -> pb.SaveStateResponse:
+    def _offer(self, state: State, is_last: bool, waits: bool) -> pb.SaveStateResponse:
         """Send the state if the server wants it, or replace it if it differs from that of the main process."""
+        if self._upload is not None:
+            self._upload.join()
         offer = pb.SaveStateRequest(
-            caller=self._caller, round=self._session.round, is_last=is_last, digest=state.digest(), origin=state.origin
+            caller=self._caller, round=self._round, is_last=is_last, digest=state.digest(), origin=state.origin
         )
-        data, is_decided = b"", threading.Event()
+        chunks: Iterator[bytes] = iter(())
+        size, is_decided = 0, threading.Event()
 
         def requests() -> Iterator[pb.SaveStateRequest]:
             yield offer
             is_decided.wait()
-            for start in range(0, len(data), _CHUNK_BYTES):
-                end = start + _CHUNK_BYTES
-                yield pb.SaveStateRequest(payload=data[start:end], last=end >= len(data))
+            yield from (pb.SaveStateRequest(payload=chunk) for chunk in chunks)
+            yield from [pb.SaveStateRequest(last=True)] * bool(size)
 
-        with script_service(self._server) as stub:
-            replies = stub.SaveState(requests())
+        def upload(call: ExitStack) -> None:
+            # The server asks again for a state that has not arrived.
+            with suppress(ParamserverError), call:
+                next(replies, None)
+
+        with ExitStack() as call:
+            replies = call.enter_context(script_service(self._server)).SaveState(requests())
             try:
                 answer: pb.SaveStateResponse = next(replies)
-                data = state.save() if answer.send else b""
+                if answer.send:
+                    size, chunks = state.save()
             finally:
                 is_decided.set()
-            next(replies, None)
+            if waits or size <= _SMALL_STATE_BYTES:
+                next(replies, None)
+            else:
+                self._upload = threading.Thread(None, upload, "paramserver-state", [call.pop_all()], daemon=True)
+                self._upload.start()
         if answer.is_behind:
             raise FellBehind("the others have continued without this process")
         if answer.differs and (name := state.load(self._download(offer.round))) not in self._drifted:
@@ -238,11 +283,11 @@ class Replica:
             log.warning(DRIFTED, name)
         return answer
 
-    def _download(self, round: int) -> bytes:
+    def _download(self, round: int) -> Iterator[bytes]:
         request = pb.LoadStateRequest(caller=self._caller, round=round)
         try:
             with script_service(self._server) as stub:
-                return b"".join(reply.payload for reply in stub.LoadState(request))
+                yield from (reply.payload for reply in stub.LoadState(request))
         except (Unreachable, NotReady) as error:
             raise FellBehind(f"the saved state could not be loaded: {error}") from None
 
@@ -251,7 +296,8 @@ class Replica:
         self._session.stop()
         # The session of the loop holds its vectors.
         self._session = ReplicaSession(self._identity, self._loop, self._platform)
-        self._assigned, own, self._own = None, self._own, None
+        self._assigned = self._closed = self._sum = None
+        own, self._own = self._own, None
         if own is not None:
             # Other processes may be able to continue, so this is no failure of the script.
             own.close(0 if self.is_finished else -15)

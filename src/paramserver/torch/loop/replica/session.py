@@ -1,4 +1,4 @@
-"""The worker session of a user's loop. It runs in a thread, and hands each assignment to the loop."""
+"""The thread of a user's loop that talks to the server and to the other processes, while the loop computes."""
 
 from __future__ import annotations
 
@@ -6,55 +6,54 @@ import asyncio
 import contextlib
 import queue
 import threading
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from itertools import dropwhile
-from typing import NamedTuple
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
 
-from paramserver.models.loading.access import Access
+from paramserver.system.memory import available_bytes
 from paramserver.system.sockets import new_event_loop
-from paramserver.torch.loop.replica.peers import Contribution
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job.schema import Job
+from paramserver.wire.errors import ProtocolError
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.compute import Gradient, GradientComputation
-from paramserver.worker.exchange.server import WorkGivenUp
+from paramserver.worker.adding.network import Network
+from paramserver.worker.adding.participant import Assigned, Closed, Participant
+from paramserver.worker.adding.vectors import Vector
+from paramserver.worker.exchange.stream import Stream, read_server_probe
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
-from paramserver.worker.runner import Runner
-from paramserver.worker.session import WorkerSession
-
-
-class Assigned(NamedTuple):
-    """A shard to compute. It brings the sum of the round before."""
-
-    round: pb.Round
-    shard: int
-    #: The sum, read-only. It is valid only if `is_intact` returns True after it was read.
-    vector: Array
-    is_intact: Callable[[], bool]
-    out: Array
-    #: The session waits for it.
-    result: Future[Contribution]
-
 
 #: What the loop hears from the session. An error is the last event.
-Event = pb.Admission | Assigned | pb.JobEnded | BaseException
+Event = pb.Admission | Assigned | Closed | pb.JobEnded | BaseException
+
+_HEARTBEAT_S = 0.25
+
+#: The share of the free memory that may hold sums for processes that catch up.
+_SPARE = 0.25
 
 
-class ReplicaSession(WorkerSession):
-    """Takes part in one loop, over any number of connections.
+class ReplicaSession:
+    """Takes part in one loop, over any number of connections. It implements `Conversation` and `Outputs`.
 
     Args:
         platform: how the loop computes.
     """
 
+    leave = pb.Leave(reason="it was stopped")
+
     def __init__(self, identity: Identity, loop: pb.Loop, platform: pb.Platform) -> None:
+        self._identity, self._loop, self._platform = identity, loop, platform
         self.events: queue.SimpleQueue[Event] = queue.SimpleQueue()
-        self._loop = loop
-        super().__init__(identity, compute=self._hand_over, on_end=self.events.put, runner=_Runner(platform))
-        #: The round in which the loop is; None until it has a state. Only the loop's thread writes it.
-        self.round: int | None = None
+        self.joined = False
+        #: The loop uses its methods only through `call`.
+        self.participant = Participant(identity.name, self)
+        self._network = Network(self.participant, self._send)
+        #: None unless the server has admitted this process on the current stream.
+        self._stream: Stream | None = None
+        #: Messages for a stream without a data channel.
+        self._outbox = asyncio.Queue[tuple[pb.TrainRequest, Array | None]]()
+        #: The calls that `at_once` collects.
+        self._calls: list[Callable[[], None]] | None = None
         self._task: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._run, name="paramserver-replica", daemon=True)
 
@@ -63,12 +62,29 @@ class ReplicaSession(WorkerSession):
         self._task = new_event_loop().create_task(work(locate, self, patience_s))
         self._thread.start()
 
+    def call(self, function: Callable[..., Any], *arguments: Any) -> None:
+        """Call a function in the thread, unless that has ended."""
+        if self._calls is not None:
+            self._calls.append(partial(function, *arguments))
+        elif self._task is not None:
+            with contextlib.suppress(RuntimeError):
+                self._task.get_loop().call_soon_threadsafe(function, *arguments)
+
+    @contextlib.contextmanager
+    def at_once(self) -> Iterator[None]:
+        """Wake the thread only once for all calls in a block."""
+        self._calls = calls = list[Callable[[], None]]()
+        try:
+            yield
+        finally:
+            self._calls = None
+        if calls:
+            self.call(lambda: [each() for each in calls])
+
     def stop(self) -> None:
         """Leave the job, and wait until the thread has ended."""
         if self._task is not None:
-            # The loop is closed if the thread has already ended.
-            with contextlib.suppress(RuntimeError):
-                self._task.get_loop().call_soon_threadsafe(self._task.cancel)
+            self.call(self._task.cancel)
             self._thread.join()
 
     def _run(self) -> None:
@@ -76,63 +92,102 @@ class ReplicaSession(WorkerSession):
         task = self._task
 
         async def finish() -> None:
-            await task
+            with contextlib.closing(self._network), contextlib.closing(self.participant):
+                await task
 
+        def on_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+            # A piece may be lost, and the loop would wait for ever. gRPC's poller fails harmlessly beside another loop.
+            if "handle" not in context or "exception" not in context:
+                loop.default_exception_handler(context)
+            elif not isinstance(context["exception"], BlockingIOError | asyncio.InvalidStateError):
+                self.events.put(context["exception"])
+
+        task.get_loop().set_exception_handler(on_error)
         try:
             with asyncio.Runner(loop_factory=task.get_loop) as runner, contextlib.suppress(asyncio.CancelledError):
                 runner.run(finish())
         except BaseException as error:
             self.events.put(error)
 
-    def _join_message(self) -> pb.Join:
-        join = super()._join_message()
-        # The worker of this process learns of the end of the job, and the client submits a lost one again.
-        join.ClearField("job_id")
+    async def attach(self, streams: Sequence[Stream]) -> None:
+        """Do nothing: the speed towards the server does not matter."""
+
+    async def follow(self, *streams: Stream) -> None:
+        """See `Conversation`."""
+        stream, join = streams[0], self._identity.join()
+        self.joined, self._outbox, self._network.server = False, asyncio.Queue(), stream.address
+        # Polling would keep the interpreter from the loop.
+        stream.stop_polling()
+        join.platform.CopyFrom(self._platform)
         join.loop.CopyFrom(self._loop)
-        if self.round is not None:
-            join.loop.round = self.round
-        return join
+        join.loop.machine, join.loop.spare_bytes = self._network.machine, int(_SPARE * available_bytes())
+        if self.participant.round is not None:
+            join.loop.round = self.participant.round
+        await stream.send(pb.TrainRequest(join=join))
+        writer = asyncio.create_task(self._write(stream))
+        # If the stream breaks, the loop below reports it.
+        writer.add_done_callback(lambda task: task.cancelled() or task.exception())
+        try:
+            while (received := await stream.receive()) is not None:
+                await self._take(stream, *received)
+        finally:
+            self._stream = None
+            writer.cancel()
 
-    async def _take_job(self, started: pb.JobStarted) -> None:
-        await super()._take_job(started)
-        self.events.put(self._fault or started.admission)
+    async def _take(self, stream: Stream, message: pb.TrainResponse, payload: memoryview) -> None:
+        match message.WhichOneof("kind"):
+            case "round":
+                self.participant.take_round(message.round)
+                if message.round.HasField("plan") and self.participant.role is not None:
+                    for name in self.participant.role.peers:
+                        self._network.call(name)
+            case "peer":
+                self._network.take(message.peer.process, message.peer, payload)
+            case "welcome":
+                self.joined = True
+                # A connection within the server's machine then needs no encryption.
+                with contextlib.suppress(ProtocolError):
+                    await stream.share(read_server_probe(message.welcome, stream.address))
+                if message.welcome.port:
+                    await stream.connect(message.welcome.port, message.welcome.token)
+            case "job":
+                self._stream = stream
+                self.participant.admitted(message.job.admission.round)
+                self._network.report()
+                self.events.put(message.job.admission)
+            case "ended":
+                self.events.put(message.ended)
 
-    async def _hand_over(
-        self, _computation: GradientComputation, theta: dict[str, Array], shard: int, _step: int, out: dict[str, Array]
-    ) -> Gradient:
-        [total], [vector] = theta.values(), out.values()
-        # If the first shard has no vector, none has.
-        for assignment in dropwhile(lambda each: each.shard != shard, self.work.assignments):
-            given = await self._ask(assignment.shard, total, vector)
-            name = assignment.shard, assignment.term, assignment.step
-            attachment = pb.Attachment(data=given.attachment, size=given.resize_to)
-            attachment.shard, attachment.term, attachment.step = name
-            if not given.has_vector:
-                push = attachment.push
-                push.shard, push.term, push.step = name
-                push.samples, push.loss, push.denominator = given.rows, given.loss, given.weight
-                push.version, push.pull = self.work.version, assignment == self.work.assignments[-1]
-            await self.servers.send(pb.TrainRequest(attachment=attachment))
-            if given.has_vector:
-                return Gradient(given.loss, {}, given.rows, given.weight, is_packed=True)
-        # The turn has nothing left to push.
-        raise WorkGivenUp(asks_again=False)
+    async def _write(self, stream: Stream) -> None:
+        """Send the messages of the outbox, and heartbeats."""
+        while True:
+            try:
+                async with asyncio.timeout(_HEARTBEAT_S):
+                    message = await self._outbox.get()
+            except TimeoutError:
+                if time.monotonic() >= stream.last_sent + _HEARTBEAT_S / 2:
+                    self._send(pb.TrainRequest(heartbeat=pb.Heartbeat()), None)
+            else:
+                await stream.send(*message)
 
-    async def _ask(self, shard: int, total: Array, out: Array) -> Contribution:
-        exchange, version, result = self._exchange, self.assigned_version, Future[Contribution]()
-        assert exchange is not None
-        self.events.put(Assigned(self.work.round, shard, total, lambda: exchange.is_at(version), out, result))
-        return await asyncio.wrap_future(result)
+    def _send(self, message: pb.TrainRequest, payload: Array | None) -> None:
+        """Send a message without waiting. Between two streams it is dropped, since the server then plans again."""
+        if self._stream is not None and self._stream.uses_data_channel:
+            self._stream.send_soon(message, payload)
+        elif self._stream is not None:
+            self._outbox.put_nowait((message, payload))
 
+    def to_server(self, progress: pb.Progress) -> None:
+        """See `Outputs`."""
+        network = self._network
+        progress.sent, progress.received, network.sent, network.received = network.sent, network.received, 0, 0
+        progress.bytes_per_s = network.rate() if progress.has_sum else 0.0
+        self._send(pb.TrainRequest(progress=progress), None)
 
-class _Runner(Runner):
-    """Loads nothing, because the model and the data belong to the loop."""
+    def to_peer(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None:
+        """See `Outputs`."""
+        self._network.send(name, message, data, whole)
 
-    def __init__(self, platform: pb.Platform) -> None:
-        super().__init__()
-        self._platform = platform
-
-    def begin_job(self, job: Job, _access: Access) -> GradientComputation:
-        computation = GradientComputation(job)
-        computation.tables, computation.platform = {}, self._platform
-        return computation
+    def to_loop(self, event: Assigned | Closed) -> None:
+        """See `Outputs`."""
+        self.events.put(event)

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import hashlib
-import zlib
 from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 import torch
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+#: GMAC (NIST SP 800-38D) with a public key detects accidental changes, and is many times faster than SHA-256 or a CRC.
+_GMAC, _NONCE, _LONGEST_BYTES = AESGCM(bytes(range(16))), bytes(12), 1 << 30
 
 
 def digest(value: object) -> bytes:
-    """Return the SHA-256 of tensors, arrays, numbers and text, in any mappings and sequences.
+    """Return a hash of tensors, arrays, numbers and text, in any mappings and sequences.
 
     Other objects count by their type and their attributes.
     """
@@ -23,14 +26,23 @@ def digest(value: object) -> bytes:
 
 
 def checksum(tensor: torch.Tensor) -> int:
-    """Return a number that changes with the shape or the bits of a tensor. It is faster than `digest`."""
-    return zlib.crc32(_bytes(tensor), zlib.crc32(f"{tensor.dtype}{[*tensor.shape]}".encode()))
+    """Return a number that changes with the shape or the bits of a tensor."""
+    return int.from_bytes(digest(tensor)[:7])
 
 
-def _bytes(tensor: torch.Tensor) -> Any:
+def fast_hash(tensor: torch.Tensor) -> bytes:
+    """Return a hash of a tensor's bits alone."""
+    data = bytes_of(tensor).data
+    return b"".join(
+        _GMAC.encrypt(_NONCE, b"", data[at : at + _LONGEST_BYTES]) for at in range(0, len(data), _LONGEST_BYTES)
+    )
+
+
+def bytes_of(tensor: torch.Tensor) -> Any:
+    """Return the values of a tensor as a flat array of uint8; a view if it is contiguous and on the CPU."""
     if tensor.layout != torch.strided:
         sparse = tensor.detach().to_sparse_coo().coalesce()
-        return np.concatenate([_bytes(sparse.indices()), _bytes(sparse.values())])
+        return np.concatenate([bytes_of(sparse.indices()), bytes_of(sparse.values())])
     flat = tensor.detach().cpu().resolve_conj().reshape(-1).contiguous()
     # A tensor with one element or none counts as contiguous with any stride.
     return flat.as_strided(flat.shape, [1]).view(torch.uint8).numpy()
@@ -39,7 +51,7 @@ def _bytes(tensor: torch.Tensor) -> Any:
 def _update(hasher: Any, value: object, depth: int) -> None:
     if isinstance(value, torch.Tensor):
         hasher.update(f"{value.dtype}{list(value.shape)}".encode())
-        hasher.update(_bytes(value))
+        hasher.update(fast_hash(value))
     elif isinstance(value, np.ndarray) and value.dtype != object:
         hasher.update(f"{value.dtype}{value.shape}".encode() + value.tobytes())
     elif isinstance(value, str | bytes | int | float | np.generic | None):

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from paramserver.torch.loop.replica.peers import FellBehind
 from paramserver.torch.loop.seeds import seed_all, seed_of
 from paramserver.torch.loop.state.digest import digest
 from paramserver.torch.loop.state.identity import DATA, EPOCHS, written_files
 from paramserver.torch.loop.state.objects import Objects, comparable
-from paramserver.torch.loop.state.state_file import dumps, loads
+from paramserver.torch.loop.state.state_file import read, write
 from paramserver.torch.loop.state.variables import copied
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.identity import SHARDS
@@ -132,28 +133,30 @@ class LoopState:
         own = {DATA: self.position.first_data or "unknown", EPOCHS: str(self.epochs), SHARDS: str(self.shards)}
         return own | written_files()
 
-    def save(self) -> bytes:
+    def save(self) -> tuple[int, Iterator[bytes]]:
         """See `State`."""
         try:
-            return dumps(self.values())
+            return write(self.values(), constants=self._top.get("values", {}).values())
         except TypeError as error:
             raise RequestError(
                 f"one of the objects of join holds a {error}. Only tensors, arrays, numbers, text, lists and dicts can "
                 "be saved"
             ) from None
 
-    def read(self, data: bytes) -> dict[str, Any]:
+    def read(self, data: Iterable[bytes]) -> dict[str, Any]:
         """Return the values that `save` has written.
 
         Raises:
             StateError: if they are damaged.
         """
         try:
-            return dict(loads(data, self.objects.device))
+            return dict(read(data, self.objects.device))
+        except FellBehind:
+            raise
         except Exception as error:
             raise StateError(f"the saved state cannot be read: {error}. To begin again, give the run a name") from error
 
-    def load(self, data: bytes) -> str:
+    def load(self, data: Iterable[bytes]) -> str:
         """See `State`."""
         before = self.digests()
         self.restore(self.read(data))

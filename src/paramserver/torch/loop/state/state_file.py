@@ -1,39 +1,62 @@
 """The state of a loop as bytes: its tensors in the safetensors format, and the rest as JSON in that file's header.
 
-Reading creates only tensors, arrays and Python's own containers, so a state cannot run code.
+Reading creates only tensors, arrays and Python's own containers, so a state cannot run code. The
+safetensors library needs all bytes at once, beside the tensors. For a state of gigabytes, they are streamed here.
 """
 
 from __future__ import annotations
 
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
-import safetensors.torch
 import torch
+
+from paramserver.torch.loop.state.digest import bytes_of
 
 _MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "Size": torch.Size}
 _DEFAULTS: dict[str, Any] = {each.__name__: each for each in (int, float, list, dict, set)}
 
+#: The format's names for the types of PyTorch.
+_TYPES = {"bool": "BOOL", "bfloat16": "BF16", "complex64": "C64", "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2"}
+_TYPES |= {f"{kind}{bits}": f"{kind[0].upper()}{bits}" for kind in ("float", "int", "uint") for bits in (8, 16, 32, 64)}
+_NAMES = {getattr(torch, name): short for name, short in _TYPES.items() if hasattr(torch, name)}
+
+_CHUNK_BYTES = 1 << 20
+
 
 def dumps(state: object) -> bytes:
-    """Return the bytes of nested values.
+    """Return the bytes of `write` at once."""
+    return b"".join(write(state)[1])
+
+
+def loads(data: bytes, device: torch.device | str = "cpu") -> Any:
+    """Return what `dumps` has written; see `read`."""
+    return read([data], device)
+
+
+def write(state: object, constants: Iterable[object] = ()) -> tuple[int, Iterator[bytes]]:
+    """Copy nested values, and return the length of their bytes, and those in chunks. Reading them frees the copy.
+
+    Args:
+        constants: tensors that never change, and so need no copy.
 
     Raises:
         TypeError: with the name of the first type that cannot be saved.
     """
-    tensors: dict[str, torch.Tensor] = {}
-    storages: set[int] = set()
+    header, arrays, end, kept = dict[str, Any](), deque[Any](), 0, {*map(id, constants)}
 
     def add(tensor: torch.Tensor) -> str:
-        tensor = tensor.detach().cpu().contiguous()
-        # The format has no place for tensors that share memory.
-        is_shared = (storage := tensor.untyped_storage().data_ptr()) in storages
-        storages.add(storage)
-        tensors[name := str(len(tensors))] = tensor.clone() if is_shared else tensor
+        nonlocal end
+        if tensor.dtype not in _NAMES:
+            raise TypeError(f"tensor of {tensor.dtype}")
+        data = bytes_of(tensor)
+        arrays.append(data.copy() if tensor.is_cpu and id(tensor) not in kept else data)
+        place = [end, end := end + data.size]
+        header[name := str(len(header))] = {"dtype": _NAMES[tensor.dtype], "shape": tensor.shape, "data_offsets": place}
         return name
 
     def encode(value: Any) -> Any:
@@ -64,20 +87,59 @@ def dumps(state: object) -> bytes:
             return [kind, value.hex() if isinstance(value, bytes) else str(value).removeprefix("torch.")]
         raise TypeError(kind)
 
-    tree = json.dumps(encode(state))
-    return safetensors.torch.save(tensors, {"state": tree})
+    header["__metadata__"] = {"state": json.dumps(encode(state))}
+    text = json.dumps(header).encode()
+    arrays.appendleft(len(text).to_bytes(8, "little") + text)
+    return len(arrays[0]) + end, _chunks(arrays)
 
 
-def loads(data: bytes, device: torch.device | str = "cpu") -> Any:
-    """Return what `dumps` has written. Tensors that were not on the CPU are put on `device`."""
-    tensors = safetensors.torch.load(data)
-    header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
+def _chunks(arrays: deque[Any]) -> Iterator[bytes]:
+    parts, room = list[memoryview](), _CHUNK_BYTES
+    while arrays:
+        rest = memoryview(arrays.popleft())
+        while rest:
+            parts.append(rest[:room])
+            rest, room = rest[room:], room - len(parts[-1])
+            if not room:
+                yield b"".join(parts)
+                parts, room = [], _CHUNK_BYTES
+    yield b"".join(parts)
+
+
+def _read_tensors(chunks: Iterator[bytes]) -> tuple[dict[str, torch.Tensor], str]:
+    """Return the tensors of a file, and the rest of its state as JSON."""
+    rest = memoryview(b"")
+
+    def filled(tensor: torch.Tensor) -> Any:
+        nonlocal rest
+        room = (whole := bytes_of(tensor)).data
+        while room:
+            if not (rest := rest or memoryview(next(chunks, b""))):
+                raise ValueError("it ends too early")
+            count = min(len(room), len(rest))
+            room[:count], room, rest = rest[:count], room[count:], rest[count:]
+        return whole
+
+    length = int.from_bytes(filled(torch.empty(8, dtype=torch.uint8, device="cpu")), "little")
+    header = json.loads(filled(torch.empty(length, dtype=torch.uint8, device="cpu")).tobytes())
+    tree, types, tensors = header.pop("__metadata__")["state"], {name: each for each, name in _NAMES.items()}, {}
+    for name, entry in sorted(header.items(), key=lambda each: each[1]["data_offsets"]):
+        # PyTorch aligns its own memory, and the last bits of its reductions may depend on that.
+        tensors[name] = torch.empty(entry["shape"], dtype=types[entry["dtype"]], device="cpu")
+        filled(tensors[name])
+    if rest or any(chunks):
+        raise ValueError("it has more bytes than its tensors")
+    return tensors, tree
+
+
+def read(chunks: Iterable[bytes], device: torch.device | str = "cpu") -> Any:
+    """Return what `write` has written. Tensors that were not on the CPU are put on `device`."""
+    tensors, tree = _read_tensors(filter(None, chunks))
 
     def decode(value: Any) -> Any:
         match value:
             case ["tensor", name, is_on_cpu]:
-                # PyTorch aligns its own memory, and the last bits of its reductions may depend on that.
-                return tensors.pop(name).to("cpu" if is_on_cpu else device, copy=True)
+                return tensors.pop(name).to("cpu" if is_on_cpu else device)
             case ["permuted", tensor, order]:
                 return decode(tensor).permute(order)
             case ["sparse", indices, values, shape, is_coo]:
@@ -102,4 +164,4 @@ def loads(data: bytes, device: torch.device | str = "cpu") -> Any:
                 return _SEQUENCES[kind]([*map(decode, items)])
         return value
 
-    return decode(json.loads(header["__metadata__"]["state"]))
+    return decode(json.loads(tree))

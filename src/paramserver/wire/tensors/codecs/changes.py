@@ -2,8 +2,6 @@
 
 The server rounds its own update, so θ is the same on the server and on every worker. A worker that has the previous
 version receives the encoded change. All others receive θ in full precision, or read it in shared memory.
-
-In a user's loop, the vector is the sum of one round and owes nothing to its previous version. Its change counts from 0.
 """
 
 from __future__ import annotations
@@ -28,16 +26,7 @@ class Changes:
 
     def __init__(self, job: Job, part: Layout, codec: Codec) -> None:
         self._seed, self._part, self._codec = job.train.seed, part, codec
-        self._is_from_zero = job.is_script
         self.nbytes = part.size // GRID * codec.nbytes(GRID) + codec.nbytes(part.size % GRID)
-
-    def fits(self, held: int | None, version: int) -> bool:
-        """Return whether a worker that has the version `held` can apply the change that has led to `version`."""
-        return self._is_from_zero or held == version - 1
-
-    def base(self, theta: Array) -> Array:
-        """Return a new array with the values from which the next change counts."""
-        return np.zeros_like(theta) if self._is_from_zero else theta.copy()
 
     @np.errstate(over="ignore", invalid="ignore")
     def round(self, theta: Array, base: Array, version: int) -> Array | None:
@@ -58,8 +47,6 @@ class Changes:
         Raises:
             TensorError: if the bytes are not a valid encoding.
         """
-        if self._is_from_zero:
-            theta[:] = 0
         scratch = np.empty(min(GRID, theta.size), np.float32)
         for place, data in self._ranges(coded):
             change = scratch[: place.stop - place.start]

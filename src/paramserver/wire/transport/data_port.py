@@ -1,6 +1,7 @@
 """The data port: a TCP port beside the gRPC port, which gives workers on other machines a faster connection.
 
 A worker gets a single-use token on its gRPC stream, connects here and sends it. Any other connection is closed.
+The processes of a script connect to each other in the same way.
 """
 
 from __future__ import annotations
@@ -53,16 +54,16 @@ class DataPort:
         for listener in self._listeners:
             self._start(self._accept(listener))
 
-    def issue(self) -> bytes:
-        """Return a new token, which also encrypts the connection unless this server runs without a key."""
-        token = os.urandom(TOKEN_BYTES + (0 if own_key() is None else _SECRET_BYTES))
+    def issue(self, server: str = "") -> bytes:
+        """Return a new token, which also encrypts the connection unless the server runs without a key."""
+        token = os.urandom(TOKEN_BYTES + (0 if own_key(server) is None else _SECRET_BYTES))
         self._expected[token[:TOKEN_BYTES]] = asyncio.get_running_loop().create_future()
         return token
 
-    async def admit(self, token: bytes) -> Connection | None:
-        """Return the connection that presents this token; None if none does within `WAIT_S`."""
+    async def admit(self, token: bytes, wait_s: float | None = None) -> Connection | None:
+        """Return the connection that presents this token; None if none does in time, by default `WAIT_S`."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(wait_s or WAIT_S):
                 connected = await self._expected[token[:TOKEN_BYTES]]
             del self._expected[token[:TOKEN_BYTES]]
             return open_connection(connected, token, is_server=True)

@@ -1,0 +1,103 @@
+"""Which process of a script computes which shards, and which machines add a share of the pieces."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from statistics import median, median_high
+
+from paramserver.server.engine.balance import LEAST_GAIN, LEAST_GAIN_S
+from paramserver.server.engine.dealing import Speed, fastest_counts
+from paramserver.server.engine.leases import TURNS
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.tensors.sum_tree import SumTree, sum_tree
+
+#: A link is slow below the first share of the usual rate, and stays so until it is above the second.
+SLOW, RECOVERED = 0.45, 0.7
+
+
+@dataclass(slots=True)
+class Traits:
+    """What a plan needs to know of a process."""
+
+    machine: str
+    #: Whether the server is on the same host.
+    is_near: bool = False
+    #: See `Loop.spare_bytes`.
+    spare_bytes: int = 0
+    unreachable: frozenset[str] = frozenset()
+    #: The seconds of a shard, and `Progress.bytes_per_s`, in its last rounds.
+    shard_s: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
+    rates: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
+
+
+def deal_of(plan: pb.Plan) -> dict[str, list[int]]:
+    """Return the shards of each process."""
+    return {each.name: [*each.shards] for machine in plan.machines for each in machine.processes}
+
+
+def make_plan(processes: Mapping[str, Traits], shards: int, before: pb.Plan) -> tuple[pb.Plan, dict[str, str]]:
+    """Return a plan without a number, and why adders own no pieces. There are at most as many processes as shards."""
+    tree, counts = sum_tree(shards), _counts(processes, shards, deal_of(before))
+    owned = {each.processes[0].name: each.owns for each in before.machines}
+    machines: dict[str, list[str]] = {}
+    # An adder keeps its role, because it has the sums of the earlier rounds.
+    for name in sorted(processes, key=lambda name: name not in owned):
+        machines.setdefault(processes[name].machine, []).append(name)
+    groups = {names[0]: names for names in machines.values()}
+    reasons = _why_no_pieces({name: processes[name] for name in groups}, owned)
+    owners = groups.keys() - reasons.keys() or {max(groups, key=lambda name: processes[name].is_near)}
+    plan = pb.Plan()
+    totals = {adder: sum(counts[name] for name in names) for adder, names in groups.items()}
+    for adder, held in _in_subtrees(tree, range(shards), totals).items():
+        machine = plan.machines.add(owns=adder in owners)
+        for name, own in _in_subtrees(tree, held, {name: counts[name] for name in groups[adder]}).items():
+            machine.processes.add(name=name, shards=own)
+    return plan, {name: reason for name, reason in reasons.items() if name not in owners}
+
+
+def _counts(processes: Mapping[str, Traits], shards: int, before: Mapping[str, list[int]]) -> dict[str, int]:
+    """Return how many shards each process gets. Each has to follow every step anyway, so it gets at least one."""
+    each, rest = divmod(shards, len(processes))
+    counts = {name: each + (place < rest) for place, name in enumerate(processes)}
+    if before.keys() == processes.keys():
+        counts = {name: len(before[name]) for name in processes}
+    known = {name: min(own.shard_s) for name, own in processes.items() if len(own.shard_s) == TURNS}
+    if not known:
+        return counts
+    speeds = {name: Speed(0.0, known.get(name, median(known.values()))) for name in processes}
+    faster = fastest_counts(speeds, shards - len(processes), size=1, held=1)
+    now_s, then_s = (max(speeds[name].round_s(deal[name]) for name in deal) for deal in (counts, faster))
+    return faster if now_s - then_s >= max(LEAST_GAIN * now_s, LEAST_GAIN_S) else counts
+
+
+def _in_subtrees(tree: SumTree, shards: Iterable[int], counts: Mapping[str, int]) -> dict[str, list[int]]:
+    """Deal out shards in few subtrees, since each subtree is one vector to send."""
+    free, deal = tree.cover(shards), {name: list[int]() for name in counts}
+    while free:
+        free.remove(node := max(free, key=lambda each: (each[1], -each[0])))
+        fitting = [name for name in deal if counts[name] - len(deal[name]) >= node[1]]
+        if fitting:
+            deal[max(fitting, key=lambda name: counts[name] - len(deal[name]))] += range(node[0], sum(node))
+        else:
+            free += tree.halves[node]
+    return {name: sorted(own) for name, own in deal.items()}
+
+
+def _why_no_pieces(adders: Mapping[str, Traits], owned: Mapping[str, bool]) -> dict[str, str]:
+    """Return the adders that should own nothing, with the reasons.
+
+    Among m machines, one that owns the share f sends 1 + (m - 2) f vectors. So a slow link gets no share at all,
+    and with two machines the shares do not matter.
+    """
+    reasons = {}
+    rates = {name: median(each.rates) for name, each in adders.items() if len(each.rates) == TURNS}
+    usual = median_high(rates.values()) if len(rates) > 2 else 0.0
+    for name in adders:
+        failed = sum(name in each.unreachable for each in adders.values())
+        if failed and 2 * failed >= len(adders) - 1:
+            reasons[name] = "the other machines cannot call it; a firewall would have to let them reach any TCP port"
+        elif rates.get(name, usual) < (SLOW if owned.get(name, True) else RECOVERED) * usual:
+            reasons[name] = "its link is slower than the others"
+    return reasons

@@ -1,0 +1,138 @@
+"""Adds the pieces of one round under one plan.
+
+A piece goes from a process to the adder of its machine, and on to the adder that owns it. The sum returns to every
+adder, and from there to the processes. All additions follow the sum tree, so the bits depend neither on timing, nor on
+the pieces, nor on the plan. This is a reduce-scatter and an all-gather, with the sum within each machine of Jiang et
+al., "A Unified Architecture for Accelerating Distributed DNN Training in Heterogeneous GPU/CPU Clusters", 2020.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.tensors.sum_tree import Node, sum_tree
+from paramserver.worker.adding.vectors import Encoding, Vector, piece_bytes
+
+#: Stands in for the node of a finished sum.
+SUM: Node = (0, 0)
+
+#: Sends a process the bytes of a node from a start on. If they are part of a whole vector, that comes last.
+Send = Callable[[str, Node, int, Array, Vector | None], None]
+
+
+class Role:
+    """What a plan means for one of its processes."""
+
+    def __init__(self, plan: pb.Plan, name: str) -> None:
+        self.name, self.plan = name, plan.number
+        [machine] = [each.processes for each in plan.machines if any(p.name == name for p in each.processes)]
+        [self.shards] = [[*each.shards] for each in machine if each.name == name]
+        self.tree = sum_tree(sum(len(p.shards) for each in plan.machines for p in each.processes))
+        #: The adder of this machine, its other processes, and the subtrees that it sends.
+        self.adder, *self.others = (each.name for each in machine)
+        self.subtrees = {*self.tree.cover(shard for each in machine for shard in each.shards)}
+        self.adders = [each.processes[0].name for each in plan.machines]
+        self.owners = [each.processes[0].name for each in plan.machines if each.owns]
+
+    @property
+    def peers(self) -> list[str]:
+        """The processes with which this one exchanges pieces."""
+        if self.name != self.adder:
+            return [self.adder]
+        remote = self.adders if self.name in self.owners else self.owners
+        return [*self.others, *(each for each in remote if each != self.name)]
+
+
+class Assembly:
+    """A sum whose pieces arrive in any order, perhaps twice."""
+
+    def __init__(self, vector: Vector) -> None:
+        self.vector, self._missing, self._starts = vector, vector.values.size, set[int]()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all pieces are here."""
+        return self._missing <= 0
+
+    def put(self, start: int, data: Array, whole: Vector | None = None) -> None:
+        """Take a piece, or the whole sum in the memory of another process."""
+        if whole is not None:
+            self.vector, self._missing = whole, 0
+        elif not self.is_complete and start not in self._starts:
+            # numpy copies nothing if the piece is already in its place.
+            self.vector.values[start : start + data.size] = data
+            self._missing -= data.size
+            self._starts.add(start)
+
+
+class Adder:
+    """The work of one process. Unless it is the adder of its machine, it only sends its pieces and gets the sum.
+
+    The sum replaces the last vector of this process, since no piece of it can arrive before that vector's has left.
+    """
+
+    #: Set by the first call of `take_own`, which comes before any other.
+    total: Assembly
+
+    def __init__(self, role: Role, encoding: Encoding, send: Send) -> None:
+        self._role, self.encoding, self._send = role, encoding, send
+        self._piece_bytes = piece_bytes(encoding, len(role.adders))
+        #: The vectors of this process, by their subtrees.
+        self.own: dict[Node, Vector] = {}
+        #: The pieces that wait for their other half, each with whether it may be overwritten.
+        self._waiting: dict[tuple[int, Node], tuple[Array, bool]] = {}
+
+    def take_own(self, node: Node, vector: Vector, starts: list[int]) -> None:
+        """Take pieces of this process; see `Post`."""
+        if node not in self.own:
+            self.own[node], self.total = vector, Assembly(vector)
+        for start in starts:
+            data = vector.values[start : start + self._piece_bytes]
+            if self._role.name == self._role.adder:
+                self._add(node, start, data, is_own=True)
+            else:
+                self._send(self._role.adder, node, start, data, vector)
+
+    def take(self, node: Node, start: int, data: Array, whole: Vector | None) -> None:
+        """Take a piece from another process; `whole` is its vector if that is in shared memory."""
+        if node == SUM:
+            self._put(start, data, whole)
+        else:
+            self._add(node, start, data, is_own=whole is None)
+
+    def _add(self, node: Node, start: int, data: Array, is_own: bool) -> None:
+        role, tree = self._role, self._role.tree
+        # In turn, so that every stretch of the backward pass keeps every link busy.
+        owner = role.owners[start // self._piece_bytes % len(role.owners)]
+        while node != tree.root:
+            if owner != role.name and node in role.subtrees:
+                self._send(owner, node, start, data, None)
+                return
+            left, right = tree.halves[parent := tree.parent[node]]
+            if (waiting := self._waiting.pop((start, right if node == left else left), None)) is None:
+                self._waiting[start, node] = data, is_own
+                return
+            other, is_other_own = waiting
+            if parent == tree.root:
+                out = self.total.vector.values[start : start + data.size]
+            else:
+                out = data if is_own else other if is_other_own else np.empty_like(data)
+            first, second = (data, other) if node == left else (other, data)
+            self.encoding.add(first, second, out, start, parent)
+            node, data, is_own = parent, out, True
+        for adder in role.adders:
+            if adder != role.name:
+                self._send(adder, SUM, start, data, None)
+        self._put(start, data, None)
+
+    def _put(self, start: int, data: Array, whole: Vector | None) -> None:
+        self.total.put(start, data, whole)
+        if self.total.is_complete and self._role.name == self._role.adder:
+            for other in self._role.others:
+                self._send(other, SUM, 0, self.total.vector.values, self.total.vector)

@@ -1,0 +1,239 @@
+"""The connections of one process to the others. The server passes on the messages for which there is none.
+
+A process calls another one with a token that it has got through the server. So only the processes of the job can
+connect, and the token encrypts the connection; see `data_port`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import hashlib
+import ipaddress
+import logging
+import math
+import socket
+import time
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from paramserver.system.linux.namespaces import boot_id, namespace
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ProtocolError
+from paramserver.wire.logs import warn_once
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport import tcp
+from paramserver.wire.transport.address import join_address, split_address
+from paramserver.wire.transport.connection import Connection
+from paramserver.wire.transport.data_port import DataPort
+from paramserver.wire.transport.interfaces import any_host, host_towards, own_hosts
+from paramserver.worker.adding.channel import PeerChannel, split
+from paramserver.worker.adding.participant import Participant
+from paramserver.worker.adding.vectors import Vector
+
+log = logging.getLogger(__name__)
+
+#: The longest wait for an answer of another process, and the time until a call that has failed is repeated.
+ANSWER_S, RETRY_S = 10.0, 60.0
+
+_LOOPBACK, _MOST_HOSTS = "127.0.0.1", 4
+
+
+def machine_id() -> str:
+    """Return a text that is equal for the processes that could share memory."""
+    user = ""
+    with suppress(KeyError, OSError):
+        user = getpass.getuser()
+    facts = socket.gethostname(), boot_id() or own_hosts(), namespace("net"), namespace("pid"), user
+    return hashlib.sha256(repr(facts).encode()).hexdigest()[:16]
+
+
+@dataclass(slots=True)
+class _Peer:
+    #: Both ends call, so there may be two. Messages leave on the first that was greeted.
+    channels: list[PeerChannel] = field(default_factory=list)
+    #: Set during a call. Messages without a channel wait for its end.
+    invitation: asyncio.Future[pb.Invitation] | None = None
+    waiting: list[tuple[pb.Peer, Array | None, Vector | None]] = field(default_factory=list)
+    call_at: float = -math.inf
+    broke_at: float = -math.inf
+    is_unreachable: bool = False
+
+
+class Network:
+    """Carries the messages of a participant. Belongs to the event loop.
+
+    Args:
+        to_server: sends a message and its payload on the current stream, without waiting.
+    """
+
+    def __init__(self, participant: Participant, to_server: Callable[[pb.TrainRequest, Array | None], None]) -> None:
+        self._participant, self._to_server, self.machine = participant, to_server, machine_id()
+        #: The address of the current stream.
+        self.server = ""
+        #: See `Progress.sent`.
+        self.sent = self.received = 0
+        self._peers = defaultdict[str, _Peer](_Peer)
+        #: By the address on which they listen. A run on one machine opens no port to the network.
+        self._ports: dict[str, DataPort] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def call(self, name: str) -> None:
+        """Connect to a process in the background, unless that was done or has failed recently."""
+        peer = self._peers[name]
+        if peer.invitation is None and time.monotonic() >= peer.call_at:
+            peer.invitation = asyncio.get_running_loop().create_future()
+            self._relay(name, pb.Peer(call=self.machine))
+            self._start(self._call(name, peer, peer.invitation))
+
+    def send(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None:
+        """See `Outputs.to_peer`."""
+        peer = self._peers[name]
+        self.call(name)
+        for channel in peer.channels:
+            if channel.greeted.is_set():
+                self.sent += channel.send(message, data, whole)
+                return
+        if peer.invitation is not None and not peer.is_unreachable:
+            peer.waiting.append((message, data, whole))
+        else:
+            self._relay(name, message, data)
+
+    def _relay(self, name: str, message: pb.Peer, data: Array | None = None) -> None:
+        self.sent += 0 if data is None else data.size
+        for part, payload in split(message, data):
+            part.process = name
+            self._to_server(pb.TrainRequest(peer=part), payload)
+
+    def take(self, name: str, message: pb.Peer, payload: memoryview, whole: Vector | None = None) -> None:
+        """Act on a message of another process.
+
+        Raises:
+            ProtocolError: if a piece does not fit its vector.
+        """
+        match message.WhichOneof("kind"):
+            case "piece":
+                piece, self.received = message.piece, self.received + payload.nbytes
+                data = np.frombuffer(payload, np.uint8) if whole is None else whole.values[piece.start : piece.stop]
+                if not piece.start + data.size == piece.stop <= piece.vector_bytes:
+                    raise ProtocolError(f"{name} sent {data.size} bytes for bytes {piece.start} to {piece.stop}")
+                self._participant.take_piece(piece, data if data.flags.writeable else data.copy(), whole)
+            case "fetch" | "gone":
+                self._participant.take_request(name, message)
+            case "call":
+                self._start(self._invite(name, is_local=message.call == self.machine))
+            case "invitation" if (invitation := self._peers[name].invitation) and not invitation.done():
+                invitation.set_result(message.invitation)
+
+    async def _invite(self, name: str, is_local: bool) -> None:
+        hosts = [_LOOPBACK] if is_local else await self._own_hosts()
+        host = _LOOPBACK if is_local else any_host()
+        port = self._ports[host] = self._ports.get(host) or DataPort(host, 0)
+        token = port.issue(self.server)
+        try:
+            self._relay(name, pb.Peer(invitation=pb.Invitation(hosts=hosts, port=port.port, token=token)))
+            if (connection := await port.admit(token, RETRY_S)) is not None:
+                await self._open(name, connection, is_local)
+        finally:
+            port.revoke(token)
+
+    async def _own_hosts(self) -> list[str]:
+        """Return `Invitation.hosts`: the address towards the server, unless that is this machine or a tunnel."""
+        with suppress(OSError, ValueError):
+            host, port = split_address(self.server)
+            [(*_, address), *_] = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            if not ipaddress.ip_address(own := host_towards(str(address[0]), port)).is_loopback:
+                return ["", own] if own == address[0] else [own]
+        return ["", *own_hosts()]
+
+    async def _call(self, name: str, peer: _Peer, invited: asyncio.Future[pb.Invitation]) -> None:
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                invitation = await invited
+        except TimeoutError:
+            # The process or the server is away, which says nothing about the network.
+            peer.call_at = time.monotonic() + ANSWER_S
+        else:
+            was_unreachable, peer.is_unreachable = peer.is_unreachable, not await self._connect(name, invitation)
+            peer.call_at = time.monotonic() + RETRY_S if peer.is_unreachable else math.inf
+            if was_unreachable != peer.is_unreachable:
+                self.report()
+        peer.invitation = None
+        self._flush(name)
+
+    async def _connect(self, name: str, invitation: pb.Invitation) -> bool:
+        for host in invitation.hosts[:_MOST_HOSTS]:
+            try:
+                address = join_address(host, invitation.port) if host else self.server
+                connection = await tcp.connect(address, invitation.port, invitation.token)
+            except (OSError, ValueError):
+                continue
+            # A token must encrypt only one connection.
+            return await self._open(name, connection, is_local=host == _LOOPBACK)
+        return False
+
+    async def _open(self, name: str, connection: Connection, is_local: bool) -> bool:
+        channel = PeerChannel(connection, is_local, partial(self.take, name), partial(self._lose, name))
+        self._peers[name].channels.append(channel)
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                await channel.greeted.wait()
+        except TimeoutError:
+            self._lose(name, channel)
+            return False
+        if is_local and not channel.pid:
+            warn_once(log, "the processes of a machine cannot share memory here, so they use a slower connection")
+        self._flush(name)
+        return True
+
+    def _flush(self, name: str) -> None:
+        waiting, self._peers[name].waiting = self._peers[name].waiting, []
+        for each in waiting:
+            self.send(name, *each)
+
+    def _lose(self, name: str, channel: PeerChannel) -> None:
+        peer, now = self._peers[name], time.monotonic()
+        if channel not in peer.channels:
+            return
+        for each in [*peer.channels] if channel.greeted.is_set() else [channel]:
+            each.close()
+            peer.channels.remove(each)
+        if channel.greeted.is_set():
+            # If connections keep breaking, the way through the server is better.
+            peer.call_at, peer.broke_at = peer.broke_at + RETRY_S, now
+            self.report(broken=name)
+
+    def report(self, broken: str = "") -> None:
+        """Tell the server of the connections."""
+        unreachable = [name for name, peer in self._peers.items() if peer.is_unreachable]
+        self._to_server(pb.TrainRequest(connections=pb.Connections(unreachable=unreachable, broken=broken)), None)
+
+    def rate(self) -> float:
+        """See `Progress.bytes_per_s`."""
+        return max((each.rate() for peer in self._peers.values() for each in peer.channels), default=0.0)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._end)
+
+    def _end(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            # An error goes to the handler of the event loop.
+            task.result()
+
+    def close(self) -> None:
+        """Close all ports and connections."""
+        for task in self._tasks:
+            task.cancel()
+        for port in self._ports.values():
+            port.close()
+        for channel in (each for peer in self._peers.values() for each in peer.channels):
+            channel.close()
+        self._peers.clear()
