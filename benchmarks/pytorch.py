@@ -49,6 +49,8 @@ class SetUp(NamedTuple):
     #: How many times slower the last machine computes, and sends.
     last_slowness: float = 1
     last_link_slowness: float = 1
+    #: For DDP. Its default of 25 MB gives eight to a model of 50 million parameters. Round trips call for fewer.
+    buckets: int = 8
     join: dict[str, Any] = {}  # noqa: RUF012
 
 
@@ -59,7 +61,7 @@ SET_UPS = {
     "4x2": SetUp("4 × 2", 4, 2),
     "2x4": SetUp("2 × 4", 2, 4),
     "slow-link": SetUp("4 × 1, one link at a quarter of the speed", last_link_slowness=4),
-    "far": SetUp("4 × 1, round trips of 20 ms", round_trip_s=0.02),
+    "far": SetUp("4 × 1, round trips of 20 ms", round_trip_s=0.02, buckets=4),
     "bfloat16": SetUp('4 × 1, `wire="bfloat16"` against float32', join={"wire": "bfloat16"}),
     "slow-machine": SetUp("4 × 1, 8 parts, one machine three times slower", last_slowness=3, join={"shards": 8}),
     "gigabit": SetUp("4 × 1, 10 M parameters, 1 Gbit/s, 0.6 s", size=10_000_000, compute_s=0.6, mbit=1000),
@@ -80,7 +82,7 @@ class Step(NamedTuple):
 
     turn: float
     number: float
-    rows: float
+    parts: float
     pid: float
     ended_at: float
 
@@ -183,7 +185,7 @@ def pauses() -> Iterator[list[str]]:
         os.kill(int(last.pid), signal.SIGKILL)
 
         def has_returned() -> bool:
-            return steps_of(folder, 1)[-1].pid != last.pid and steps_of(folder, 0)[-1].rows == last.rows
+            return steps_of(folder, 1)[-1].pid != last.pid and steps_of(folder, 0)[-1].parts == 1
 
         yield row("from a kill until the new process takes part", *phase(has_returned))
 

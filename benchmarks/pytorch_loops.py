@@ -24,9 +24,6 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 #: The examples of each process in a step, and the layers of the model that sleeps.
 ROWS, LAYERS = 32, 16
 
-#: DDP's default of 25 MB gives this many buckets to a model of 50 million parameters.
-BUCKETS = 8
-
 
 class Sleep(torch.autograd.Function):  # type: ignore[misc, unused-ignore]
     """Sleeps as a process does while its GPU works: a third of the time forwards, and two thirds backwards."""
@@ -83,31 +80,31 @@ def project(settings: Any, rows: int, slowness: float) -> tuple[Any, Any, Any]:
 
 
 def with_ddp(settings: Any, model: Any, optimizer: Any, data: Any) -> Iterator[tuple[int, int]]:
-    """Train, and yield the number of each step with this process's examples."""
+    """Train, and yield the number of each step with the parts that this process has computed."""
     # Within a machine, small buckets only cost time.
-    bucket_mb = min(25, sum(p.nbytes for p in model.parameters()) / BUCKETS / 2**20) if settings.machines > 1 else None
+    bucket_mb = (
+        min(25, sum(p.nbytes for p in model.parameters()) / settings.buckets / 2**20) if settings.machines > 1 else None
+    )
     wrapped = DistributedDataParallel(model, bucket_cap_mb=bucket_mb)
     for number, (x, y) in enumerate(DataLoader(data, ROWS, sampler=DistributedSampler(data))):
         cross_entropy(wrapped(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
-        yield number, len(y)
+        yield number, 1
 
 
 def with_join(settings: Any, model: Any, optimizer: Any, data: Any) -> Iterator[tuple[int, int]]:
-    """Train, and yield the number of each step with this process's examples."""
+    """Train, and yield the number of each step with the parts that this process has computed."""
     from paramserver.torch import join
 
     world = settings.machines * settings.processes
     run = join(model, optimizer, **({"shards": world} | settings.join))
     for step in run.steps(DataLoader(data, world * ROWS, shuffle=True)):
-        rows = 0
         for x, y in step:
             step.backward(cross_entropy(model(x), y))
-            rows += len(y)
         optimizer.step()
         optimizer.zero_grad()
-        yield step.number, rows
+        yield step.number, len(run._loop.inner.own)
 
 
 def main() -> None:
@@ -121,8 +118,8 @@ def main() -> None:
         for turn, way in enumerate(ways):
             slowness = settings.last_slowness if machine == settings.machines - 1 else 1
             objects = project(settings, world * ROWS * settings.steps, slowness)
-            for number, rows in (with_ddp if way == "ddp" else with_join)(settings, *objects):
-                print(turn, number, rows, os.getpid(), time.time(), file=file)
+            for number, parts in (with_ddp if way == "ddp" else with_join)(settings, *objects):
+                print(turn, number, parts, os.getpid(), time.time(), file=file)
             if "ddp" in ways:
                 distributed.barrier()
     # An ordinary end aborts now and then, because a thread of PyTorch still runs.

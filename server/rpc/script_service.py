@@ -11,6 +11,7 @@ from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.script_controller import ScriptController
 from paramserver.server.rpc.caller import AbortOnError, Context
 from paramserver.server.rpc.permissions import check_may_run, identity_of
+from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotReady, Unreachable
@@ -93,6 +94,8 @@ class ScriptService(rpc.ScriptServiceServicer):
                 raise
             for chunk in chunks:
                 yield pb.LoadStateResponse(payload=chunk)
+            del chunks
+            release_free_memory()
 
 
 async def _next(messages: AsyncIterator[pb.SaveStateRequest]) -> pb.SaveStateRequest:

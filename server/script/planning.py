@@ -13,8 +13,9 @@ from paramserver.server.engine.leases import TURNS
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.sum_tree import SumTree, sum_tree
 
-#: A link is slow below the first share of the usual rate, and stays so until it is above the second.
-SLOW, RECOVERED = 0.45, 0.7
+#: A link is slow below the first share of the usual rate, and stays so until it is above the second. The rate
+#: of a connection exaggerates the difference, because a full link is divided among all its connections.
+SLOW, RECOVERED = 0.25, 0.4
 
 
 @dataclass(slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
@@ -26,8 +27,8 @@ _MESSAGE_BYTES = 2 << 20
 #: Fewer bytes say more about the round trip than about the rate.
 _MEASURABLE_BYTES = 1 << 18
 
-#: The other process's memory stays mapped for this many rounds after its last use.
-_MAPPED_ROUNDS = 8
+#: The other process's memory stays mapped if one of this many last rounds has used it.
+_MAPPED_ROUNDS = 3
 
 
 def split(message: pb.Peer, data: Array | None) -> Iterator[tuple[pb.Peer, Array | None]]:
@@ -67,6 +68,7 @@ class PeerChannel:
         self.pid = 0
         #: Its vectors by their descriptors, each with the last round that has used it.
         self._mapped: dict[int, tuple[SharedVector, int]] = {}
+        self._rounds = deque[int](maxlen=_MAPPED_ROUNDS)
         self._measured = 0, 0.0
         self._probe, hello = make_probe() if is_local else None, pb.Hello()
         if self._probe is not None:
@@ -109,11 +111,12 @@ class PeerChannel:
 
     def _map(self, piece: pb.Piece) -> Vector:
         """Return the vector of a piece. It is not intact if its owner has given up the attempt."""
-        memory, used_in = self._mapped.get(descriptor := piece.memory.descriptor, (None, -1))
+        memory, _ = self._mapped.get(descriptor := piece.memory.descriptor, (None, -1))
         if memory is None or int(memory.sequence[0]) != piece.stamp:
             # Nothing is written, but PyTorch has no read-only tensors.
             memory = SharedVector.open(self.pid, descriptor, piece.vector_bytes, np.dtype(np.uint8), writes=True)
-        if used_in != piece.round:
-            self._mapped = {key: each for key, each in self._mapped.items() if each[1] > piece.round - _MAPPED_ROUNDS}
+        if piece.round not in self._rounds:
+            self._rounds.append(piece.round)
+            self._mapped = {key: each for key, each in self._mapped.items() if each[1] in self._rounds}
         self._mapped[descriptor] = memory, piece.round
         return Vector(memory.values, memory, piece.stamp)

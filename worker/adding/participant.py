@@ -130,7 +130,9 @@ class Participant:
                 self.pool.free.append(self._kept[oldest])
             self._forget(oldest)
         if message.HasField("plan"):
-            self.role = Role(message.plan, self._name)
+            before, self.role = self.role, Role(message.plan, self._name)
+            if before is not None and len(self.role.shards) < len(before.shards):
+                self.pool.free = []
             for attempt in [each for each in self._kept if each[0] == message.number]:
                 self._forget(attempt)
         if message.follows and self.role is not None:

@@ -64,9 +64,9 @@ class Pool:
 
     def take(self, nbytes: int) -> Vector:
         """Return a vector with any content."""
-        shares = self.shares and shared_memory.AVAILABLE
-        while self.free:
-            values, memory, _ = self.free.pop()
+        shares, free = self.shares and shared_memory.AVAILABLE, self.free
+        while free:
+            values, memory, _ = free.pop()
             if values.size == nbytes and (memory is not None or not shares):
                 break
         else:

@@ -27,7 +27,8 @@ def backward_is_uneven(loss: torch.Tensor, rows: int, **options: Any) -> bool:
             # The gradient of a target's log-probability is minus its share of the result.
             shares = torch.atleast_2d(of_scores[0]).sum(dim=1) / -of_result[0]
             is_regular = shares.numel() > 0 and shares.numel() % rows == 0
-            is_uneven |= not is_regular or bool((shares.min() < shares.max()) | (shares.max() == 0))
+            least, most = (each.item() for each in shares.aminmax()) if is_regular else (0, 0)
+            is_uneven |= least < most or most == 0
 
     for node in _near(loss):
         if node.name().startswith("NllLoss"):

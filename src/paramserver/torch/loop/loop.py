@@ -13,7 +13,7 @@ from paramserver.system.signals import Interruption
 from paramserver.torch.loop.data.batch import Batch
 from paramserver.torch.loop.data.loader import generators_of, source_of
 from paramserver.torch.loop.data.source import Source
-from paramserver.torch.loop.guards.bytecode import is_exiting, is_left_on_purpose, line_of, script_frame
+from paramserver.torch.loop.guards.bytecode import instruction, is_exiting, is_left_on_purpose, line_of, script_frame
 from paramserver.torch.loop.guards.files import check_files, watch_files
 from paramserver.torch.loop.guards.optimizers import guard_optimizers
 from paramserver.torch.loop.guards.variables import Watch, warn_of_aliases, warn_of_persistent_workers
@@ -104,6 +104,7 @@ class Loop:
         state, self.has_begun, self.state.epochs = self.state, True, count
         if torch.initial_seed() != state.last_seed and not self._resume.is_pending:
             state.position.seed = torch.initial_seed()
+        head = instruction()
         try:
             yield from self._resume.check_finished_run(self.inner)
             self._resume.enter_epoch()
@@ -120,7 +121,7 @@ class Loop:
                 yield from self._epoch(has_code)
             self._finish()
         except GeneratorExit:
-            if is_left_on_purpose():
+            if is_left_on_purpose(head):
                 self.leave()
             elif not self.is_alone and is_exiting(frame := script_frame()):
                 log.warning(EXITS, line_of(frame))

@@ -115,7 +115,12 @@ class Run:
             return
         with closing((loop := self._next_loop()).epochs(1, has_code=False)) as epochs:
             for _ in epochs:
-                yield from loop.steps(data, is_counted)
+                try:
+                    yield from loop.steps(data, is_counted)
+                except (Exception, KeyboardInterrupt, SystemExit):
+                    # Otherwise an error of the data would look like the end of an `islice`.
+                    loop.close()
+                    raise
 
     def add(self, variables: Variables, /, **values: Any) -> None:
         """Add values to `Variables` in every process, as in `run.add(totals, correct=hits, rows=len(y))`.

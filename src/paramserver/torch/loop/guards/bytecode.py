@@ -58,16 +58,23 @@ def is_exiting(frame: FrameType) -> bool:
     return bool(re.search(r"\b(exit\(|quit\(|SystemExit)", linecache.getline(frame.f_code.co_filename, frame.f_lineno)))
 
 
-def is_left_on_purpose() -> bool:
-    """Return whether the generator that calls this is being closed by `break` or `return`, and not by an exception.
-
-    Python tells a generator neither. But these statements drop the iterator with an instruction that cannot raise, and
-    so does a loop over `islice` at its end.
-    """
+def instruction() -> tuple[CodeType, int]:
+    """Return the instruction that the script is running, outside its generators."""
     frame = script_frame()
     while frame.f_back is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
         frame = frame.f_back
-    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER", "FOR_ITER")
+    return frame.f_code, frame.f_lasti
+
+
+def is_left_on_purpose(head: tuple[CodeType, int]) -> bool:
+    """Return whether the generator that calls this is being closed by `break` or `return`, and not by an exception.
+
+    Python tells a generator neither. But these statements drop the iterator with an instruction that cannot raise. A
+    loop over `islice` drops it at its `head`. At the head of another loop, that loop's iterator has raised.
+    """
+    code, offset = now = instruction()
+    name = dis.opname[code.co_code[offset]]
+    return name in ("POP_TOP", "POP_ITER") or (name == "FOR_ITER" and now == head)
 
 
 @cache

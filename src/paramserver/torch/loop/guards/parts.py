@@ -103,6 +103,8 @@ class PartGuard:
             )
         self._check_objects(watch, objects, "Change it before or after the inner loop")
         part.after_backward()
+        # The reference cycle would keep the gradients until garbage collection.
+        part.after_backward = None
         if len(gradients) > 1 and gradients[-1] != gradients[-2]:
             warn_once(
                 log,

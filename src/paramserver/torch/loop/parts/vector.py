@@ -114,6 +114,7 @@ class GradientVector:
                 self._copies.start(number, parameter.grad.detach())
                 self._write_copies(weight, waits=False)
 
+    @np.errstate(all="ignore")
     def _write_copies(self, weight: float, waits: bool) -> None:
         for number, gradient in self._copies.arrived(waits):
             self._write(number, gradient, weight)
@@ -124,6 +125,9 @@ class GradientVector:
         data, dtype = self._out.values[self.encoding.places[number]], self.encoding.dtypes[number]
         if values is None or not factor:
             data[:] = 0
+        elif values.dtype == dtype == torch.float32:
+            # This takes half of PyTorch's time for a small tensor.
+            np.multiply(array := values.numpy(force=True), factor, out=np.ndarray(array.shape, np.float32, data))
         elif data.size:
             # The product is rounded only once, and cannot overflow a narrow type.
             values = values if values.dtype == dtype else values.to(_wide(values.dtype))
@@ -133,6 +137,7 @@ class GradientVector:
             self._out.written(start for start in pieces if not self._lacking[start])
 
     @torch.no_grad()  # type: ignore[untyped-decorator, unused-ignore]
+    @np.errstate(all="ignore")
     def pack(self, weight: float, rows: int) -> dict[str, Any]:
         """Write the rest of what a part has produced. Return what the other processes need besides.
 
