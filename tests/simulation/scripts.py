@@ -1,7 +1,8 @@
-"""A script under faults, in virtual time: the real `ScriptController` with models of workers and processes.
+"""A script under faults, in virtual time: the real `ScriptController` and adders, with models of workers and loops.
 
 The models follow `worker.supervision` and `torch.loop.replica`. A state is a chain of hashes over the sums of the
 rounds, and each gradient depends on it, so one missed or repeated sum shows. Some rounds have only attachments.
+Pieces arrive in any order, and their bytes are read only then, so memory that is used again too early shows too.
 `ScriptWorld(seed).run()` repeats a run.
 """
 
@@ -14,7 +15,7 @@ from collections import deque
 from collections.abc import Generator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
@@ -29,8 +30,12 @@ from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.tensors.sum_tree import Node, sum_tree
 from paramserver.wire.transport.features import FEATURES
 from paramserver.wire.transport.framing import decode_server_message, whole
+from paramserver.worker.adding.participant import Assigned, Closed, Participant
+from paramserver.worker.adding.vectors import OwnSum, Vector
 
 T = TypeVar("T")
 
@@ -39,25 +44,44 @@ Code = Generator[None, None, T]
 
 TICK_S = 0.5
 #: Faults happen until then, and the job must end within `RECOVERY_S` of that. It is far less than the limit for hangs.
-FAULTS_S, RECOVERY_S = 60.0, 240.0
+FAULTS_S, RECOVERY_S = 60.0, 400.0
 #: Both ends give up a connection that has been silent for this long.
 KEEPALIVE_S = 30.0
 
 JOB_ID, JOB = "job", job_of("train.py")
-FAULTS = ("kill", "kill", "stall", "freeze", "cut", "lose", "join", "reset", "restart worker", "restart", "wipe")
-PLACES = ("start", "load", "step", "validation", "save", "after", "block", "exit")
+FAULTS: tuple[str, ...] = ("kill", "kill", "stall", "freeze", "cut", "lose", "join", "reset", "break")
+FAULTS += ("restart worker", "restart", "wipe")
+PLACES = ("start", "load", "step", "piece", "piece", "sum", "validation", "save", "after", "block", "exit")
 
 
 class FellBehind(Exception):
     """The process has to start again."""
 
 
-def gradient(state: int, shard: int) -> int:
-    return zlib.crc32(f"{state} {shard}".encode()) % 1000
+class Floats:
+    """Three pieces between machines. The order of additions changes the bits."""
+
+    values = np.random.default_rng(0).standard_normal(17_000, np.float32)
+    nbytes, unit = values.nbytes, 4
+
+    def add(self, left: Array, right: Array, out: Array, _start: int, _node: Node) -> None:
+        np.add(left.view(np.float32), right.view(np.float32), out=out.view(np.float32))
 
 
-def updated(state: int, total: float) -> int:
-    return zlib.crc32(f"{state} {total:.3f}".encode())
+def attachment(state: int, shard: int) -> bytes:
+    return b"%d" % (zlib.crc32(f"{state} {shard}".encode()) % 1000)
+
+
+def gradient(state: int, shard: int) -> Array:
+    return Floats.values * np.float32(int(attachment(state, shard)))
+
+
+def has_vectors(state: int) -> bool:
+    return state % 4 != 3
+
+
+def updated(state: int, attachments: Sequence[bytes], total: Array | None) -> int:
+    return zlib.crc32(b"" if total is None else total.data, zlib.crc32(b" ".join(attachments), state))
 
 
 @cache
@@ -65,8 +89,13 @@ def undisturbed(loop: int, shards: int, round: int) -> int:
     """Return the state of a loop after some rounds."""
     if not round:
         return loop
-    state = undisturbed(loop, shards, round - 1)
-    return updated(state, sum(gradient(state, shard) for shard in range(shards)))
+    state, tree = undisturbed(loop, shards, round - 1), sum_tree(shards)
+
+    def total(node: Node) -> Array:
+        return gradient(state, node[0]) if node[1] == 1 else np.add(*map(total, tree.halves[node]))
+
+    attachments = [attachment(state, shard) for shard in range(shards)]
+    return updated(state, attachments, total(tree.root) if has_vectors(state) else None)
 
 
 class States:
@@ -91,13 +120,13 @@ class CheckedController(ScriptController):
         super()._admit(session, admit)
 
 
-class Assigned(NamedTuple):
-    """A shard to compute, with the sum of the round before."""
+class Unsent(NamedTuple):
+    """A message to another process that has not left yet."""
 
-    stream: Session
-    work: pb.Work
-    shard: pb.Assignment
-    total: float
+    receiver: str
+    message: pb.Peer
+    data: Array | None
+    whole: Vector | None
 
 
 class Process:
@@ -111,9 +140,11 @@ class Process:
         self.round: int | None = None
         self.is_main = self.is_after_loop = self.is_in_loop = False
         self.stream: Session | None = None
-        self.events: deque[pb.Admission | Assigned] = deque()
+        self.events: deque[pb.Admission | Assigned | Closed] = deque()
         self.assigned: Assigned | None = None
-        self.total = self.stalled_until = 0.0
+        self.participant, self.unsent = Participant(self.name, self), list[Unsent]()
+        self.is_admitted, self.stalled_until = False, 0.0
+        self.upload: Code[None] | None = None
         self.code = self.script()
 
     def tick(self) -> None:
@@ -121,6 +152,11 @@ class Process:
             return
         if self.machine.is_connected and self.is_in_loop:
             self.receive()
+        self.deliver()
+        if self.upload is not None:
+            next(self.upload, None)
+        if self.exit_status is not None:
+            return
         try:
             next(self.code)
         except StopIteration:
@@ -133,42 +169,85 @@ class Process:
         if self.exit_status is None:
             self.exit_status, self.is_after_loop = status, False
             self.world.note(f"{self.name} ends with {status}")
+            self.participant.close()
             self.hang_up()
 
     def hang_up(self) -> None:
         if self.stream is not None:
             self.machine.closed.append(self.stream)
             self.machine.flush()
-        self.stream = None
+        self.stream, self.is_admitted = None, False
 
     def receive(self) -> None:
         """Do what the thread of the session does."""
         if self.stream is None:
-            if self.assigned is not None:
-                # The session notices a broken stream only when the loop has answered.
-                return
-            loop = pb.Loop(job_id=JOB_ID, number=self.number, round=self.round, shards=self.shards, size=1)
-            loop.dtype, loop.codec, loop.save_every_s = "float32", JOB.wire.push, self.world.save_every_s
+            loop = pb.Loop(job_id=JOB_ID, number=self.number, round=self.participant.round, shards=self.shards)
+            loop.codec, loop.save_every_s = JOB.wire.push, self.world.save_every_s
+            loop.machine, loop.spare_bytes = self.machine.name, self.world.spare_sums * Floats.nbytes
             self.stream = self.world.connect(pb.Join(worker=self.name, features=FEATURES, loop=loop))
         stream = self.stream
         self.send(pb.TrainRequest(heartbeat=pb.Heartbeat()))
         while stream.has_answers:
             for data in stream._outbox.popleft():
-                message, payload = decode_server_message(whole(data))
+                message, _ = decode_server_message(whole(data))
                 assert not message.HasField("ended") or self.world.has_ended, message.ended.reason
                 if message.HasField("job"):
                     self.events.append(message.job.admission)
-                    self.send(pb.TrainRequest(pull=pb.PullWork(job_id=JOB_ID)))
-                elif message.HasField("work"):
-                    self.total = float(np.frombuffer(payload, np.float32)[0]) if payload else self.total
-                    self.events += (Assigned(stream, message.work, a, self.total) for a in message.work.assignments)
+                    self.is_admitted = True
+                    self.participant.admitted(message.job.admission.round)
+                elif message.HasField("round"):
+                    self.participant.take_round(message.round)
         if stream.closed:
             self.hang_up()
 
-    def send(self, message: pb.TrainRequest, payload: bytes = b"") -> None:
-        run = self.world.server
-        if self.stream is not None and run is not None and self.world.sessions.get(self.name) is self.stream:
-            run.take(self.stream, message, memoryview(payload))
+    def send(self, message: pb.TrainRequest) -> None:
+        if self.stream is not None and self.is_admitted:
+            self.machine.unsent.append((self.stream, message))
+            self.machine.flush()
+
+    def to_loop(self, event: Assigned | Closed) -> None:
+        if isinstance(event, Closed) and event.message.result.vector_bytes and not event.message.result.source:
+            assert event.total is not None, f"a round has closed before {self.name} had its sum"
+        self.events.append(event)
+
+    def to_server(self, progress: pb.Progress) -> None:
+        progress.bytes_per_s = self.machine.bytes_per_s
+        self.send(pb.TrainRequest(progress=progress))
+
+    def to_peer(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None:
+        self.unsent.append(Unsent(name, message, data, whole))
+
+    def deliver(self) -> None:
+        """Let some of the messages to other processes arrive."""
+        world, unsent = self.world, [*self.unsent]
+        world.random.shuffle(unsent)
+        for each in unsent:
+            world.reach("piece", self)
+            receiver = world.process(each.receiver)
+            if self.exit_status is not None or not any(other is each for other in self.unsent):
+                continue
+            if receiver is not None and not (self.reaches(receiver) and world.random.random() < 0.9):
+                continue
+            self.unsent = [other for other in self.unsent if other is not each]
+            if receiver is None or not receiver.is_in_loop:
+                continue
+            if each.data is None:
+                world.fetched += 1
+                receiver.participant.take_request(self.name, each.message)
+            elif receiver.machine is self.machine and world.shares_memory and each.whole and each.whole.memory:
+                receiver.participant.take_piece(each.message.piece, each.data, Vector(*each.whole))
+            else:
+                receiver.participant.take_piece(each.message.piece, each.data.copy(), None)
+
+    def reaches(self, other: Process) -> bool:
+        ends, is_remote = (self, other), self.machine is not other.machine
+        pauses = [(each.stalled_until, each.machine.frozen_until, is_remote * each.machine.cut_until) for each in ends]
+        return self.world.now >= max(map(max, pauses))
+
+    def break_connections(self) -> None:
+        lost, self.unsent = self.unsent, []
+        for name in sorted({each.receiver for each in lost}):
+            self.send(pb.TrainRequest(connections=pb.Connections(broken=name, unreachable=[name])))
 
     def script(self) -> Code[None]:
         world = self.world
@@ -239,7 +318,10 @@ class Process:
     def connect(self) -> Code[pb.Admission]:
         self.hang_up()
         self.events.clear()
-        self.is_in_loop, self.assigned = True, None
+        self.is_in_loop, self.assigned, self.unsent = True, None, []
+        self.participant.close()
+        self.participant = Participant(self.name, self)
+        self.participant.round = self.round
         while not isinstance(event := (yield from self.next_event()), pb.Admission):
             pass
         if event.is_finished:
@@ -247,54 +329,60 @@ class Process:
             self.hang_up()
         return event
 
-    def next_event(self) -> Code[pb.Admission | Assigned]:
+    def next_event(self) -> Code[pb.Admission | Assigned | Closed]:
         while not self.events:
             yield
         event = self.events.popleft()
         if isinstance(event, pb.Admission) and event.is_behind:
             raise FellBehind("says the admission")
-        self.is_main = event.work.round.is_main if isinstance(event, Assigned) else event.is_main
+        self.is_main = event.message.is_main if isinstance(event, Closed) else event.is_main
         return event
 
     def step(self) -> Code[None]:
         """Compute the shards of one round, take its sum, and offer the state if the server asks for it."""
+        assert self.round is not None
+        is_computed = False
         while True:
-            while self.assigned is None:
-                if isinstance(event := (yield from self.next_event()), Assigned):
-                    self.assigned = event
-                elif event.is_finished or (event.round != self.round and event.loads):
-                    raise FellBehind("the run continues elsewhere")
-            stream, work, shard, total = self.assigned
-            if work.round.number != self.round:
+            if not self.events and (self.assigned is None or self.assigned.round != self.round):
+                self.participant.ask(self.round)
+            elif not self.events and self.assigned is not None and not is_computed:
+                is_computed = True
+                yield from self.compute(self.assigned)
+            if isinstance(event := (yield from self.next_event()), Closed):
                 break
-            yield from self.busy("step", 0.6)
-            yield from self.until_connected()
-            push = pb.Push(shard=shard.shard, term=shard.term, step=shard.step, version=work.version, samples=1)
-            push.pull, self.assigned = shard == work.assignments[-1], None
-            value, has_vector = gradient(self.state, shard.shard), self.state % 3 > 0
-            attachment = pb.Attachment(shard=shard.shard, term=shard.term, step=shard.step, data=b"%d" % value)
-            if not has_vector:
-                attachment.push.CopyFrom(push)
-                attachment.size = self.state % 2
-            if stream is self.stream:
-                self.send(pb.TrainRequest(attachment=attachment))
-            if stream is self.stream and has_vector:
-                self.send(pb.TrainRequest(push=push), np.float32(value).tobytes())
-        if work.round.number - 1 != self.round or not work.round.attachments:
-            raise FellBehind("it has missed a sum")
-        attached = sum(map(int, work.round.attachments))
-        assert work.round.has_sum == (self.state % 3 > 0), "a round has a sum only if all shards have a vector"
-        assert total == attached or not work.round.has_sum, "the attachments do not belong to the vectors"
-        self.state, self.round = updated(self.state, attached), work.round.number
+            if isinstance(event, Assigned):
+                self.assigned, is_computed = event, False
+            elif event.is_finished:
+                raise FellBehind("the loop has ended")
+        yield from self.busy("sum", 0.3)
+        result, total = event.message.result, event.total
+        if result.vector_bytes and (total is None or not total.is_intact):
+            raise FellBehind("its sum is gone")
+        self.state, self.round = updated(self.state, result.attachments, total and total.values), self.round + 1
         self.check_state()
-        if work.round.saves:
-            try:
+        if event.message.saves:
+            with suppress(NotReady):
                 yield from self.offer(is_last=False)
-            except NotReady:
-                return
+
+    def compute(self, assigned: Assigned) -> Code[None]:
+        role, post = assigned.role, partial(self.participant.post, assigned.attempt, Floats())
+        own = OwnSum(role.tree, role.shards, Floats(), len(role.adders), self.participant.pool, post)
+        for shard in role.shards if has_vectors(self.state) else ():
+            own.begin(shard)
+            values = gradient(self.state, shard).view(np.uint8)
+            starts = range(0, Floats.nbytes, own.piece_bytes)
+            for start in self.world.random.sample(starts, len(starts)):
+                yield from self.busy("step", 0.3)
+                own.values[start : start + own.piece_bytes] = values[start : start + own.piece_bytes]
+                own.written([start])
+            own.end()
+        parts = [pb.Part(attachment=attachment(self.state, shard), rows=1) for shard in role.shards]
+        self.participant.finish(assigned.attempt, parts, self.machine.shard_s * len(parts))
 
     def offer(self, is_last: bool) -> Code[pb.SaveStateResponse]:
         """Do what `ScriptService.SaveState` and its caller do."""
+        while self.upload is not None:
+            yield
         offer = pb.SaveStateRequest(round=self.round, is_last=is_last, digest=self.state.to_bytes(4))
         offer.caller.process, offer.caller.loop = self.name, self.number
         began, server = self.world.now, self.world.server
@@ -302,16 +390,26 @@ class Process:
             if not is_last and self.world.now > began + 10:
                 return pb.SaveStateResponse()
             yield
-        if answer.send:
-            yield from self.busy("save", 1)
-            (yield from self.call(server)).save(offer, [], "", 0.0)
+        if answer.send and is_last:
+            yield from self.save(server, offer)
+        elif answer.send:
+            self.upload = self.save_in_background(server, offer)
         if answer.is_behind:
             raise FellBehind("says the answer to its offer")
         assert not answer.differs, f"the state of {self.name} differs from the saved one"
         return answer
 
+    def save(self, server: ScriptController | None, offer: pb.SaveStateRequest) -> Code[None]:
+        yield from self.busy("save", self.world.transfer_s)
+        (yield from self.call(server)).save(offer, [], "", 0.0)
+
+    def save_in_background(self, server: ScriptController | None, offer: pb.SaveStateRequest) -> Code[None]:
+        with suppress(NotReady):
+            yield from self.save(server, offer)
+        self.upload = None
+
     def load(self, admission: pb.Admission) -> Code[None]:
-        yield from self.busy("load", 1)
+        yield from self.busy("load", self.world.transfer_s)
         try:
             saved = (yield from self.call(self.world.server)).loadable(self.name, admission.round)
         except NotReady:
@@ -342,7 +440,9 @@ class Machine:
     """A worker and its processes."""
 
     def __init__(self, world: ScriptWorld) -> None:
-        self.world, self.name, self.size = world, world.new_name("w"), world.random.choice((1, 1, 2))
+        self.world, self.name, self.size = world, world.new_name("w"), world.random.choice((1, 1, 2, 3))
+        self.shard_s, self.bytes_per_s = world.random.choice((0.1, 0.1, 0.4)), world.random.choice((1e6, 1e6, 1e5))
+        self.unsent = deque[tuple[Session, pb.TrainRequest]]()
         self.frozen_until = self.cut_until = 0.0
         self.processes: list[Process] = []
         #: Streams that this end has closed, of which the server has yet to hear.
@@ -361,6 +461,10 @@ class Machine:
         return self.world.server is not None and self.world.now >= max(self.frozen_until, self.cut_until)
 
     def flush(self) -> None:
+        while self.unsent and self.is_connected:
+            stream, message = self.unsent.popleft()
+            if self.world.server is not None and self.world.sessions.get(stream.name) is stream:
+                self.world.server.take(stream, message, memoryview(b""))
         while self.closed and self.is_connected:
             self.world.disconnect(self.closed.pop())
 
@@ -403,8 +507,10 @@ class ScriptWorld:
         self.now, self.names = 0.0, 0
         self.trace: list[str] = []
         #: 0: the server counts the processes.
-        self.shards, self.save_every_s = choice((0, 0, 1, 2, 2, 3, 4)), choice((1.0, 600.0))
-        self.steps = [choice((1, 3, 6)) for _ in range(choice((1, 1, 2, 3)))]
+        self.shards, self.save_every_s = choice((0, 0, 1, 2, 3, 4, 7)), choice((1.0, 600.0))
+        self.steps = [choice((1, 3, 6, 14)) for _ in range(choice((1, 1, 2, 3)))]
+        #: The longest time to save or load a state, how many sums fit in memory, and how many were fetched.
+        self.transfer_s, self.spare_sums, self.fetched = choice((1, 1, 8)), choice((1, 100, 100)), 0
         self.start_s, self.validation_s, self.after_s = choice((1, 8)), choice((1, 4)), choice((1, 6, 20))
         #: Who leaves a loop early: the main process after its second step, or any process by chance.
         self.breaks = choice(("", "", "", "main", "any"))
@@ -417,6 +523,7 @@ class ScriptWorld:
         self.completed: set[int] = set()
         #: Whether the script uses `main_first`, and before which loops a process has finished such a block.
         self.has_blocks, self.blocks = choice((False, True)), set[int]()
+        self.shares_memory = choice((False, True, True))
         self.ordered: set[str] = set()
         self.machines = [Machine(self) for _ in range(choice((1, 2, 2, 3)))]
         self.states, self.attempt, self.term = States(), 1.0, 0
@@ -427,6 +534,10 @@ class ScriptWorld:
     def new_name(self, prefix: str) -> str:
         self.names += 1
         return f"{prefix}{self.names}"
+
+    def process(self, name: str) -> Process | None:
+        running = (each for machine in self.machines for each in machine.processes if each.exit_status is None)
+        return next((each for each in running if each.name == name), None)
 
     def note(self, text: str) -> None:
         self.trace.append(f"{self.now:6.1f} {text}")
@@ -478,6 +589,8 @@ class ScriptWorld:
             machine.cut_until = until
         elif fault == "reset":
             process.hang_up()
+        elif fault == "break":
+            process.break_connections()
         elif fault == "lose":
             machine.frozen_until = math.inf
         elif fault == "restart worker":
@@ -526,6 +639,10 @@ class ScriptWorld:
             failure.add_note(f"{self.shards} shards, steps {self.steps}, breaks {self.breaks!r}")
             failure.add_note("\n".join(self.trace[-40:]))
             raise failure from error
+        finally:
+            for machine in self.machines:
+                for each in machine.processes:
+                    each.participant.close()
 
     def tick(self) -> None:
         self.now += TICK_S

@@ -11,9 +11,27 @@ SEEDS = 200
 
 _LOOPS, _PROCESSES = "server.script.loops:Loops.", "server.script.processes:Processes."
 _CONTROLLER = "server.controller.script_controller:ScriptController."
+_ROUNDS, _ADDER = "server.script.rounds:Rounds.", "worker.adding.adder:Adder."
+_PARTICIPANT = "worker.adding.participant:Participant."
 
 MUTATIONS = (
-    Mutation("admit a process with an old state", _LOOPS + "_admit", "saved_round == loop.round", "True"),
+    Mutation(
+        "admit a process with an old state", _LOOPS + "_admit", "saved_round, loop.saved)", "loop.round, loop.saved)"
+    ),
+    Mutation("close a round before all have the sum", _ROUNDS + "_is_complete", "all(each.has_sum", "any(each.has_sum"),
+    Mutation("count a report of an earlier plan", _ROUNDS + "take", "progress.plan)", "self.plan.number)"),
+    Mutation("ignore a broken connection", _ROUNDS + "take_connections", "if connections.broken", "if False"),
+    Mutation("give a new plan the old number", _ROUNDS + "_open", "self.plan.number + 1", "self.plan.number"),
+    Mutation(
+        "add in the order of arrival",
+        _ADDER + "_add",
+        "(start, right if node == left else left)",
+        "next((k for k in self._waiting if k[0] == start), None)",
+    ),
+    Mutation("send a sum before it is complete", _ADDER + "_put", "self.total.is_complete and", ""),
+    Mutation("add a piece of an earlier plan", _PARTICIPANT + "take_piece", "attempt != self._attempt or", ""),
+    Mutation("drop a piece that comes early", _PARTICIPANT + "post", "self.take_piece(*each)", "pass"),
+    Mutation("use the memory of a kept sum again", _PARTICIPANT + "_take_result", "if each is not total", ""),
     Mutation("admit more processes than shards", _CONTROLLER + "_begin_loop", "].shards)", "].shards // 2 + 1)"),
     Mutation("forget the number of shards", _CONTROLLER + "save", '"shards": loop.shards', '"shards": 1'),
     Mutation("let any process run a block first", "server.script.blocks:Blocks.enter", "process == first and", ""),
@@ -33,6 +51,22 @@ def test_a_script_without_faults_ends() -> None:
 def test_a_script_survives_faults() -> None:
     for seed in range(SEEDS):
         ScriptWorld(seed).run()
+
+
+def test_a_process_that_was_silent_catches_up_without_starting_again() -> None:
+    fetched = 0
+    for seed in range(30):
+        world = ScriptWorld(seed, faults=())
+        world.shards, world.steps, world.breaks, world.spare_sums = 9, [30], "", 100
+        while world.server is None or world.server.loops.rounds.round < 3:
+            world.tick()
+        silent = world.process(world.random.choice(world.server.loops.present))
+        assert silent is not None
+        silent.stalled_until = world.now + 8
+        world.run()
+        assert not silent.exit_status, world.trace
+        fetched += world.fetched
+    assert fetched
 
 
 def test_a_seed_repeats_its_run() -> None:

@@ -38,6 +38,7 @@ def _run(script: str, folder: Path, log: Path, environment: dict[str, str]) -> N
     multiprocessing.set_start_method("fork", force=True)
     if "INSTRUMENTED" in environment:
         importlib.import_module("tests.torch.loop.instruments").install()
+    importlib.import_module("tests.torch.loop.instruments").pretend()
     # As from a notebook, so that the test starts and kills the processes, and no worker does.
     package, join = importlib.import_module("paramserver.torch"), importlib.import_module("paramserver.torch.loop.join")
     vars(package)["join"] = partial(

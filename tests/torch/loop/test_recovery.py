@@ -74,16 +74,24 @@ def test_the_run_continues_after_the_disk_is_lost_and_after_everything_died(scri
     assert 12 < int(second.lines("part")[0]) <= 22
 
 
-def test_a_process_that_missed_a_step_does_not_continue(scripts: Scripts, alone: Script) -> None:
+@pytest.mark.parametrize("has_memory", [True, False])
+def test_a_silent_process_catches_up_unless_its_sums_are_gone(
+    scripts: Scripts, alone: Script, has_memory: bool
+) -> None:
     control = scripts.server()
     first = scripts.script(POINTS, control.address, DISTURB="wait update 1,wait update 25")
     waiting_at(scripts, 1)
-    frozen = scripts.script(POINTS, control.address, DISTURB="freeze update 8")
+    frozen = scripts.script(POINTS, control.address, DISTURB="freeze update 8", **({} if has_memory else {"FULL": "1"}))
     release_step(scripts, control, 1, workers=2)
     waiting_at(scripts, 25)
     os.kill(frozen.process.pid or 0, signal.SIGCONT)
+    until(lambda: "24" in frozen.lines("part") or frozen.process.exitcode, "the process to catch up or to end")
     (scripts.folder / "go-25").touch()
     assert first.result() == alone.result()
+    if has_memory:
+        assert frozen.result() == alone.result()
+        assert (len(frozen.lines("epoch")), "differed" in frozen.output) == (4, False)
+        return
     assert (frozen.wait(), frozen.lines("result")) == (1, [])
     assert "Create the model again and call join" in frozen.output
     assert {line.rpartition(" ")[0] for line in frozen.lines("epoch")} <= {

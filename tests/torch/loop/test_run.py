@@ -428,3 +428,38 @@ def test_a_load_state_dict_that_appends_is_reported(caplog: pytest.LogCaptureFix
     rows.pop()
     state.load([saved])
     assert "must replace all values" in caplog.text
+
+
+def test_nan_and_infinity_reach_only_their_own_elements() -> None:
+    model = nn.Linear(3, 1, bias=False)
+    rows = torch.tensor([[torch.nan, 1, 1], [1, 1, 1], [1, torch.inf, 1], [1, 1, 5]])
+    for step in join(model, shards=2).steps(1):
+        for x in step.split(rows):
+            step.backward(model(x).mean())
+    assert str(model.weight.grad.tolist()) == "[[nan, inf, 2.0]]"
+
+
+def test_parameters_of_several_types_get_the_gradient_of_the_batch() -> None:
+    types = torch.bfloat16, torch.float64, torch.float16, torch.float32
+    model = nn.ParameterList([*(torch.ones(3, dtype=each) for each in types), torch.tensor(1.0), torch.ones(0)])
+    for step in join(model, shards=2).steps(1):
+        for x in step.split(torch.arange(4.0)):
+            step.backward((x * sum(p.sum() for p in model)).mean())
+    assert all(torch.equal(p.grad, torch.full_like(p, 1.5)) for p in model)
+
+
+@pytest.mark.parametrize("place", ["steps", "steps of an epoch", "validation"])
+def test_an_error_of_the_data_does_not_finish_the_run(place: str) -> None:
+    def batches() -> Any:
+        yield torch.ones(2, 1)
+        raise OSError
+
+    def train() -> None:
+        for _ in range(1) if place == "steps" else run.epochs(2):
+            for _ in batches() if place == "validation" else run.steps(batches()):
+                pass
+
+    run = join(nn.Linear(1, 1))
+    with pytest.raises(OSError, match=r"^$"):
+        train()
+    assert not run._loop.state.position.has_left

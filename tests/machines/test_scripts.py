@@ -1,0 +1,73 @@
+"""A launched script gets the same bits on any number of machines, whichever of them is lost or cannot be reached."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.machines import Machine, Network, Process
+from paramserver.wire.security.keys import KEY_VARIABLE, new_key
+from tests.processes.cluster import until
+
+pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+LAYERED = Path(__file__).parents[1] / "torch/loop/layered.py"
+CLI = sys.executable, "-m", "paramserver.cli"
+KEY = {KEY_VARIABLE: new_key()}
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> str:
+    folder = tmp_path_factory.mktemp("alone")
+    return subprocess.check_output([sys.executable, LAYERED], cwd=folder, encoding="utf-8").splitlines()[-1]
+
+
+def launch(machines: list[Machine], folder: Path) -> Process:
+    """Start the script on all machines, and wait until it stands in step 5, after its backward pass."""
+    shutil.copy(LAYERED, folder)
+    group = KEY | {"WORLD_SIZE": str(len(machines)), "MASTER_ADDR": machines[0].host, "WAIT_AT": "5"}
+    command = *CLI, "launch", "--processes", 1, "--run", "run", LAYERED.name
+    with (folder / "log").open("wb") as log:
+        started = [
+            each.start(command, group | {"RANK": str(n)}, stdout=log, stderr=log) for n, each in enumerate(machines)
+        ]
+    until(lambda: any(folder.glob("wait-5-*")), "step 5", deadline_s=200)
+    return started[0]
+
+
+def finish(launcher: Process, folder: Path) -> str:
+    (folder / "go-5").touch()
+    assert launcher.wait(200) == 0, (folder / "log").read_text()
+    return (folder / "log").read_text()
+
+
+@pytest.mark.parametrize(("count", "fault"), [(1, ""), (2, ""), (3, ""), (3, "kill"), (3, "power_off")])
+def test_the_bits_are_those_of_one_process(network: Network, alone: str, count: int, fault: str) -> None:
+    machines = [network.add(mbit=20) for _ in range(count)]
+    launcher = launch(machines, network.folder)
+    # More than the state: each machine has sent gradients.
+    assert all(each.traffic().sent > 1e6 for each in machines[1:])
+    if fault:
+        getattr(machines[-1], fault)()
+    assert alone in finish(launcher, network.folder)
+
+
+def test_two_machines_that_lose_sight_of_each_other_continue(network: Network, alone: str) -> None:
+    machines = [network.add(mbit=20) for _ in range(3)]
+    launcher = launch(machines, network.folder)
+    machines[1].configure(f"ip route add blackhole {machines[2].host}")
+    log = finish(launcher, network.folder)
+    assert (alone in log, "cannot call it" in log, "restarted" in log) == (True, True, False), log
+
+
+def test_the_status_suggests_bfloat16_if_the_links_are_the_limit(network: Network) -> None:
+    machines = [network.add(mbit=5) for _ in range(2)]
+    launch(machines, network.folder)
+    status = machines[0].start([*CLI, "status", "--server", "@run/logs/server.address"], KEY, stdout=subprocess.PIPE)
+    assert b'wire="bfloat16"' in status.communicate()[0]
