@@ -360,7 +360,7 @@ class Loops:
         elif name == main and not self.present:
             self._begin(name, loop, saved_round, effects)
             answer = Admit(name, saved_round, loop.saved, False, loop.choice.takes_over, loop.choice.notice)
-        elif loop.is_shared and self.rounds.can_replay(saved_round) and (name == main or main in loop.admitted):
+        elif loop.is_shared and self.rounds.admits(saved_round) and (name == main or main in loop.admitted):
             answer = Admit(name, saved_round, loop.saved)
         else:
             return None

@@ -100,15 +100,13 @@ class Rounds:
         #: The rounds that a process may still need, the oldest first.
         self._closed: dict[int, _Closed] = {}
         self._bytes = 0, 0
-        #: The last round whose sum no process could send.
-        self._lost = -1
         #: The round of a state that is being saved for new processes.
         self.awaited: int | None = None
         self._waits_until = self._planned_at = -math.inf
 
-    def can_replay(self, round: int) -> bool:
-        """Return whether a process with the state of this round could catch up."""
-        return round == self.round or (round in self._closed and round > self._lost)
+    def admits(self, round: int) -> bool:
+        """Return whether a new process may begin with the state of this round."""
+        return round in (self.round, self.awaited)
 
     def is_behind(self, name: str) -> bool:
         """Return whether a process may still need a sum from another one."""
@@ -212,7 +210,6 @@ class Rounds:
             is_source_lost = process.source and process.source not in present and process.source not in leaving
             if process.waits and process.round < self.round and (is_source_lost or not process.is_answered):
                 if (result := self._result_for(name, [*present, *leaving])) is None:
-                    self._lost = max(self._lost, process.round)
                     effects.append(GiveUp(name))
                 else:
                     messages.setdefault(name, pb.Round()).result.CopyFrom(result)
