@@ -382,8 +382,14 @@ class JobManager(WorkerHost):
         run = self.run
         if not isinstance(run, ScriptController) or (loop := run.loops.open) is None:
             return
-        before, began, limit_s = loop.saved, time.monotonic(), min(SAVE_S + 3 * run.watch.longest_round_s, 60.0)
-        while loop.saved is before and run.loops.present and time.monotonic() < max(began, run.received_at) + limit_s:
+        round, began, limit_s = loop.round, time.monotonic(), min(SAVE_S + 3 * run.watch.longest_round_s, 60.0)
+        # An earlier state may still be arriving.
+        while (
+            (loop.saved is None or loop.saved.round <= round)
+            and not loop.is_finished
+            and run.loops.present
+            and time.monotonic() < max(began, run.received_at) + limit_s
+        ):
             run.save_at = -math.inf
             await asyncio.sleep(0.01)
         await self.loop_states.until_written()

@@ -195,7 +195,7 @@ class ScriptController(Controller):
         if loops.upload is None:
             loops.rounds.awaited = None
         leaving = [name for name in loops.open.leaving if name in self.sessions]
-        running = {*processes.running(), *loops.open.admitted}
+        running = {*processes.running(), *loops.open.admitted}.union(*processes.unheard.values())
         is_wanted = loops.upload is None and loops.needs_state
         for effect in loops.rounds.decide(loops.present, leaving, running, processes.main, is_wanted, now):
             match effect:
@@ -208,6 +208,7 @@ class ScriptController(Controller):
                     message.is_main, message.saves = processes.tell(name), saves and not loops.rounds.is_behind(name)
                     self.sessions[name].send(encode(pb.TrainResponse(round=message)))
                 case GiveUp(name):
+                    self.notify(f"process {name} has to start again: nobody has the gradients that it has missed")
                     loops.left(name)
                     self._admit(self.sessions[name], Admit(name, -1, is_finished=True))
 
@@ -301,7 +302,7 @@ class ScriptController(Controller):
             self._start(session, admission)
             self._add_platform(session, session.join.platform)
             loop = session.join.loop
-            traits = Traits(loop.machine, session.join.host == socket.gethostname(), loop.spare_bytes)
+            traits = Traits(loop.machine, session.join.host == socket.gethostname())
             self.loops.rounds.join(
                 session.name, traits, loop.round if loop.HasField("round") else admit.round, self.clock()
             )

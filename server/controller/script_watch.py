@@ -72,7 +72,8 @@ class ScriptWatch:
         for worker_name, refusal in self._processes.refusals.items() if running else ():
             self._say(worker_name, f"worker {worker_name} takes no part: {refusal}")
         for name, reason in self._loops.rounds.without_pieces.items():
-            text = f"the machine of worker {self._processes.worker_of(name)} computes, but adds no gradients: {reason}"
+            machine = f"the machine of worker {self._processes.worker_of(name)}"
+            text = f"{machine} computes gradients, but leaves the adding to others: {reason}"
             self._say(text, text)
         if loop is not None and len(self._loops.present) >= loop.shards and self._loops.waiting:
             parts = f"{loop.shards} part{'s' * (loop.shards > 1)}"

@@ -271,7 +271,7 @@ class Loops:
             (name for name in asking if asking[name].round is not None), key=lambda n: -(asking[n].round or 0)
         )
         leaving = [] if self.open is None else self.open.leaving
-        for name in (*self.present, *leaving, *ahead, *new):
+        for name in (*sorted([*self.present, *leaving], key=self.rounds.is_behind), *ahead, *new):
             if name in running:
                 processes.name_main(name)
                 processes.passed.discard(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -17,6 +18,9 @@ from paramserver.wire.tensors.sum_tree import SumTree, sum_tree
 #: of a connection exaggerates the difference, because a full link is divided among all its connections.
 SLOW, RECOVERED = 0.25, 0.4
 
+#: A process must be slow for several of these, because a new deal restarts the workers of its data loader.
+PERIOD_S = 0.75
+
 
 @dataclass(slots=True)
 class Traits:
@@ -25,12 +29,20 @@ class Traits:
     machine: str
     #: Whether the server is on the same host.
     is_near: bool = False
-    #: See `Loop.spare_bytes`.
-    spare_bytes: int = 0
     unreachable: frozenset[str] = frozenset()
-    #: The seconds of a shard, and `Progress.bytes_per_s`, in its last rounds.
+    #: The shortest time for a shard in each of the last periods.
     shard_s: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
+    #: `Progress.bytes_per_s` in the last rounds.
     rates: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
+    period_ends_at: float = -math.inf
+
+    def measure(self, shard_s: float, now: float) -> None:
+        """Record the time for a shard in a round."""
+        if now < self.period_ends_at:
+            shard_s = min(shard_s, self.shard_s.pop())
+        else:
+            self.period_ends_at = now + PERIOD_S
+        self.shard_s.append(shard_s)
 
 
 def deal_of(plan: pb.Plan) -> dict[str, list[int]]:
@@ -93,12 +105,13 @@ def _why_no_pieces(adders: Mapping[str, Traits], owned: Mapping[str, bool]) -> d
     and with two machines the shares do not matter.
     """
     reasons = {}
-    rates = {name: median(each.rates) for name, each in adders.items() if len(each.rates) == TURNS}
-    usual = median_high(rates.values()) if len(rates) > 2 else 0.0
+    rates = {name: each.rates for name, each in adders.items() if len(each.rates) == TURNS}
+    usual = median_high(map(min, rates.values())) if len(rates) > 2 else 0.0
     for name in adders:
-        failed = sum(name in each.unreachable for each in adders.values())
-        if failed and 2 * failed >= len(adders) - 1:
-            reasons[name] = "the other machines cannot call it; a firewall would have to let them reach any TCP port"
-        elif rates.get(name, usual) < (SLOW if owned.get(name, True) else RECOVERED) * usual:
+        failed = {other for other, each in adders.items() if name in each.unreachable}
+        # A single failure may be the fault of the other machine, and does no harm if the opposite direction works.
+        if 2 * len(failed) > len(adders) - 1 or failed & adders[name].unreachable:
+            reasons[name] = "other machines cannot connect to it; allow incoming TCP connections from them"
+        elif max(rates.get(name, [usual])) < (SLOW if owned.get(name, True) else RECOVERED) * usual:
             reasons[name] = "its link is slower than the others"
     return reasons

@@ -77,6 +77,8 @@ class Processes:
         #: The processes that have got a loop's state, and those that have left a loop without being the main one.
         self.joined: set[str] = set()
         self.passed: set[str] = set()
+        #: The processes of the workers that have fallen silent, by worker. They may still run.
+        self.unheard: dict[str, list[str]] = {}
         #: Seconds in which reports have arrived.
         self.clock = 0.0
         #: When the last report arrived.
@@ -95,7 +97,9 @@ class Processes:
         self.clock += min(now - self.reported_at, _LONGEST_PAUSE_S) if self._workers else 0.0
         self.reported_at = now
         self._workers[worker] = _Worker(self.clock, is_preferred, processes, refusal, planned)
-        self._workers = {name: each for name, each in self._workers.items() if self.clock - each.seen_at < SILENT_S}
+        self.unheard.pop(worker, None)
+        for name in [name for name, each in self._workers.items() if self.clock - each.seen_at >= SILENT_S]:
+            self.unheard[name] = [each.name for each in self._workers.pop(name).processes]
         if (main := self.get(self.main)) is None or (main.exit_status or 0) < 0:
             self.replace_main("its worker did not answer" if main is None else "")
         for each in processes:

@@ -59,9 +59,13 @@ class _Process:
     #: The round of its last report. It no longer needs the sums before that one.
     round: int
     seen_at: float
-    #: It waits in that round, and whether it was sent the result, with which source.
+    #: See `Progress.spare_bytes`.
+    spare_bytes: float = math.inf
+    #: It has nothing to compute in its round.
     waits: bool = False
+    #: It was sent the result of its round.
     is_answered: bool = False
+    #: The process from which it fetches that sum; empty if it needs none.
     source: str = ""
     #: It is in the next plan.
     is_ready: bool = False
@@ -147,7 +151,7 @@ class Rounds:
         self.reach(name, progress.round)
         if (process := self._processes.get(name)) is None or progress.round != process.round:
             return False
-        process.waits = True
+        process.waits, process.spare_bytes = True, progress.spare_bytes
         process.is_ready = process.is_ready or self._has_caught_up(process, now)
         if (progress.round, progress.plan) != (self.round, self.plan.number) or name not in self.deal:
             return name not in self.deal
@@ -156,7 +160,7 @@ class Rounds:
         elif len(progress.parts) == len(self.deal[name]):
             self._reports[name] = progress
             if progress.vector_bytes and 0 < progress.computing_s < math.inf:
-                process.traits.shard_s.append(progress.computing_s / len(progress.parts))
+                process.traits.measure(progress.computing_s / len(progress.parts), now)
         if 0 < progress.bytes_per_s < math.inf:
             process.traits.rates.append(progress.bytes_per_s)
         return True
@@ -235,7 +239,7 @@ class Rounds:
     def _fits(self, round: int) -> bool:
         """Return whether there is memory to keep all rounds from a closed one on."""
         sums, results = (now - then for now, then in zip(self._bytes, self._closed[round].before, strict=True))
-        return sums <= min(each.traits.spare_bytes for each in self._processes.values()) and results <= _RESULTS_BYTES
+        return sums <= min(each.spare_bytes for each in self._processes.values()) and results <= _RESULTS_BYTES
 
     def _close(self, present: Sequence[str], now: float) -> Close:
         held = {

@@ -63,7 +63,7 @@ def test_two_machines_that_lose_sight_of_each_other_continue(network: Network, a
     launcher = launch(machines, network.folder)
     machines[1].configure(f"ip route add blackhole {machines[2].host}")
     log = finish(launcher, network.folder)
-    assert (alone in log, "cannot call it" in log, "restarted" in log) == (True, True, False), log
+    assert (alone in log, "cannot connect to it" in log, "restarted" in log) == (True, True, False), log
 
 
 def test_the_status_suggests_bfloat16_if_the_links_are_the_limit(network: Network) -> None:

@@ -229,8 +229,8 @@ class _State:
     def digest(self) -> bytes:
         return b"digest"
 
-    def save(self) -> bytes:
-        return b"state of alice"
+    def save(self) -> tuple[int, Iterator[bytes]]:
+        return 14, iter([b"state of alice"])
 
     def load(self, _data: bytes) -> None:
         raise AssertionError("no other state exists")
@@ -239,7 +239,7 @@ class _State:
 def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
     alice, bob = add(control, "alice", "member"), add(control, "bob", "member")
-    loop = pb.Loop(size=3, dtype="float32", shards=1, codec="full", save_every_s=60)
+    loop = pb.Loop(shards=1, codec="full", save_every_s=60)
 
     @contextmanager
     def replica(key: str) -> Iterator[Replica]:
@@ -267,9 +267,9 @@ def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(clus
             reports: Any = WorkerServiceStub(channel)  # type: ignore[no-untyped-call]
             assert not reports.Report(pb.ReportRequest(worker="other")).job_id
         own.finish(_State())
-    for key, state in ((bob, None), (alice, b"state of alice")):
+    for key, state in ((bob, []), (alice, [b"state of alice"])):
         with replica(key) as own:
-            assert own.enter().state == state
+            assert [*filter(None, own.enter().state or ())] == state
             own.finish(_State())
 
 

@@ -183,7 +183,7 @@ class Process:
         if self.stream is None:
             loop = pb.Loop(job_id=JOB_ID, number=self.number, round=self.participant.round, shards=self.shards)
             loop.codec, loop.save_every_s = JOB.wire.push, self.world.save_every_s
-            loop.machine, loop.spare_bytes = self.machine.name, self.world.spare_sums * Floats.nbytes
+            loop.machine = self.machine.name
             self.stream = self.world.connect(pb.Join(worker=self.name, features=FEATURES, loop=loop))
         stream = self.stream
         self.send(pb.TrainRequest(heartbeat=pb.Heartbeat()))
@@ -211,7 +211,7 @@ class Process:
         self.events.append(event)
 
     def to_server(self, progress: pb.Progress) -> None:
-        progress.bytes_per_s = self.machine.bytes_per_s
+        progress.bytes_per_s, progress.spare_bytes = self.machine.bytes_per_s, self.world.spare_sums * Floats.nbytes
         self.send(pb.TrainRequest(progress=progress))
 
     def to_peer(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None:

@@ -35,7 +35,7 @@ MUTATIONS = (
     Mutation("forget the number of shards", _CONTROLLER + "save", '"shards": loop.shards', '"shards": 1'),
     Mutation("let any process run a block first", "server.script.blocks:Blocks.enter", "process == first and", ""),
     Mutation("tell every process that it is the main one", _PROCESSES + "tell", "return name == self.main", "return 1"),
-    Mutation("keep the main process of a lost machine", _PROCESSES + "report", "< SILENT_S", "< math.inf"),
+    Mutation("keep the main process of a lost machine", _PROCESSES + "report", ">= SILENT_S", ">= math.inf"),
     Mutation("ignore the echo of the main process", _PROCESSES + "report", "if each.is_main and", "if False and"),
     Mutation("let nobody take over after the loop", _PROCESSES + "outcome", "self.restart[usable[0]] =", "_ ="),
     Mutation("end the job without a main process", _PROCESSES + "outcome", "not self._has_had_main and", ""),
@@ -52,16 +52,20 @@ def test_a_script_survives_faults() -> None:
         ScriptWorld(seed).run()
 
 
-def test_a_process_that_was_silent_catches_up_without_starting_again() -> None:
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_process_that_was_silent_catches_up_without_starting_again(is_cut_off: bool) -> None:
     fetched = 0
-    for seed in range(30):
+    for seed in range(15):
         world = ScriptWorld(seed, faults=())
-        world.shards, world.steps, world.breaks, world.spare_sums = 9, [30], "", 100
+        world.shards, world.steps, world.breaks, world.spare_sums = 9, [60], "", 100
         while world.server is None or world.server.loops.rounds.round < 3:
             world.tick()
         silent = world.process(world.random.choice(world.server.loops.present))
         assert silent is not None
-        silent.stalled_until = world.now + 8
+        if is_cut_off and not any(each.is_main for each in silent.machine.processes):
+            silent.machine.cut_until = world.now + 35
+        else:
+            silent.stalled_until = world.now + 8
         world.run()
         assert not silent.exit_status, world.trace
         fetched += world.fetched

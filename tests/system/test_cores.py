@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 
 from paramserver.system import cores
+from paramserver.system.memory import available_bytes
 
 V1 = "4:memory:/other\n2:cpu,cpuacct:/docker/a\n0::/\n"
 V2 = "0::/pods/a\n"
@@ -56,3 +58,15 @@ def test_each_visible_gpu_gets_a_process(
     if listed is not None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", listed)
     assert cores.automatic_processes() == expected
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has control groups")
+def test_available_memory_follows_a_parents_limit_and_counts_the_cache_as_free(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {"proc/self/cgroup": "0::/job/task", "sys/fs/cgroup/job/memory.max": "1000"}
+    for name, text in (files | {"sys/fs/cgroup/job/memory.stat": "anon 300\nfile 700\nshmem 100"}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    monkeypatch.setattr("paramserver.system.cores._ROOT", tmp_path)
+    assert available_bytes() == 600

@@ -22,7 +22,7 @@ from paramserver.worker.adding.vectors import Encoding, Vector, piece_bytes
 #: Stands in for the node of a finished sum.
 SUM: Node = (0, 0)
 
-#: Sends a process the bytes of a node from a start on. If they are part of a whole vector, that comes last.
+#: Sends a process a piece: its node, its first byte, its values, and the vector that contains it, if any.
 Send = Callable[[str, Node, int, Array, Vector | None], None]
 
 
@@ -74,7 +74,7 @@ class Assembly:
 class Adder:
     """The work of one process. Unless it is the adder of its machine, it only sends its pieces and gets the sum.
 
-    The sum replaces the last vector of this process, since no piece of it can arrive before that vector's has left.
+    The sum overwrites the last vector of this process. That is safe, because each piece is used before its sum exists.
     """
 
     #: Set by the first call of `take_own`, which comes before any other.

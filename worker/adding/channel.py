@@ -27,7 +27,7 @@ _MESSAGE_BYTES = 2 << 20
 #: Fewer bytes say more about the round trip than about the rate.
 _MEASURABLE_BYTES = 1 << 18
 
-#: The other process's memory stays mapped if one of this many last rounds has used it.
+#: The number of rounds for which unused memory of the other process stays mapped.
 _MAPPED_ROUNDS = 3
 
 
@@ -65,7 +65,9 @@ class PeerChannel:
         self.close = self._channel.close
         self.greeted = asyncio.Event()
         #: The other process, if it has shown that this one can read its memory; otherwise 0.
-        self.pid = 0
+        self._pid = 0
+        #: Whether it can read the memory of this one.
+        self.shares = False
         #: Its vectors by their descriptors, each with the last round that has used it.
         self._mapped: dict[int, tuple[SharedVector, int]] = {}
         self._rounds = deque[int](maxlen=_MAPPED_ROUNDS)
@@ -78,7 +80,7 @@ class PeerChannel:
 
     def send(self, message: pb.Peer, data: Array | None, whole: Vector | None) -> int:
         """Send a message without waiting, and return the bytes of its payload."""
-        if self.pid and whole is not None and whole.memory is not None and whole.memory.descriptor >= 0:
+        if self.shares and whole is not None and whole.memory is not None and whole.memory.descriptor >= 0:
             message.piece.memory.descriptor, message.piece.stamp, data = whole.memory.descriptor, whole.stamp, None
         for part, payload in split(message, data):
             self._channel.send(frame(pb.TrainResponse(peer=part), payload))
@@ -98,6 +100,9 @@ class PeerChannel:
             message = response.peer
             if message.HasField("hello"):
                 self._take_hello(message.hello)
+            elif message.HasField("reads"):
+                self.shares = message.reads
+                self.greeted.set()
             else:
                 self._take(message, payload, self._map(message.piece) if message.piece.HasField("memory") else None)
         except ProtocolError as error:
@@ -106,15 +111,15 @@ class PeerChannel:
     def _take_hello(self, hello: pb.Hello) -> None:
         with suppress(ProtocolError):
             if self._probe is not None and read_probe(hello.probe.pid, hello.probe.descriptor) == hello.content:
-                self.pid = hello.probe.pid
-        self.greeted.set()
+                self._pid = hello.probe.pid
+        self.send(pb.Peer(reads=bool(self._pid)), None, None)
 
     def _map(self, piece: pb.Piece) -> Vector:
         """Return the vector of a piece. It is not intact if its owner has given up the attempt."""
         memory, _ = self._mapped.get(descriptor := piece.memory.descriptor, (None, -1))
         if memory is None or int(memory.sequence[0]) != piece.stamp:
             # Nothing is written, but PyTorch has no read-only tensors.
-            memory = SharedVector.open(self.pid, descriptor, piece.vector_bytes, np.dtype(np.uint8), writes=True)
+            memory = SharedVector.open(self._pid, descriptor, piece.vector_bytes, np.dtype(np.uint8), writes=True)
         if piece.round not in self._rounds:
             self._rounds.append(piece.round)
             self._mapped = {key: each for key, each in self._mapped.items() if each[1] in self._rounds}

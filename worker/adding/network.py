@@ -25,7 +25,7 @@ import numpy as np
 
 from paramserver.system.linux.namespaces import boot_id, namespace
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ProtocolError
+from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.logs import warn_once
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import tcp
@@ -134,7 +134,12 @@ class Network:
     async def _invite(self, name: str, is_local: bool) -> None:
         hosts = [_LOOPBACK] if is_local else await self._own_hosts()
         host = _LOOPBACK if is_local else any_host()
-        port = self._ports[host] = self._ports.get(host) or DataPort(host, 0)
+        try:
+            port = self._ports[host] = self._ports.get(host) or DataPort(host, 0)
+        except RequestError as error:
+            warn_once(log, f"{error}. Gradients may have to pass through the server, which is slower")
+            self._relay(name, pb.Peer(invitation=pb.Invitation()))
+            return
         token = port.issue(self.server)
         try:
             self._relay(name, pb.Peer(invitation=pb.Invitation(hosts=hosts, port=port.port, token=token)))
@@ -187,7 +192,7 @@ class Network:
         except TimeoutError:
             self._lose(name, channel)
             return False
-        if is_local and not channel.pid:
+        if is_local and not channel.shares:
             warn_once(log, "the processes of a machine cannot share memory here, so they use a slower connection")
         self._flush(name)
         return True

@@ -5,6 +5,7 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -77,8 +78,15 @@ class Participant:
         #: Complete sums, the oldest first, and those of them whose memory may be used again.
         self._kept: dict[Attempt, Vector] = {}
         self._reusable: set[Attempt] = set()
+        #: Those that only the loop needs, because others fetch sums from adders.
+        self._unneeded = deque[Attempt]()
         #: A round that this process has missed, while its sum arrives.
         self._fetching: tuple[pb.Round, Assembly] | None = None
+
+    @property
+    def kept_bytes(self) -> int:
+        """The memory of the complete sums."""
+        return sum(each.values.size for each in self._kept.values())
 
     def ask(self, round: int) -> None:
         """Note that the loop has nothing to compute in a round."""
@@ -126,15 +134,13 @@ class Participant:
         if message.HasField("result") and message.result.round == self.round:
             self._take_result(message)
         while self._kept and (oldest := next(iter(self._kept)))[0] < message.keep_from:
-            if oldest in self._reusable and oldest[0] == message.keep_from - 1:
-                self.pool.free.append(self._kept[oldest])
-            self._forget(oldest)
+            self._forget(oldest, reuses=oldest[0] == message.keep_from - 1)
         if message.HasField("plan"):
             before, self.role = self.role, Role(message.plan, self._name)
             if before is not None and len(self.role.shards) < len(before.shards):
                 self.pool.free = []
             for attempt in [each for each in self._kept if each[0] == message.number]:
-                self._forget(attempt)
+                self._forget(attempt, reuses=False)
         if message.follows and self.role is not None:
             self._attempt, self._reported = (message.number, message.follows), None
             self._abandoned, self._adder = self._adder if self.role.others else None, None
@@ -142,8 +148,9 @@ class Participant:
             self.pool.shares = len(self._kept) < _MOST_SHARED
             self._outputs.to_loop(Assigned(message.number, self.role, message.is_main))
 
-    def _forget(self, attempt: Attempt) -> None:
-        del self._kept[attempt]
+    def _forget(self, attempt: Attempt, reuses: bool) -> None:
+        if (total := self._kept.pop(attempt, None)) is not None and reuses and attempt in self._reusable:
+            self.pool.free.append(total)
         self._reusable.discard(attempt)
 
     def _take_result(self, message: pb.Round) -> None:
@@ -151,15 +158,15 @@ class Participant:
         total = self._kept.get(attempt := (result.round, result.plan))
         if attempt == self._attempt and self._adder is not None and total is not None:
             self.pool.free.extend(each for each in self._adder.own.values() if each is not total)
+            if self.role is not None and self.role.adder != self._name:
+                self._unneeded.append(attempt)
+            if len(self._unneeded) > 1:
+                self._forget(self._unneeded.popleft(), reuses=True)
             self._adder = None
         if total is None and result.source:
             self._fetching = message, Assembly(Vector(np.empty(result.vector_bytes, np.uint8)))
             self._outputs.to_peer(result.source, pb.Peer(fetch=pb.Piece(round=result.round, plan=result.plan)))
             return
-        if total is not None and self.role is not None and self.role.adder != self._name:
-            # Only adders are asked for a sum, so this one is needed just until the next round.
-            for earlier in [each for each in self._kept if each[0] < result.round - 1]:
-                self._forget(earlier)
         self._close(message, total)
 
     def _close(self, message: pb.Round, total: Vector | None) -> None:

@@ -164,7 +164,7 @@ class Script:
                 self._supervisor.forget(place)
                 place.start_again()
             elif reason:
-                place.kill(reason)
+                place.kill(f"process {place.id}: {reason}")
 
     def end(self) -> None:
         """Ask the processes to end."""

@@ -81,25 +81,23 @@ def script_processes(possible: int, has_gpus: bool) -> int:
     return possible if has_gpus else min(possible, 4)
 
 
+def control_groups(controller: str) -> Iterator[Path]:
+    """Yield the folders of the control groups that may limit this process's "cpu" or "memory"."""
+    for line in _read(_ROOT / "proc/self/cgroup").splitlines() if sys.platform == "linux" else ():
+        _, controllers, path = line.split(":", 2)
+        if not controllers or controller in controllers.split(","):
+            # A parent's limit applies too. A container may see its own group as the root, whatever the path says.
+            mount, group = _ROOT / "sys/fs/cgroup" / (controllers and controller), PurePosixPath(path.lstrip("/"))
+            yield from (mount / folder for folder in (group, *group.parents))
+
+
 def _quotas() -> Iterator[float]:
     """Yield the CPU quota, in cores, of each control group that limits this process."""
-    if sys.platform != "linux":
-        return
-    for line in _read(_ROOT / "proc/self/cgroup").splitlines():
-        _, controllers, path = line.split(":", 2)
-        if not controllers:
-            mount, files = "sys/fs/cgroup", ["cpu.max"]
-        elif "cpu" in controllers.split(","):
-            mount, files = "sys/fs/cgroup/cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
-        else:
-            continue
-        # A parent's quota applies too. A container may see its own group as the root, whatever the path says.
-        group = PurePosixPath(path.lstrip("/"))
-        for folder in (group, *group.parents):
-            words = " ".join(_read(_ROOT / mount / folder / file) for file in files).split()
-            # Without a limit, the quota is "max" or -1.
-            if len(words) == 2 and all(word.isdecimal() and int(word) > 0 for word in words):
-                yield int(words[0]) / int(words[1])
+    for folder in control_groups("cpu"):
+        words = " ".join(_read(folder / file) for file in ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")).split()
+        # Without a limit, the quota is "max" or -1.
+        if len(words) == 2 and all(word.isdecimal() and int(word) > 0 for word in words):
+            yield int(words[0]) / int(words[1])
 
 
 def _read(file: Path) -> str:

@@ -6,7 +6,12 @@ import mmap
 import os
 import sys
 from contextlib import suppress
-from pathlib import Path
+from itertools import product
+
+from paramserver.system.cores import control_groups
+
+#: In versions 2 and 1 of control groups: the file with the limit, and the statistics of memory that is not a cache.
+_LIMITS = ("memory.max", b"anon", b"shmem"), ("memory.limit_in_bytes", b"total_rss", b"total_shmem")
 
 
 def physical_bytes() -> int:
@@ -19,14 +24,15 @@ def physical_bytes() -> int:
 
 
 def available_bytes() -> int:
-    """Return how much more memory this process could use, within the limit of its container."""
+    """Return how much more memory this process could use, within the limits of its container or batch job."""
     import psutil
 
     available: int = psutil.virtual_memory().available
-    for names in (("memory.max", "memory.current"), ("memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes")):
+    for folder, (limit, *kinds) in product(control_groups("memory"), _LIMITS):
         with suppress(OSError, ValueError):
-            limit, used = (int(Path("/sys/fs/cgroup", name).read_bytes()) for name in names)
-            available = min(available, max(0, limit - used))
+            lines = map(bytes.split, (folder / "memory.stat").read_bytes().splitlines())
+            used = sum(int(count) for kind, count in lines if kind in kinds)
+            available = min(available, max(0, int((folder / limit).read_bytes()) - used))
     return available
 
 

@@ -298,7 +298,7 @@ class JobStarted(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., heartbeat_s: _Optional[float] = ..., sampling_key: _Optional[bytes] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ...) -> None: ...
 
 class Loop(_message.Message):
-    __slots__ = ("job_id", "number", "round", "identity", "machine", "spare_bytes", "shards", "codec", "save_every_s", "origin", "is_longer", "blocks")
+    __slots__ = ("job_id", "number", "round", "identity", "machine", "shards", "codec", "save_every_s", "origin", "is_longer", "blocks")
     class IdentityEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -325,7 +325,6 @@ class Loop(_message.Message):
     ROUND_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
-    SPARE_BYTES_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     CODEC_FIELD_NUMBER: _ClassVar[int]
     SAVE_EVERY_S_FIELD_NUMBER: _ClassVar[int]
@@ -337,14 +336,13 @@ class Loop(_message.Message):
     round: int
     identity: _containers.ScalarMap[str, str]
     machine: str
-    spare_bytes: int
     shards: int
     codec: str
     save_every_s: float
     origin: _containers.ScalarMap[str, str]
     is_longer: bool
     blocks: _containers.ScalarMap[str, bytes]
-    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., machine: _Optional[str] = ..., spare_bytes: _Optional[int] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ..., origin: _Optional[_Mapping[str, str]] = ..., is_longer: bool = ..., blocks: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., machine: _Optional[str] = ..., shards: _Optional[int] = ..., codec: _Optional[str] = ..., save_every_s: _Optional[float] = ..., origin: _Optional[_Mapping[str, str]] = ..., is_longer: bool = ..., blocks: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Admission(_message.Message):
     __slots__ = ("round", "loads", "is_main", "is_finished", "is_earlier", "takes_over", "is_behind", "notice", "shards", "saves")
@@ -389,7 +387,7 @@ class RunBlockResponse(_message.Message):
     def __init__(self, value: _Optional[bytes] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("round", "plan", "parts", "vector_bytes", "has_sum", "computing_s", "bytes_per_s", "sent", "received")
+    __slots__ = ("round", "plan", "parts", "vector_bytes", "has_sum", "computing_s", "bytes_per_s", "sent", "received", "spare_bytes")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -399,6 +397,7 @@ class Progress(_message.Message):
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    SPARE_BYTES_FIELD_NUMBER: _ClassVar[int]
     round: int
     plan: int
     parts: _containers.RepeatedCompositeFieldContainer[Part]
@@ -408,7 +407,8 @@ class Progress(_message.Message):
     bytes_per_s: float
     sent: int
     received: int
-    def __init__(self, round: _Optional[int] = ..., plan: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ..., vector_bytes: _Optional[int] = ..., has_sum: bool = ..., computing_s: _Optional[float] = ..., bytes_per_s: _Optional[float] = ..., sent: _Optional[int] = ..., received: _Optional[int] = ...) -> None: ...
+    spare_bytes: int
+    def __init__(self, round: _Optional[int] = ..., plan: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[Part, _Mapping]]] = ..., vector_bytes: _Optional[int] = ..., has_sum: bool = ..., computing_s: _Optional[float] = ..., bytes_per_s: _Optional[float] = ..., sent: _Optional[int] = ..., received: _Optional[int] = ..., spare_bytes: _Optional[int] = ...) -> None: ...
 
 class Part(_message.Message):
     __slots__ = ("attachment", "loss", "weight", "rows")
@@ -485,7 +485,7 @@ class RoundResult(_message.Message):
     def __init__(self, round: _Optional[int] = ..., plan: _Optional[int] = ..., attachments: _Optional[_Iterable[bytes]] = ..., vector_bytes: _Optional[int] = ..., source: _Optional[str] = ...) -> None: ...
 
 class Peer(_message.Message):
-    __slots__ = ("process", "call", "invitation", "hello", "piece", "fetch", "gone")
+    __slots__ = ("process", "call", "invitation", "hello", "piece", "fetch", "gone", "reads")
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     CALL_FIELD_NUMBER: _ClassVar[int]
     INVITATION_FIELD_NUMBER: _ClassVar[int]
@@ -493,6 +493,7 @@ class Peer(_message.Message):
     PIECE_FIELD_NUMBER: _ClassVar[int]
     FETCH_FIELD_NUMBER: _ClassVar[int]
     GONE_FIELD_NUMBER: _ClassVar[int]
+    READS_FIELD_NUMBER: _ClassVar[int]
     process: str
     call: str
     invitation: Invitation
@@ -500,7 +501,8 @@ class Peer(_message.Message):
     piece: Piece
     fetch: Piece
     gone: Piece
-    def __init__(self, process: _Optional[str] = ..., call: _Optional[str] = ..., invitation: _Optional[_Union[Invitation, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., fetch: _Optional[_Union[Piece, _Mapping]] = ..., gone: _Optional[_Union[Piece, _Mapping]] = ...) -> None: ...
+    reads: bool
+    def __init__(self, process: _Optional[str] = ..., call: _Optional[str] = ..., invitation: _Optional[_Union[Invitation, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., fetch: _Optional[_Union[Piece, _Mapping]] = ..., gone: _Optional[_Union[Piece, _Mapping]] = ..., reads: bool = ...) -> None: ...
 
 class Invitation(_message.Message):
     __slots__ = ("hosts", "port", "token")

@@ -13,7 +13,7 @@ from paramserver.wire.tensors.sum_tree import sum_tree
 
 
 def traits(machine: str, shard_s: float = 1.0, rate: float = 1e6, unreachable: str = "") -> Traits:
-    return Traits(machine, machine == "b", 0, frozenset(unreachable), deque([shard_s] * 3), deque([rate] * 3))
+    return Traits(machine, machine == "b", frozenset(unreachable), deque([shard_s] * 3), deque([rate] * 3))
 
 
 def plan_of(*processes: Traits, shards: int = 8) -> pb.Plan:
@@ -41,6 +41,7 @@ def test_a_slow_process_gets_fewer_shards() -> None:
 
 def test_a_slow_or_closed_machine_owns_no_pieces() -> None:
     assert owners(*map(traits, "abc")) == "abc"
+    assert owners(traits("a", unreachable="bc"), *map(traits, "bc")) == "abc"
     assert owners(traits("a", rate=1e5), *map(traits, "bc")) == "bc"
     assert owners(*(traits(each, unreachable="c") for each in "ab"), traits("c")) == "ab"
 

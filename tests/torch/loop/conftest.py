@@ -84,7 +84,8 @@ class Scripts(Cluster):
     def script(self, script: Path, server: str = "", **environment: str) -> Script:
         """Start a script, alone or with the server at an address."""
         log = self.folder / f"script-{len(self.scripts)}.txt"
-        environment = {**os.environ, "SERVER": server, **environment}
+        # The import of `paramserver.torch` sets this variable, but `_run` replaces the environment after that.
+        environment = {**os.environ, "GRPC_ENABLE_FORK_SUPPORT": "0", "SERVER": server, **environment}
         _CONTEXT.set_forkserver_preload(["torch._dynamo", "paramserver.torch.loop.join", __name__])
         process = _CONTEXT.Process(target=_run, args=(str(script), self.folder, log, environment))
         process.start()

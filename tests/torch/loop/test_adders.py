@@ -32,6 +32,10 @@ def on(machines: str) -> list[dict[str, str]]:
     return [{"MACHINE": each} for each in machines]
 
 
+def computed(started: list[Script], step: int) -> int:
+    return sum(each.lines("part").count(str(step)) for each in started)
+
+
 def plain_loop(recipe: str) -> Any:
     """Return the parameters after a loop that averages the gradients of the parts by itself."""
     from tests.torch.loop.layered import SHARDS, compute, make
@@ -54,7 +58,7 @@ def test_a_gradient_that_changes_after_it_has_left_is_sent_again(scripts: Script
     alone = scripts.script(LAYERED, RECIPE="changes").result()
     _, started = start(scripts, *on("ab"), RECIPE="changes")
     assert {each.result() for each in started} == {alone}
-    assert [started[1].lines("part").count(str(step)) for step in range(2, 8)] == [4, 4, 4, 4, 4, 2]
+    assert [computed(started, step) for step in range(2, 8)] == [8, 8, 8, 8, 8, 4]
     assert started[0].output.count("has changed after its backward pass") == 1
     torch.testing.assert_close(torch.load(scripts.folder / "values.pt"), plain_loop("changes"), rtol=0, atol=1e-7)
 
@@ -81,7 +85,7 @@ def test_machines_that_cannot_be_called_still_compute(scripts: Scripts, closed: 
     alone = scripts.script(LAYERED).result()
     _, started = start(scripts, *({"MACHINE": each, "CLOSED": "1" * (each in closed)} for each in "abc"))
     assert {each.result() for each in started} == {alone}
-    assert sum(each.lines("part").count("7") for each in started) == 4
+    assert computed(started, 7) == 4
 
 
 DEATHS = [pytest.param(victim, piece, marks=pytest.mark.long) for victim in (0, 1, 3) for piece in range(0, 25, 4)]
@@ -95,8 +99,7 @@ def test_a_death_between_two_pieces_costs_one_step(scripts: Scripts, victim: int
     assert started.pop(victim).wait() == -signal.SIGKILL
     assert {each.result() for each in started} == {alone}
     assert "differed" not in "".join(each.output for each in started)
-    computed = [sum(each.lines("part").count(str(step)) for each in started) for step in range(4, 8)]
-    assert sum(count > 4 for count in computed) <= 1
+    assert sum(computed(started, step) > 4 for step in range(4, 8)) <= 1
 
 
 def test_the_others_train_while_a_process_loads_and_it_then_catches_up(scripts: Scripts) -> None:

@@ -45,7 +45,7 @@ def test_the_result_is_unchanged_if_processes_join_late_and_die(scripts: Scripts
     assert second.result() == third.result() == alone.result()
     assert first.wait() == -signal.SIGKILL
     # The work was shared, and the late process has validated only the epochs that it has finished.
-    assert [script.lines("part").count("20") for script in (first, second, third)] in ([2, 1, 1], [1, 2, 1])
+    assert sorted(script.lines("part").count("20") for script in (first, second, third)) == [1, 1, 2]
     scores = [line.rpartition(" ")[0] for line in alone.lines("epoch")]
     assert third.lines("epoch") == [f"{score} False" for score in scores[1:]]
     assert [line.split()[-1] for line in second.lines("epoch")] == ["False", "False", "True", "True"]

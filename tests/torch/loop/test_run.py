@@ -463,3 +463,12 @@ def test_an_error_of_the_data_does_not_finish_the_run(place: str) -> None:
     with pytest.raises(OSError, match=r"^$"):
         train()
     assert not run._loop.state.position.has_left
+
+
+def test_a_batch_that_one_inner_loop_changes_for_the_next_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    model = nn.Linear(1, 1)
+    for step in join(model, shards=2).steps([torch.rand(4, 1)] * 2):
+        for _ in range(2):
+            for x in step:
+                step.backward(model(x.mul_(2) if step.number else x).mean())
+        assert ("changed its batch in place" in caplog.text) == bool(step.number)

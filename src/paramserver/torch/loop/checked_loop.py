@@ -46,7 +46,7 @@ class CheckedLoop(Loop):
 
     def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
         """See `Loop`. All trials begin from the objects and the seed of the first."""
-        for name in ("guards", "loop", "parts.step", "state"):
+        for name in ("guards", "loop", "parts.step", "parts.inner_loop", "state"):
             handler = logging.FileHandler(self._folder / WARNINGS, encoding="utf-8")
             logging.getLogger(f"{__package__}.{name}").addHandler(handler)
         if not (first := self._folder.with_name("first.safetensors")).exists():

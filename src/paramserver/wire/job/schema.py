@@ -489,7 +489,7 @@ class Job(Section):
 
     @property
     def is_script(self) -> bool:
-        """Whether the processes have the model and the optimizer, and the server only adds their vectors."""
+        """Whether the processes have the model and the optimizer, and the server only plans their rounds."""
         return self.script is not None
 
     @property

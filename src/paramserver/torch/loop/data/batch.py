@@ -92,6 +92,14 @@ def split(batch: Any, shards: int, dim: int | None) -> Batch:
     return Batch(sizes, load, lambda: short_digest(batch))
 
 
+def tensors_of(batch: Any) -> list[torch.Tensor]:
+    """Return the tensors in any tuples, lists and dicts."""
+    if isinstance(batch, torch.Tensor):
+        return [batch]
+    entries = batch.values() if isinstance(batch, MutableMapping) else batch if isinstance(batch, list | tuple) else ()
+    return [tensor for each in entries for tensor in tensors_of(each)]
+
+
 def _length(values: Any, dim: int) -> int:
     return len(values) if isinstance(values, list | tuple) else int(values.shape[dim])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, nullcontext
@@ -9,17 +10,26 @@ from typing import Any
 
 import torch
 
-from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.batch import Batch, tensors_of
 from paramserver.torch.loop.data.loader import source_of
 from paramserver.torch.loop.guards.parts import PartGuard
 from paramserver.torch.loop.parts.rounds import Rounds, Values
 from paramserver.torch.loop.parts.step import Part, Step
 from paramserver.torch.loop.parts.vector import GradientVector, Wire
 from paramserver.torch.loop.seeds import is_seeded, seed_of
+from paramserver.torch.loop.state.layers import version_of
 from paramserver.torch.loop.state.loop_state import LoopState
 from paramserver.torch.loop.state.variables import Variables, copied
 from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
 from paramserver.worker.adding.vectors import OwnSum
+
+log = logging.getLogger(__name__)
+
+CHANGED_BATCH = (
+    "an inner loop has changed its batch in place, and a second inner loop uses that batch. The change is lost if a "
+    "part moves to another process or is computed again, so the result may be wrong. Change a copy in each loop instead"
+)
 
 #: A call of `add`: the index of its batch, the name of its `Variables`, and the values.
 Addition = tuple[int, str, dict[str, Any]]
@@ -43,8 +53,8 @@ class InnerLoop:
         #: The arguments of the last `reset`, and the number of finished loops since then.
         self._place: tuple[object, ...] = ()
         self._passes = 0
-        #: The parts of the step's batch that are loaded, each with the last pass that has used it.
-        self._loaded: dict[int, tuple[Any, int]] = {}
+        #: The parts of the step's batch that are loaded, each with its last pass and the first versions of its tensors.
+        self._loaded: dict[int, tuple[Any, int, list[tuple[Any, int]]]] = {}
         self._additions: list[Addition] = []
         self._index = 0
         #: The seed that was in force when the running loop began.
@@ -175,10 +185,15 @@ class InnerLoop:
     def _load(self, step: Step, batch: Batch, part: int) -> Any:
         if batch is not step._batch:
             return batch.load(part)
-        data, used_in = self._loaded.get(part, (None, self._passes))
-        # A part that is computed again needs its data as they were, and the loop may have changed them in place.
-        self._loaded[part] = batch.load(part) if used_in == self._passes else data, self._passes
-        return self._loaded[part][0]
+        data, used_in, versions = self._loaded.get(part, (None, self._passes, []))
+        if used_in == self._passes:
+            # A part that is computed again needs its data as they were, and the loop may have changed them in place.
+            data = batch.load(part)
+            versions = [(each, version_of(each)) for each in tensors_of(data)] if self._state.shards > 1 else []
+        elif any(version_of(each) != version for each, version in versions):
+            warn_once(log, CHANGED_BATCH)
+        self._loaded[part] = data, self._passes, versions
+        return data
 
     def divide(self, data: Iterable[Any], is_shared: bool) -> Iterator[Any]:
         """See `Run.divide`. Without `is_shared`, this process takes all batches, which gives the same result."""

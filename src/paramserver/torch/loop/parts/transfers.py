@@ -7,9 +7,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from functools import cache
 from typing import Any
 
 import torch
+
+
+@cache
+def _copy_stream(device: torch.device) -> Any:
+    """Return a stream on which copies do not delay the backward pass."""
+    return torch.cuda.Stream(device)
 
 
 class ToHost:
@@ -24,8 +31,12 @@ class ToHost:
             self._copies.append((number, tensor.cpu(), None))
             return
         pinned = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
-        pinned.copy_(tensor, non_blocking=True)
-        self._copies.append((number, pinned, torch.cuda.current_stream(tensor.device).record_event()))
+        stream = _copy_stream(tensor.device)
+        stream.wait_stream(torch.cuda.current_stream(tensor.device))
+        with torch.cuda.stream(stream):
+            pinned.copy_(tensor, non_blocking=True)
+        tensor.record_stream(stream)
+        self._copies.append((number, pinned, stream.record_event()))
 
     def arrived(self, waits: bool) -> Iterator[tuple[int, torch.Tensor]]:
         """Yield the tensors whose copies have ended; with `waits`, all of them."""

@@ -178,7 +178,7 @@ class GradientVector:
         }
 
     def must_repeat(self, results: list[dict[str, Any]]) -> bool:
-        """Return whether the sum lacks something, and see to it that the next one does not."""
+        """Return whether gradients were missing or have changed, and record them for the next round."""
         missing, changed = ({name for each in results for name in each.get(key, ())} for key in ("missing", "changed"))
         # No optimizer has these parameters, but their gradients may be used, for example for clipping.
         self._objects.exchanged.update(self._others[name] for name in missing)

@@ -17,7 +17,7 @@ from paramserver.worker.adding.vectors import Encoding, OwnSum, Pool, Vector
 
 
 class FellBehind(ParamserverError):
-    """This process has missed a sum, so its state is useless. It has to start again."""
+    """This process cannot get a sum that it has missed, so it has to start again."""
 
 
 #: Gets the sum of a round, or None if it has none, and the attachments in the order of their shards.

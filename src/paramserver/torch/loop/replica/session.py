@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import queue
 import threading
 import time
@@ -28,8 +29,8 @@ Event = pb.Admission | Assigned | Closed | pb.JobEnded | BaseException
 
 _HEARTBEAT_S = 0.25
 
-#: The share of the free memory that may hold sums for processes that catch up.
-_SPARE = 0.25
+#: The share of the free memory that may hold sums for processes that catch up, and how often it is measured.
+_SPARE, _MEASURE_EVERY_S = 0.25, 2.0
 
 
 class ReplicaSession:
@@ -45,6 +46,7 @@ class ReplicaSession:
         self._identity, self._loop, self._platform = identity, loop, platform
         self.events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self.joined = False
+        self._spare_bytes, self._measured_at = 0, -math.inf
         #: The loop uses its methods only through `call`.
         self.participant = Participant(identity.name, self)
         self._network = Network(self.participant, self._send)
@@ -116,11 +118,11 @@ class ReplicaSession:
         """See `Conversation`."""
         stream, join = streams[0], self._identity.join()
         self.joined, self._outbox, self._network.server = False, asyncio.Queue(), stream.address
-        # Polling would keep the interpreter from the loop.
+        # Polling would keep the GIL from the loop.
         stream.stop_polling()
         join.platform.CopyFrom(self._platform)
         join.loop.CopyFrom(self._loop)
-        join.loop.machine, join.loop.spare_bytes = self._network.machine, int(_SPARE * available_bytes())
+        join.loop.machine = self._network.machine
         if self.participant.round is not None:
             join.loop.round = self.participant.round
         await stream.send(pb.TrainRequest(join=join))
@@ -180,6 +182,10 @@ class ReplicaSession:
     def to_server(self, progress: pb.Progress) -> None:
         """See `Outputs`."""
         network = self._network
+        if time.monotonic() >= self._measured_at + _MEASURE_EVERY_S:
+            self._spare_bytes = int(_SPARE * (available_bytes() + self.participant.kept_bytes))
+            self._measured_at = time.monotonic()
+        progress.spare_bytes = self._spare_bytes
         progress.sent, progress.received, network.sent, network.received = network.sent, network.received, 0, 0
         progress.bytes_per_s = network.rate() if progress.has_sum else 0.0
         self._send(pb.TrainRequest(progress=progress), None)

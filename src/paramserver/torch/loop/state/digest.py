@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-#: GMAC (NIST SP 800-38D) with a public key detects accidental changes, and is many times faster than SHA-256 or a CRC.
+#: GMAC (NIST SP 800-38D) with a fixed key detects accidental changes, and is many times faster than SHA-256 or a CRC.
 _GMAC, _NONCE, _LONGEST_BYTES = AESGCM(bytes(range(16))), bytes(12), 1 << 30
 
 

@@ -6,14 +6,13 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from paramserver.torch.loop.replica.peers import FellBehind
 from paramserver.torch.loop.seeds import seed_all, seed_of
 from paramserver.torch.loop.state.digest import digest
 from paramserver.torch.loop.state.identity import DATA, EPOCHS, written_files
 from paramserver.torch.loop.state.objects import Objects, comparable
 from paramserver.torch.loop.state.state_file import read, write
 from paramserver.torch.loop.state.variables import copied
-from paramserver.wire.errors import RequestError, StateError
+from paramserver.wire.errors import ParamserverError, RequestError, StateError
 from paramserver.wire.job.identity import SHARDS
 
 
@@ -151,7 +150,8 @@ class LoopState:
         """
         try:
             return dict(read(data, self.objects.device))
-        except FellBehind:
+        except ParamserverError:
+            # The download has failed.
             raise
         except Exception as error:
             raise StateError(f"the saved state cannot be read: {error}. To begin again, give the run a name") from error
