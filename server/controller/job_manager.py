@@ -383,6 +383,7 @@ class JobManager(WorkerHost):
         if not isinstance(run, ScriptController) or (loop := run.loops.open) is None:
             return
         round, began, limit_s = loop.round, time.monotonic(), min(SAVE_S + 3 * run.watch.longest_round_s, 60.0)
+        is_said = False
         # An earlier state may still be arriving.
         while (
             (loop.saved is None or loop.saved.round <= round)
@@ -391,6 +392,8 @@ class JobManager(WorkerHost):
             and time.monotonic() < max(began, run.received_at) + limit_s
         ):
             run.save_at = -math.inf
+            if not is_said and (is_said := run.received_at > began + SAVE_S):
+                run.notify("the script stops once its state has reached the server")
             await asyncio.sleep(0.01)
         await self.loop_states.until_written()
 

@@ -62,7 +62,6 @@ class PeerChannel:
         self._descriptor, self.is_local, self._take = connection.socket.fileno(), is_local, take
         self._channel = DataChannel(connection, self._on_message, lambda: None, lambda _error: on_failure(self))
         self._channel.expect_answers()
-        self.close = self._channel.close
         self.greeted = asyncio.Event()
         #: The other process, if it has shown that this one can read its memory; otherwise 0.
         self._pid = 0
@@ -93,6 +92,11 @@ class PeerChannel:
             return 0.0
         before, self._measured = self._measured, (sent, busy_s)
         return (sent - before[0]) / (busy_s - before[1])
+
+    def close(self) -> None:
+        """Close the socket, and release the shared memory now rather than at garbage collection."""
+        self._channel.close()
+        self._mapped, self._probe = {}, None
 
     def _on_message(self, data: Data) -> None:
         try:

@@ -30,9 +30,9 @@ from paramserver.worker.adding.vectors import OwnSum
 log = logging.getLogger(__name__)
 
 CHANGED = (
-    "a gradient has changed after its backward pass had sent it, so the inner loop of this step runs again. The result "
-    "is right. From now on such gradients are sent at the end of their part, which is slower. To avoid that, call "
-    "step.backward once in a part, with the sum of the losses, and change gradients only after the inner loop"
+    "a gradient has changed after its backward pass had sent it, so the inner loop of this step runs again. From now "
+    "on such gradients are sent at the end of their part, which is correct but slower. The usual causes are several "
+    "calls of step.backward in one part, clipping inside the inner loop, and checkpoint(use_reentrant=True)"
 )
 
 _encoding = lru_cache(maxsize=1)(Floats)
