@@ -97,7 +97,7 @@ def waiting_at(folder: Path, step: int) -> list[int]:
 
 
 @pytest.mark.long
-def test_a_process_that_has_missed_a_step_starts_again_and_takes_part(scripts: Scripts, alone: str) -> None:
+def test_a_process_that_has_missed_steps_catches_up_and_takes_part(scripts: Scripts, alone: str) -> None:
     folder, waits = scripts.folder, ",".join(f"wait update {step}" for step in (1, 8, 25, 30, 35))
     launch = start(scripts, "output", "-m", "paramserver.cli", "launch", "--processes", "2", POINTS, DISTURB=waits)
     (main,) = until(lambda: [*filter(is_first, waiting_at(folder, 1))], "the first process", 100)
@@ -114,13 +114,14 @@ def test_a_process_that_has_missed_a_step_starts_again_and_takes_part(scripts: S
         until(lambda: waiting_at(folder, 25), "step 25", 100)
         os.kill(frozen, signal.SIGCONT)
         (folder / "go-25").touch()
-        (successor,) = until(lambda: others() - {frozen}, "the restart", 100)
-    (folder / "go-30").touch()
-    until(lambda: successor in waiting_at(folder, 35), "step 35", 100)
+        until(lambda: frozen in waiting_at(folder, 30), "step 30", 100)
+        (folder / "go-30").touch()
+        until(lambda: frozen in waiting_at(folder, 35), "step 35", 100)
+        assert {worker.pid for worker in client.status().workers if worker.shards} == {main, frozen}
     (folder / "go-35").touch()
     status, output = launch.wait(100), (folder / "output").read_text(encoding="utf-8")
     assert (status, output.count(f"result {alone}")) == (0, 1), output
-    assert waiting_at(folder, 25) == [main]
+    assert {*waiting_at(folder, 25)} == {main, frozen}
 
 
 @pytest.mark.long

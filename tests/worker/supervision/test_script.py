@@ -205,7 +205,8 @@ def test_the_server_can_restart_a_stopped_process_and_one_that_has_ended(stage: 
     stage.started(0, first)
     stage.started(1, second)
     assert not is_running(first["pid"])
-    assert {"it hangs; it is restarted (1 of 20)", "take over"} <= {*stage.text(pb.Output.STREAM_NOTICE).splitlines()}
+    hangs = f"process {first['PARAMSERVER_PROCESS']}: it hangs; it is restarted (1 of 20)"
+    assert {hangs, "take over"} <= {*stage.text(pb.Output.STREAM_NOTICE).splitlines()}
 
 
 def test_a_worker_in_a_program_runs_only_its_own_command_and_as_many_processes_as_needed(
