@@ -18,6 +18,7 @@ from paramserver.system.sockets import run
 from paramserver.system.streams import tolerate_any_encoding
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
+from paramserver.wire.limits import QUOTA_GB
 from paramserver.wire.logs import add_log_format, log_to_stderr, report_error
 from paramserver.wire.security.keys import ensure_server_key, use_no_key
 from paramserver.wire.tensors.partitions import Place
@@ -59,7 +60,15 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         type=_parse_count,
         default=KEPT_JOBS,
         metavar="N",
-        help="keep the results of this many earlier jobs in --state (default: %(default)s)",
+        help="keep the results of this many earlier jobs of each key in --state (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--quota",
+        type=float,
+        default=QUOTA_GB,
+        metavar="GB",
+        help="room in --state for the waiting and running jobs of each named key, and again for its finished ones "
+        "(default: %(default)g)",
     )
     parser.add_argument(
         "--partition",
@@ -112,6 +121,8 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
             f"--peers: {len(arguments.peers)} addresses for {arguments.partition}; partition 0 of K names the other "
             "K - 1, and no other partition names any"
         )
+    if not arguments.quota > 0:
+        parser.error(f"--quota {arguments.quota:g}: give a number of GB above 0")
     load: Loader = load_nothing
     if loader is not None and arguments.base is not None:
         if not arguments.base.is_dir():
@@ -140,6 +151,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
                     arguments.keep_jobs,
                     arguments.metrics,
                     arguments.one_job,
+                    arguments.quota,
                 )
             )
     except ParamserverError as error:

@@ -36,6 +36,7 @@ from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.methods import Loader, load_nothing
+from paramserver.wire.limits import QUOTA_GB
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, own_key
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.address import (
@@ -64,9 +65,6 @@ PORT_FILE = "port"
 #: Seconds for streams to end after SIGTERM.
 GRACE_S = 1.0
 
-#: Maximum number of concurrent worker streams and client calls; gRPC refuses more.
-MAX_CALLS = 4096
-
 OPTIONS = (
     # Otherwise two servers could share a port, and each would get some of the workers.
     ("grpc.so_reuseport", 0),
@@ -77,6 +75,12 @@ OPTIONS = (
     ("grpc.max_receive_message_length", MAX_BYTES),
     # A connection without a TLS handshake costs a descriptor. By default gRPC keeps it for two minutes.
     ("grpc.server_handshake_timeout_ms", 5_000),
+    ("grpc.max_connection_idle_ms", 300_000),
+    # The limits for calls belong to keys, see `Guard`. This one is for each connection.
+    ("grpc.max_concurrent_streams", 1024),
+    # By default, gRPC drops anybody's calls once a thousand wait for the guard.
+    ("grpc.server.max_pending_requests", 1 << 20),
+    ("grpc.server.max_pending_requests_hard_limit", 1 << 20),
 )
 
 
@@ -102,6 +106,7 @@ async def serve(
     kept_jobs: int = KEPT_JOBS,
     metrics: str = "",
     is_for_one_job: bool = False,
+    quota_gb: float = QUOTA_GB,
 ) -> None:
     """Serve until a signal ends the process, see `signals`.
 
@@ -115,9 +120,10 @@ async def serve(
         data_port: port for faster connections of workers, or 0 for any free one. A Unix socket has none.
         advertise: host at which others reach the server, if it is not the one in `listen`.
         load: loads the user's methods that jobs name.
-        kept_jobs: number of finished jobs whose results stay in `state`.
+        kept_jobs: number of finished jobs of each key whose results stay in `state`.
         metrics: `host:port` for /metrics and /health; empty for no such port.
         is_for_one_job: refuse every job but the first.
+        quota_gb: the room of each named key in `state`, see `Quotas`.
 
     Raises:
         RequestError: if an address cannot be bound, or the state directory cannot be used.
@@ -135,9 +141,7 @@ async def serve(
     # gRPC may use half of the descriptors. The other half is for files and for the data port.
     most_connections = ("grpc.max_allowed_incoming_connections", raise_descriptor_limit() // 2)
     guard = Guard()
-    server = grpc.aio.server(
-        interceptors=[guard], options=(*OPTIONS, most_connections), maximum_concurrent_rpcs=MAX_CALLS
-    )
+    server = grpc.aio.server(interceptors=[guard], options=(*OPTIONS, most_connections))
     # Bind before opening the state directory, so that a server that cannot listen leaves it unchanged.
     port = _bind_again(server, listen, None if state is None else state / PORT_FILE) or _bind(server, listen)
     channels = _open_data_port(listen, data_port)
@@ -148,7 +152,7 @@ async def serve(
             address_file.unlink()
     directory = None if state is None else StateDirectory(state, kept_jobs)
     guard.use(keys := KeyList(directory, is_copy=place.partition > 0))
-    jobs = make_job_manager(place, peers, directory, load)
+    jobs = make_job_manager(place, peers, directory, load, quota_gb)
     if isinstance(jobs, JobManager):
         jobs.queue.is_for_one_job = is_for_one_job
     if state is not None:
@@ -186,8 +190,9 @@ async def serve(
     if leading is not None:
         # This task ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
+    guarding = asyncio.create_task(guard.follow_server_key())
     await stopped.wait()
-    for task in filter(None, (calling, sharing)):
+    for task in filter(None, (calling, sharing, guarding)):
         task.cancel()
     log.info("stopping")
     if isinstance(jobs, JobManager):
@@ -234,7 +239,11 @@ def add_services(
 
 
 def make_job_manager(
-    place: Place, peers: Sequence[str], directory: StateDirectory | None, load: Loader = load_nothing
+    place: Place,
+    peers: Sequence[str],
+    directory: StateDirectory | None,
+    load: Loader = load_nothing,
+    quota_gb: float = QUOTA_GB,
 ) -> JobManager | Follower:
     """Return the state that the services share; `peers` are the followers' addresses for a coordinator.
 
@@ -245,7 +254,7 @@ def make_job_manager(
         directory.check_partitions(place.partitions)
     if place.partition:
         return Follower(place, directory)
-    return JobManager(directory, peers, load)
+    return JobManager(directory, peers, load, quota_gb)
 
 
 async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) -> None:

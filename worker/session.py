@@ -17,7 +17,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
 from paramserver.wire.job.schema import HELD_OUT, HeldOut, Job
 from paramserver.wire.job.states import to_enum, to_word
-from paramserver.wire.statistics.message_size import MAX_REASON, check_statistics
+from paramserver.wire.limits import TEXT
+from paramserver.wire.statistics.message_size import check_statistics
 from paramserver.wire.statistics.moments import Moments
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import GradientComputation, exit_as_model_error
@@ -365,7 +366,7 @@ class WorkerSession:
         """Tell the server that this worker cannot do the job."""
         await send_warnings(self.servers)
         is_own = isinstance(error, ParamserverError)
-        reason = (str(error) if is_own else describe_error(error))[:MAX_REASON]
+        reason = (str(error) if is_own else describe_error(error))[:TEXT]
         if self.logs_failures or not is_own:
             log.error("%s", reason, exc_info=traced(error))
         kind = to_enum(pb.FailureKind, failure_kind(error))

@@ -647,6 +647,16 @@ class Client(AbstractContextManager["Client"]):
         request = pb.StopRequest(reason=reason, job_id=self._job_id, user=user_and_host(), interrupt=interrupt)
         return int(self._call("Stop", request).version)
 
+    def prioritize(self, job: str) -> None:
+        """Move the waiting job with this name or id to the front of the queue. The running job continues.
+
+        Raises:
+            NotAllowed: if you are not an admin.
+            NotReady: if the job is running.
+            JobFailed: if it has ended, or the server does not know it.
+        """
+        self._call("Prioritize", pb.PrioritizeRequest(job_id=job, user=user_and_host()))
+
     def _call(self, method: str, request: Any) -> Any:
         """Call a method without a deadline, because it may wait minutes for the server's disk if the model is large."""
         return self._retry().call(lambda _: getattr(self._control, method)(request))

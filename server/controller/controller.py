@@ -49,8 +49,9 @@ from paramserver.wire.job.methods import Loader, Methods, resolve
 from paramserver.wire.job.privacy import derived_key, expected_batch_size
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.job.states import to_word
+from paramserver.wire.limits import TEXT
+from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.printable import printable
-from paramserver.wire.statistics.message_size import MAX_REASON
 from paramserver.wire.transport.features import TABLES, required_features
 from paramserver.wire.transport.framing import encode
 
@@ -61,9 +62,6 @@ T = TypeVar("T")
 
 #: Work that may need answers of remote partitions. It yields each answer that it waits for, and returns a `T`.
 Action = Generator[Answer, None, T]
-
-#: Maximum numbers of characters in the name of a site, and in a digest of its data.
-_LONGEST_NAME, _LONGEST_DIGEST = 256, 64
 
 _LACKS_SITES = "the job expects the same data on all: set data.sites to the number of sites, such as sites=2"
 
@@ -118,6 +116,8 @@ class Controller:
         self.submitted = start.job
         #: User and host, as the client stated them; may be empty.
         self.submitted_by = start.submitted_by
+        #: The key to which the job belongs.
+        self.owner = ROOT
         #: Seeds the batches and the noise of a private job. It may be stored only in snapshots.
         self.secret = start.secret
         self.sessions = sessions
@@ -231,7 +231,7 @@ class Controller:
 
     def takes_part(self, session: Session) -> bool:
         """Return whether a connection is meant for this job. The processes of a script know only their own."""
-        return not session.join.HasField("loop")
+        return not session.join.HasField("loop") and session.key.computes_for(self.owner)
 
     def _start(self, session: Session, admission: pb.Admission | None = None) -> None:
         session.start_job()
@@ -248,7 +248,7 @@ class Controller:
             if self.job.privacy is not None:
                 started.sampling_key = derived_key(self.secret, "sampling")
             session.send(encode(pb.TrainResponse(job=started)))
-        accepts, site = frozenset(join.accepts) or None, printable(join.site[:_LONGEST_NAME])
+        accepts, site = frozenset(join.accepts) or None, printable(join.site)
         self.feed(ev.Joined(session.name, accepts, site, failure, join.processes, join.bytes_per_s))
 
     def _why_unfit(self, join: pb.Join) -> str:
@@ -290,8 +290,8 @@ class Controller:
                 session.held = message.pull.held if message.pull.HasField("held") else None
                 session.computing_s = message.pull.computing_s
                 session.rows.clear()
-                if exact := message.pull.site.exact[:_LONGEST_DIGEST]:
-                    self.feed(ev.Identified(session.name, exact, message.pull.site.unordered[:_LONGEST_DIGEST]))
+                if exact := message.pull.site.exact:
+                    self.feed(ev.Identified(session.name, exact, message.pull.site.unordered))
                 self.feed(ev.Pulled(session.name))
             case "heartbeat":
                 self.add_warnings(message.heartbeat.notes)
@@ -310,7 +310,7 @@ class Controller:
             case "shard_stats":
                 self._take_shard_stats(session, message.shard_stats, payload)
             case "failure":
-                reason = message.failure.reason[:MAX_REASON]
+                reason = message.failure.reason[:TEXT]
                 if self.logs_failures:
                     log.warning("worker %s takes no part in job %s: %s", session.name, self.job_id, reason)
                 self.feed(ev.Failed(session.name, reason, to_word(pb.FailureKind, message.failure.kind)))
@@ -452,7 +452,7 @@ class Controller:
         # A worker that was refused sends no heartbeats, and has not died.
         alive = [(name, worker) for name, worker in self.engine.workers.items() if worker.alive and not worker.failure]
         yield from self._handle(ev.Tick())
-        joins = [session.join for session in self.sessions.values()]
+        joins = [session.join for session in self.sessions.values() if self.takes_part(session)]
         if self.engine.phase == "statistics" and not self.job.data.sites and joins and all(each.site for each in joins):
             # Waiting for other workers would only block the queue.
             yield from self._handle(ev.Broken(f"all workers have their own data (--site), but {_LACKS_SITES}", "job"))
@@ -500,7 +500,7 @@ class Controller:
         # A worker that declares tables supports them, even if it has not listed the feature.
         self.sessions[worker].join.features.append(TABLES)
         for other in list(self.sessions.values()):
-            if not other.is_refused and (reason := self._why_unfit(other.join)):
+            if self.takes_part(other) and not other.is_refused and (reason := self._why_unfit(other.join)):
                 self._refuse_worker(other, reason)
                 self.feed(ev.Failed(other.name, reason))
 
@@ -784,7 +784,7 @@ class Controller:
 
     def announce_end(self, session: Session) -> None:
         """Tell a worker how the job has ended, once the final θ is durable."""
-        if not session.is_refused:
+        if self.takes_part(session) and not session.is_refused:
             session.wal = self.wal
             delivery.send_end(session, self.job_id, self.engine.phase, self.engine.reason, durable=True)
 

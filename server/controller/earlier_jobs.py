@@ -25,6 +25,9 @@ from paramserver.wire.tensors.embeddings import tables_to_proto
 #: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
 KEPT_S = 60.0
 
+#: Number of results that stay in memory.
+KEPT_RESULTS = 2
+
 
 class SavedResult(Controller):
     """An earlier job, as clients read it from its last snapshots, one for each partition.
@@ -76,6 +79,8 @@ class EarlierJobs:
         self._followers = followers
         self._list = job_list
         self._results: dict[str, asyncio.Task[Controller]] = {}
+        #: Results are read one at a time, so that asking for all of them does not fill the memory.
+        self._reading = asyncio.Lock()
 
     def forget(self, job_id: str) -> None:
         """Forget a job that is starting again."""
@@ -133,6 +138,8 @@ class EarlierJobs:
         # Errors are not cached, because the next attempt may succeed.
         delay_s = 0.0 if done.cancelled() or done.exception() else KEPT_S
         asyncio.get_running_loop().call_later(delay_s, self._results.pop, job_id, None)
+        for old in [name for name, task in self._results.items() if task.done()][:-KEPT_RESULTS]:
+            del self._results[old]
 
     async def _load(self, job_id: str) -> Controller:
         record = self._list.get(job_id)
@@ -140,7 +147,8 @@ class EarlierJobs:
             raise JobLost(f"job {job_id} is starting again")
         # A client that waits for a job must not continue it if it has failed or somebody has stopped it.
         gone = JobLost if end.status == "done" else JobFailed
-        snapshots = await self.snapshots(job_id)
+        async with self._reading:
+            snapshots = await self.snapshots(job_id)
         if not snapshots:
             lost = ", and the server no longer has its parameters" if record.steps or end.status == "done" else ""
             raise gone(f"job {record.name} {end}{lost}")

@@ -11,7 +11,7 @@ import logging
 import os
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -171,9 +171,12 @@ class Followers:
 
 
 async def begin_on_remotes(
-    run: Controller, version: int | None = None, source: pb.Begin.Source = pb.Begin.SOURCE_UNSPECIFIED
+    run: Controller,
+    keeps: Mapping[str, bool],
+    version: int | None = None,
+    source: pb.Begin.Source = pb.Begin.SOURCE_UNSPECIFIED,
 ) -> None:
-    """Begin a job on its remote partitions, from the start or from a version.
+    """Begin a job on its remote partitions, from the start or from a version; for `keeps` see `Begin`.
 
     Raises:
         StateError: if a follower cannot do so.
@@ -191,6 +194,8 @@ async def begin_on_remotes(
         source=source,
         total_steps=engine.total_steps,
         best=best,
+        owner=run.owner,
+        keeps=keeps,
     )
     answers = [remote.ask("begun", pb.FollowRequest(begin=begin)) for remote in run.remotes]
     reports = [(await answer).begun for answer in answers]

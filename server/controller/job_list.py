@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import time
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -13,15 +14,17 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.storage.job_records import End, JobRecord, JobRecords
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.wire.errors import RequestError, StateError
+from paramserver.wire.errors import NotAllowed, RequestError, StateError
 from paramserver.wire.job.names import check_job_name, default_name, is_same_user, unique_name
 from paramserver.wire.job.schema import Job
+from paramserver.wire.limits import LISTED_TEXT, MOST_COUNT, NAME
 from paramserver.wire.logs import event
 from paramserver.wire.security.named_keys import ROOT
+from paramserver.wire.security.ownership import ADMIN, Identity
 
 log = logging.getLogger(__name__)
 
-#: Number of finished jobs that the server remembers.
+#: Number of finished jobs that the server remembers for each key.
 MOST_FINISHED = 1000
 
 
@@ -30,19 +33,17 @@ class Caller(NamedTuple):
 
     #: Login name and host, as the client states them; may be empty.
     user: str = ""
-    #: The name of the key, which decides the rights.
-    key: str = ROOT
+    key: Identity = ADMIN
     address: str = ""
-    is_admin: bool = True
 
     def __str__(self) -> str:
-        return ", ".join(filter(None, (self.user, self.address, f"key {self.key}")))
+        return ", ".join(filter(None, (self.user, self.address, f"key {self.key.name}")))
 
 
 def log_event(name: str, record: JobRecord, what: str, caller: Caller | None = None, **fields: str) -> None:
     """Write one line about a job, such as "job mlp (5965a5916f70) was stopped by alice@laptop"."""
     fields |= {"job": record.name, "job_id": record.job_id, "owner_key": record.key}
-    fields |= {} if caller is None else {"user": caller.user, "key": caller.key, "address": caller.address}
+    fields |= {} if caller is None else {"user": caller.user, "key": caller.key.name, "address": caller.address}
     level = logging.ERROR if fields.get("state") == "failed" else logging.INFO
     by = "" if caller is None else f" by {caller}"
     log.log(level, "job %s (%s) %s%s", record.name, record.job_id, what, by, extra=event(name, **fields))
@@ -70,7 +71,7 @@ class JobList:
 
     def __init__(self, directory: StateDirectory | None = None, current: Snapshot | None = None) -> None:
         self._files = JobRecords(directory)
-        self._current_id = "" if current is None else current.job_id
+        self.current_id = "" if current is None else current.job_id
         #: By job id. Finished jobs are in the order in which they began, and waiting ones in which they will.
         self._records = {record.job_id: record for record in self._files.read()}
         # A directory has no list if it comes from a training in the user's process, or from a client's copy.
@@ -90,6 +91,19 @@ class JobList:
     def get(self, job_id: str) -> JobRecord | None:
         """Return the record of a job."""
         return self._records.get(job_id)
+
+    def owned(self, job_id: str, key: Identity, computes: bool = False) -> JobRecord | None:
+        """Return the record of a job that a key may control, or with `computes` take part in; None if unknown.
+
+        Raises:
+            NotAllowed: if the job is another key's.
+        """
+        if (record := self.get(job_id)) is None or (key.computes_for if computes else key.controls)(record.key):
+            return record
+        raise NotAllowed(
+            f"job {record.name} belongs to the key {record.key}, and yours is {key.name} with the role {key.role}: ask "
+            "its owner or an admin"
+        )
 
     def id_of(self, job: str) -> str:
         """Return the id of the job with this name; anything else is returned as it is."""
@@ -130,12 +144,12 @@ class JobList:
             if name in taken:
                 self._check_reusable(name, caller, running)
             name = name or unique_name(default_name(job), taken)
-            record = JobRecord(job_id=job_id, name=name, key=caller.key, submitted_by=caller.user)
-        return _changed(record, model=job.task.use, job_json=job.to_json(), submitted_at=time.time())
+            record = JobRecord(job_id=job_id, name=name, key=caller.key.name, submitted_by=caller.user)
+        return _changed(record, model=job.task.use[-NAME:], job_json=job.to_json(), submitted_at=time.time())
 
     def _check_reusable(self, name: str, caller: Caller, running: str) -> None:
         other = self._records[self.id_of(name)]
-        is_mine = other.name == name and other.key == caller.key and is_same_user(other.submitted_by, caller.user)
+        is_mine = other.name == name and other.key == caller.key.name and is_same_user(other.submitted_by, caller.user)
         if not is_mine or other.waiting or other.job_id == running:
             whose = "a job of yours that has not ended" if is_mine else f"a job of {other.submitted_by or other.key}"
             raise RequestError(f"the name {name!r} is taken by {whose}: choose another name")
@@ -163,6 +177,19 @@ class JobList:
         record = _changed(self._records[job_id], waiting=(), end=end, ended_at=time.time())
         await self._save_change(record, is_last=False)
         self._forget_oldest()
+
+    async def move_to_front(self, job_id: str) -> None:
+        """Make a waiting job the next one, durably.
+
+        Raises:
+            StateError: if that cannot be written. Nothing changes then.
+        """
+
+        def ordered() -> list[JobRecord]:
+            return sorted(self.records, key=lambda each: (bool(each.waiting), each.job_id != job_id))
+
+        await asyncio.get_running_loop().run_in_executor(None, self._files.write, ordered())
+        self._records = {each.job_id: each for each in ordered()}
 
     async def _save_change(self, record: JobRecord, is_last: bool) -> None:
         records = [*_with(self._records, record, is_last).values()]
@@ -196,7 +223,7 @@ class JobList:
         """Make a job the current one. Its first snapshot must be on disk."""
         self._records = self._with_start(record, before)
         self._put(_changed(self._records[record.job_id], waiting=(), end=None, ended_at=0.0))
-        self._current_id = record.job_id
+        self.current_id = record.job_id
         self._forget_oldest()
         try:
             self._files.write(self.records)
@@ -205,11 +232,16 @@ class JobList:
             log.warning("the list of jobs is not saved: %s", error)
 
     def _forget_oldest(self) -> None:
-        """Limit the list. Jobs that never began go first, so that cancelling many of them removes nobody's result."""
-        finished = [each for each in self._records.values() if not each.waiting and each.job_id != self._current_id]
-        finished.sort(key=lambda each: bool(each.started_at or each.steps))
-        for old in finished[:-MOST_FINISHED]:
-            del self._records[old.job_id]
+        """Limit each key's jobs. Those that never began go first, so that cancelling many of them removes no result."""
+        finished = [each for each in self._records.values() if not each.waiting and each.job_id != self.current_id]
+        counts, text = Counter[str](), Counter[str]()
+        for each in sorted(finished[::-1], key=lambda each: not each.has_begun):
+            counts[each.key] += 1
+            text[each.key] += len(each.job_json)
+            if counts[each.key] > MOST_FINISHED:
+                del self._records[each.job_id]
+            elif each.job_json and text[each.key] > LISTED_TEXT:
+                self._records[each.job_id] = _changed(each, job_json="")
 
     def _with_start(self, record: JobRecord, before: Controller | None) -> dict[str, JobRecord]:
         records = self._records
@@ -233,7 +265,9 @@ class JobList:
 def with_progress(record: JobRecord, run: Controller) -> JobRecord:
     """Return a record with the steps and the loss of its job."""
     engine, loss = run.engine, run.engine.loss if math.isfinite(run.engine.loss) else None
-    return _changed(record, steps=min(engine.clocks), total_steps=run.total_steps, loss=loss)
+    return _changed(
+        record, steps=min(*engine.clocks, MOST_COUNT), total_steps=min(run.total_steps, MOST_COUNT), loss=loss
+    )
 
 
 def _changed(record: JobRecord, **fields: Any) -> JobRecord:

@@ -18,6 +18,7 @@ from paramserver.server.controller.earlier_jobs import EarlierJobs
 from paramserver.server.controller.followers import Followers, begin_on_remotes
 from paramserver.server.controller.job_list import JobList
 from paramserver.server.controller.job_queue import JobQueue
+from paramserver.server.controller.quotas import Quotas
 from paramserver.server.controller.readers import Readers
 from paramserver.server.controller.recovery import newest_common, read_version, replay_log
 from paramserver.server.controller.remote_partition import RemotePartition
@@ -26,11 +27,12 @@ from paramserver.server.engine import events as ev
 from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.storage.job_files import JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
-from paramserver.server.storage.state_directory import KEPT_JOBS, Reach, Saved, StateDirectory
+from paramserver.server.storage.state_directory import KEPT, KEPT_JOBS, Reach, Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import remove_segments
 from paramserver.system.linux.malloc import release_free_memory
@@ -49,6 +51,9 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
+from paramserver.wire.limits import QUOTA_GB
+from paramserver.wire.security.named_keys import ROOT
+from paramserver.wire.security.ownership import Identity
 from paramserver.wire.tensors.partitions import Place
 
 log = logging.getLogger(__name__)
@@ -82,10 +87,15 @@ class JobManager(WorkerHost):
         directory: keeps the jobs; None: nothing survives the process.
         peers: addresses of the followers, in the order of their partitions.
         load: loads the user's methods that jobs name.
+        quota_gb: see `Quotas`.
     """
 
     def __init__(
-        self, directory: StateDirectory | None = None, peers: Sequence[str] = (), load: Loader = load_nothing
+        self,
+        directory: StateDirectory | None = None,
+        peers: Sequence[str] = (),
+        load: Loader = load_nothing,
+        quota_gb: float = QUOTA_GB,
     ) -> None:
         super().__init__(Place(0, 1 + len(peers)))
         self.run: Controller | None = None
@@ -99,7 +109,9 @@ class JobManager(WorkerHost):
         snapshot = None if directory is None else directory.take_newest()
         self.job_list = JobList(directory, snapshot)
         self.earlier = EarlierJobs(directory, self.followers, self.job_list)
-        self.outputs = Outputs(directory, lambda: self.job_list.records)
+        state = None if directory is None else directory.path
+        self.outputs, self.files = Outputs(state), JobFiles(state)
+        self.quotas = Quotas(directory, self.job_list, self.files, self.loop_states, self.outputs, quota_gb * 1e9)
         self.queue = JobQueue(self)
         #: None if the job is not saved to disk.
         self._checkpointer: Checkpointer | None = None
@@ -295,7 +307,7 @@ class JobManager(WorkerHost):
         elif run.store is not None and before is not None and before.engine.phase != "failed":
             source = pb.Begin.SOURCE_MEMORY
         try:
-            await begin_on_remotes(run, None if run.store is None else run.engine.version, source)
+            await begin_on_remotes(run, self.quotas.keeps, None if run.store is None else run.engine.version, source)
         except StateError as error:
             if before is not None and not before.engine.ended:
                 self.followers.reconnect(error)
@@ -445,17 +457,19 @@ class JobManager(WorkerHost):
         term = first_term if self.run is None else self.run.engine.term
         try:
             arguments = start, self.sessions, time.monotonic, term
-            if not start.job.is_script:
-                return Controller(*arguments, self._load, self.followers.remotes)
             is_restored, record = record is None, record or self.job_list.get(start.job_id)
             assert record is not None
-            return ScriptController(*arguments, record, self.loop_states, is_restored)
+            if start.job.is_script:
+                return ScriptController(*arguments, record, self.loop_states, is_restored)
+            run = Controller(*arguments, self._load, self.followers.remotes)
+            run.owner = record.key
+            return run
         except (KeyError, ValueError, TypeError) as error:
             raise StateError(f"the snapshot does not fit its job: {error!r}") from None
 
     def _begin(self, run: Controller) -> None:
         """Make a controller the current one. Its state must be on disk, and the followers must have begun."""
-        self.run, self._checkpointer = run, None
+        self.run, self.owner, self._checkpointer = run, run.owner, None
         self._phase, self._is_end_logged = run.engine.phase, run.engine.ended
         durability, directory = run.job.server.durability, self._directory
         if durability != "none" and directory is not None:
@@ -467,7 +481,8 @@ class JobManager(WorkerHost):
             log.warning("durability is %s", self.durability)
         run.after_event = self._after_event
         run.notify = partial(self.outputs.notify, run.job_id)
-        self.outputs.remove_old()
+        self.quotas.remove_old()
+        self.quotas.forget_names()
         run.add_to(self.totals)
         run.confirm_end()
         self.set_timer()
@@ -521,7 +536,7 @@ class JobManager(WorkerHost):
         if directory is not None:
             # Later versions are removed, because their numbers will be used again.
             directory.continue_from(beginning, version)
-        await begin_on_remotes(run, version)
+        await begin_on_remotes(run, self.quotas.keeps, version)
         self._begin(run)
         if run.wal is not None:
             await run.wal.until_written()
@@ -573,12 +588,19 @@ class JobManager(WorkerHost):
         )
         return self.followers.describe(self.run, own)
 
-    def check(self, join: pb.Join) -> None:
+    def check(self, join: pb.Join, key: Identity) -> None:
         """Refuse a worker that is meant for another server, or that joins while no job can train."""
-        super().check(join)
+        super().check(join, key)
         self.followers.check()
         if self._is_replacing:
             raise Unreachable("the job is being resumed")
+        if join.HasField("loop") and self.job_list.owned(join.loop.job_id, key, computes=True) is None:
+            raise Unreachable("the server does not have the job of this process yet")
+        # All processes of a script bring the same blocks, and the job keeps one copy.
+        blocks = {name: len(name) + len(value) for name, value in join.loop.blocks.items()}
+        for name, size in blocks.items():
+            self.quotas.remember(key.name, ("block", name), size)
+        self.quotas.remember(key.name, ("join", join.worker), join.ByteSize() - sum(blocks.values()))
 
     def join(self, session: Session) -> None:
         """Add a worker, and end an older stream of the same process.
@@ -588,7 +610,9 @@ class JobManager(WorkerHost):
         """
         older = self.sessions.get(session.name)
         if older is not None:
-            if not (older.comes_back or older.is_of_same_process(session)) and self._is_alive(session.name):
+            # A member must not keep a worker from another member's job by taking its name first.
+            yields = older.comes_back or (older.key != session.key and not older.key.computes_for(self.owner))
+            if not (yields or older.is_of_same_process(session)) and self._is_alive(session.name):
                 raise Busy(
                     f"worker name {session.name!r} is taken by process {older.join.pid} on host {older.join.host!r}, "
                     "which is alive; give every worker its own name"
@@ -632,7 +656,7 @@ class JobManager(WorkerHost):
             self.publish_change()
 
     def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        if self.run is not None:
+        if self.run is not None and session.key.computes_for(self.run.owner):
             self.run.take(session, message, payload)
 
     def fallbacks(self) -> list[str]:
@@ -645,6 +669,14 @@ class JobManager(WorkerHost):
         if self.run is not None:
             self.run.feed(ev.Transferred(session.name, time.monotonic() - idle_s))
 
+    def _check_size(self) -> None:
+        """Fail a job whose snapshots would not fit in the quota of its owner."""
+        if (run := self.run) is not None and run.owner != ROOT and not run.engine.ended:
+            try:
+                self.quotas.check_room(run.owner, KEPT * run.snapshot_bytes, "the snapshots", self.quotas.quota)
+            except Busy as error:
+                run.feed(ev.Broken(str(error), "job"))
+
     def _after_event(self) -> None:
         phase = self._phase if self.run is None else self.run.engine.phase
         # There is no deadline while all workers are silent. The first one that wakes up creates one.
@@ -652,6 +684,7 @@ class JobManager(WorkerHost):
             self.set_timer()
         if phase != self._phase:
             self._phase = phase
+            self._check_size()
             self.publish_change()
         elif self._checkpointer is not None:
             self._checkpointer.save_if_due()
@@ -681,6 +714,7 @@ class JobManager(WorkerHost):
         self._timer = None
         if self.run is not None:
             self.run.feed(ev.Tick())
+            self._check_size()
 
     def publish_change(self) -> None:
         """Wake the watchers, and let the disk and the queue react to a change of the job or of the list of jobs."""

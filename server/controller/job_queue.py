@@ -14,17 +14,16 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.earlier_jobs import EarlierJobs
 from paramserver.server.controller.followers import Followers
 from paramserver.server.controller.job_list import Caller, JobList, log_end, log_event, with_progress
+from paramserver.server.controller.quotas import Quotas
 from paramserver.server.engine import events as ev
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.snapshot import Snapshot
-from paramserver.wire.errors import Busy, NotAllowed, NotReady, ParamserverError, RequestError, StateError
+from paramserver.wire.errors import Busy, NotReady, ParamserverError, RequestError, StateError, Unreachable
 from paramserver.wire.job.identity import differences, identity_of
 from paramserver.wire.job.schema import Job
+from paramserver.wire.limits import TEXT
 
 log = logging.getLogger(__name__)
-
-#: Maximum number of waiting jobs.
-MOST_WAITING = 1000
 
 #: Seconds between attempts to start the next job, for example while the disk is full.
 RETRY_S = 2.0
@@ -40,6 +39,7 @@ class Host(Protocol):
     followers: Followers
     job_list: JobList
     earlier: EarlierJobs
+    quotas: Quotas
 
     def check_job(self, job: Job) -> None: ...
     def controller(self, start: Snapshot, record: JobRecord) -> Controller: ...
@@ -78,7 +78,7 @@ class JobQueue:
         """Start a job, or let it wait.
 
         Raises:
-            Busy: if too many jobs are waiting.
+            Busy: if its key has too many waiting jobs, or no room on the disk.
             JobFailed: if the job has already ended and its parameters are gone. Training it again needs a new id.
             RequestError: if the job is invalid, or another one with its id is waiting or running.
             StateError: if the job cannot be written to disk.
@@ -87,7 +87,7 @@ class JobQueue:
         host = self._host
         host.followers.check()
         async with self._lock:
-            self._check_owner(job_id, caller)
+            self._list.owned(job_id, caller.key)
             self._check_only_job(job_id, job)
             if await self._has(job_id, job):
                 return
@@ -152,18 +152,13 @@ class JobQueue:
             if not sent:
                 return False
             _checked(sent[0], job)
-            self._check_owner(job_id, caller)
+            self._list.owned(job_id, caller.key)
             # Without a job, the next attempt to lead the followers succeeds. This job then waits like any other.
             host.run, host.lacks_state = None, False
             await host.followers.wait_briefly()
         async with self._lock:
-            self._check_owner(job_id, caller)
+            self._list.owned(job_id, caller.key)
             return await self._resume(job_id, job, caller, steps, sent, name)
-
-    def _check_owner(self, job_id: str, caller: Caller) -> None:
-        """Check the owner again: another key may have submitted this id since the request arrived."""
-        if (record := self._list.get(job_id)) is not None and record.key != caller.key and not caller.is_admin:
-            raise NotAllowed(f"job {record.name} belongs to the key {record.key}, and yours is {caller.key}")
 
     def _new_record(self, job_id: str, job: Job, caller: Caller, name: str) -> JobRecord:
         run = self._host.run
@@ -248,8 +243,8 @@ class JobQueue:
                     return
         if self._current(record.job_id):
             raise Busy(f"{self._describe_next()}, and this job cannot wait for its turn: start it again later")
-        if len(self._list.waiting) >= MOST_WAITING and not record.waiting:
-            raise Busy(f"{MOST_WAITING} jobs are waiting, which is the limit: submit this one later")
+        nbytes = sum(piece.nbytes for each in (first, *sent[1:]) for piece in each.pieces(""))
+        host.quotas.check_waiting(record, nbytes)
         try:
             await self._list.add_waiting(record, [first, *sent[1:]])
         except StateError as error:
@@ -287,6 +282,8 @@ class JobQueue:
         if not self._list.waiting:
             return
         host, record = self._host, self._list.waiting[0]
+        # These errors are the server's, and may pass.
+        passing: tuple[type[Exception], ...] = Busy, NotReady, Unreachable
         try:
             snapshots = await self._list.snapshots(record.job_id)
             # If a follower was lost meanwhile, the last job continues.
@@ -294,16 +291,44 @@ class JobQueue:
             if self._is_running:
                 return
             host.check_job(snapshots[0].current_job)
-            run = host.controller(snapshots[0], record)
-        except RequestError as error:
-            end = End("failed", f"the job could not start: {error}", "job")
-            await self._list.end_waiting(record.job_id, end)
-            log_end(record, end)
-            host.publish_change()
+            run, passing = host.controller(snapshots[0], record), (ParamserverError, OSError)
+            await host.start(run, snapshots[0], snapshots, record)
+        except passing:
+            raise
+        except Exception as error:
+            if not (is_expected := isinstance(error, ParamserverError)):
+                log.exception("job %s cannot start", record.job_id)
+            end = End("failed", f"the job could not start: {error if is_expected else repr(error)}"[:TEXT], "job")
+            if (begun := self._current(record.job_id)) is not None:
+                begun.feed(ev.Broken(end.reason, end.failure))
+            else:
+                await self._end_waiting(record, end)
             return
-        await host.start(run, snapshots[0], snapshots, record)
         self.obstacle = ""
         _log_start(record, snapshots[0])
+
+    async def _end_waiting(self, record: JobRecord, end: End, stopped_by: Caller | None = None) -> None:
+        await self._list.end_waiting(record.job_id, end)
+        if stopped_by is not None:
+            log_event("job_stopped", record, "was stopped", stopped_by)
+        log_end(record, end)
+        self._host.quotas.remove_old()
+        self._host.publish_change()
+
+    async def prioritize(self, job_id: str, caller: Caller) -> None:
+        """Move a waiting job to the front of the queue.
+
+        Raises:
+            NotReady: if it is not waiting.
+            StateError: if the new order cannot be written to disk.
+        """
+        async with self._lock:
+            if (record := self._list.get(job_id)) is None or not record.waiting:
+                name = repr(job_id) if record is None else record.name
+                raise NotReady(f"job {name} is not waiting: `paramserver jobs` shows the queue")
+            await self._list.move_to_front(job_id)
+        log_event("job_changed", record, "was moved to the front of the queue", caller)
+        self._host.publish_change()
 
     async def stop(self, reason: str, caller: Caller = _ADMIN, interrupt: bool = False, job_id: str = "") -> int:
         """End a waiting job or the running one, and return the version of its parameters.
@@ -314,14 +339,11 @@ class JobQueue:
         """
         if self._list.is_waiting(job_id):
             async with self._lock:
-                if (record := self._list.get(job_id)) is not None and record.waiting:
-                    await self._list.end_waiting(job_id, end := End("stopped", _why_stopped(reason, caller, record)))
-                    log_event("job_stopped", record, "was stopped", caller)
-                    log_end(record, end)
-                    self._host.publish_change()
+                if (record := self._list.owned(job_id, caller.key)) is not None and record.waiting:
+                    await self._end_waiting(record, End("stopped", _why_stopped(reason, caller, record)), caller)
                     return 0
         run = self._current(job_id) if job_id else self._host.run
-        if run is None or run.engine.ended or (record := self._list.get(run.job_id)) is None:
+        if run is None or run.engine.ended or (record := self._list.owned(run.job_id, caller.key)) is None:
             raise NotReady("no job is running")
         log_event("job_stopped", record, "was stopped", caller)
         run.feed(ev.StopRequested(_why_stopped(reason, caller, record), "interrupt" if interrupt else "request"))

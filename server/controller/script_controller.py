@@ -45,9 +45,6 @@ PAUSE_FACTOR = 30
 #: The links are the limit if the processes wait for the sum for this share of the time.
 LINK_BOUND = 0.1
 
-#: No report adds more to the counts of the status.
-_MOST_BYTES = 1 << 40
-
 
 class ScriptController(Controller):
     """A job whose processes run the user's script, each with its own model and optimizer.
@@ -120,7 +117,7 @@ class ScriptController(Controller):
 
     def takes_part(self, session: Session) -> bool:
         """See `Controller.takes_part`."""
-        return session.join.loop.job_id == self.job_id
+        return session.join.loop.job_id == self.job_id and session.key.computes_for(self.owner)
 
     def _start(self, session: Session, admission: pb.Admission | None = None) -> None:
         """Let a process wait for its admission."""
@@ -135,7 +132,7 @@ class ScriptController(Controller):
             return
         fields = {"loop": loop.number, "identity": dict(loop.identity), "origin": dict(loop.origin)}
         round = loop.round if loop.HasField("round") else None
-        self._keys[session.name], session.extra_backlog = session.key, physical_bytes() // 4
+        self._keys[session.name], session.extra_backlog = session.key.name, physical_bytes() // 4
         self.blocks.values = {**loop.blocks, **self.blocks.values}
         super().feed(ev.Left(session.name, "it has joined again", died=False))
         self.loops.request(
@@ -179,8 +176,8 @@ class ScriptController(Controller):
                 raise ProtocolError(f"an attachment of {len(part.attachment)} bytes is too large")
             if not (math.isfinite(part.loss) and 0 <= part.weight < math.inf):
                 raise ProtocolError(f"a part has the loss {part.loss} and the weight {part.weight}")
-        session.received += min(progress.sent, _MOST_BYTES)
-        session.sent += min(progress.received, _MOST_BYTES)
+        session.received += progress.sent
+        session.sent += progress.received
         self.watch.note_waiting(name, now)
         if progress.parts and progress.plan == rounds.plan.number:
             for first, count in sum_tree(self.job.data.shards).cover(rounds.deal.get(name, ())):
@@ -416,11 +413,6 @@ class ScriptController(Controller):
     def set_policy(self, _changes: Any) -> None:
         """Refuse every change: all processes need the same sums."""
         raise RequestError(f"job {self.job_id} is a script, which always runs in plain sync")
-
-    def announce_end(self, session: Session) -> None:
-        """See `Controller.announce_end`. The idle processes of workers have not heard of this job."""
-        if self.takes_part(session):
-            super().announce_end(session)
 
     def snapshot(self, is_brief: bool = False) -> Snapshot:  # noqa: ARG002
         """Return the job, and how it has ended if it has. `LoopStates` has the rest."""

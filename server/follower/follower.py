@@ -20,6 +20,7 @@ from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, Unreachable
 from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.security.ownership import Identity
 from paramserver.wire.tensors.partitions import Place
 
 log = logging.getLogger(__name__)
@@ -137,8 +138,10 @@ class Follower(WorkerHost):
         """Begin a job, and return the version of its best θ that is kept here."""
         given = self._take_given(begin)
         # Free θ of the previous job first.
-        self.run = None
+        self.run, self.owner = None, begin.owner
         await self._close_wal()
+        if self._directory is not None:
+            self._directory.keeps = dict(begin.keeps)
         job = Job.from_json(begin.job_json)
         keeps = self._directory if job.server.durability != "none" else None
         run = CommandRunner(begin.job_id, job, self.sessions, self.place.partition, self._send, self._save, begin.term)
@@ -224,14 +227,14 @@ class Follower(WorkerHost):
             beat.removed_rows = run.store.tables.removed
         self._send(pb.FollowResponse(beat=beat))
 
-    def check(self, join: pb.Join) -> None:
+    def check(self, join: pb.Join, key: Identity) -> None:
         """Refuse a worker that expects another partition here.
 
         Raises:
             ProtocolError: if it does.
             Unreachable: while no coordinator leads this partition.
         """
-        super().check(join)
+        super().check(join, key)
         if not self.cluster:
             raise Unreachable(f"{self.place} waits for its coordinator")
 
@@ -252,7 +255,7 @@ class Follower(WorkerHost):
                 self.run.engine.leave(session.name)
 
     def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        if self.run is not None:
+        if self.run is not None and session.key.computes_for(self.owner):
             self.run.take(session, message, payload)
         else:
             answer_over(session, message)

@@ -10,9 +10,6 @@ from paramserver.wire.logs import event
 
 log = logging.getLogger(__name__)
 
-#: Workers choose their host names and their reasons to leave, so these are cut to this length.
-_LONGEST = 256
-
 
 class Presence:
     """Logs the events of one stream. Each `worker_joined` is followed by one `worker_left` or `worker_died`.
@@ -21,12 +18,11 @@ class Presence:
     """
 
     def __init__(self, join: pb.Join, address: str, key: str, totals: Totals) -> None:
-        host = join.host[:_LONGEST]
         self._name = join.worker
-        self._where = f"{address} (host {host}, process {join.pid}, key {key or 'none'})"
+        self._where = f"{address} (host {join.host}, process {join.pid}, key {key})"
         self._fields: dict[str, str | float] = {
             "worker": join.worker,
-            "host": host,
+            "host": join.host,
             "pid": join.pid,
             "address": address,
             "key": key,
@@ -60,6 +56,6 @@ class Presence:
 
     def _log_end(self, level: int, verb: str, reason: str) -> None:
         if self._is_present:
-            extra = event(f"worker_{verb}", **self._fields, reason=reason[:_LONGEST])
-            log.log(level, "worker %s at %s %s: %s", self._name, self._where, verb, reason[:_LONGEST], extra=extra)
+            extra = event(f"worker_{verb}", **self._fields, reason=reason)
+            log.log(level, "worker %s at %s %s: %s", self._name, self._where, verb, reason, extra=extra)
         self._is_present = self.is_silent = False

@@ -8,7 +8,9 @@ from abc import ABC, abstractmethod
 from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ProtocolError
+from paramserver.wire.errors import Busy, ProtocolError
+from paramserver.wire.security.named_keys import ROOT
+from paramserver.wire.security.ownership import Identity
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.shared_memory import is_copied, make_probe
@@ -18,8 +20,8 @@ log = logging.getLogger(__name__)
 #: Number of refused workers that the status shows.
 _MOST_REFUSALS = 8
 
-#: Maximum number and length of the fallback messages that the status shows.
-_MOST_FALLBACKS, _LONGEST_FALLBACK = 8, 500
+#: Maximum number of the fallback messages that the status shows.
+_MOST_FALLBACKS = 8
 
 
 class WorkerHost(ABC):
@@ -31,6 +33,8 @@ class WorkerHost(ABC):
         self.cluster = b""
         self.sessions: dict[str, Session] = {}
         self.totals = Totals()
+        #: The key to which the current job belongs.
+        self.owner = ROOT
         #: Random bytes in shared memory. A worker proves that it can map this memory by sending them back.
         self.probe = make_probe()
         #: Why the last workers of another protocol version were refused, by name.
@@ -42,7 +46,7 @@ class WorkerHost(ABC):
         Raises:
             ProtocolError: with the name of the worker and both versions.
         """
-        name = join.worker[:256]
+        name = join.worker
         before = self.refusals.pop(name, "")
         if join.protocol == PROTOCOL:
             return
@@ -56,9 +60,12 @@ class WorkerHost(ABC):
             log.warning("%s", reason)
         raise ProtocolError(reason)
 
-    def check(self, join: pb.Join) -> None:
+    def check(self, join: pb.Join, key: Identity) -> None:
         """Raise an error if the worker cannot join, for example because it expects another server."""
         self.place.check(join)
+        older = self.sessions.get(join.worker)
+        if older is not None and older.key != key and not key.computes_for(self.owner):
+            raise Busy(f"worker name {join.worker!r} is taken by the key {older.key.name}; choose another name")
 
     def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Handle a message of a worker, unless a newer stream has its name."""
@@ -66,7 +73,7 @@ class WorkerHost(ABC):
         if kind == "share":
             session.shares_memory = is_copied(self.probe, message.share.copy.pid, message.share.copy.descriptor)
         elif kind == "heartbeat" and message.heartbeat.fallback:
-            session.fallback = message.heartbeat.fallback[:_LONGEST_FALLBACK]
+            session.fallback = message.heartbeat.fallback
         elif self.sessions.get(session.name) is session:
             if session.presence is not None and session.presence.is_silent:
                 session.presence.joined()

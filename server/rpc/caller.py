@@ -1,22 +1,69 @@
-"""The caller of an RPC: its name for the log, and the errors that it gets."""
+"""The caller of an RPC: its key and address, its messages, and the errors that it gets."""
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
+import asyncio
+import logging
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import cache
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import unquote
 
 import grpc
 
-from paramserver.system.linux.progress import Meter, plain_ip, sockets
-from paramserver.wire.errors import ParamserverError, status_code
+from paramserver.system.linux.progress import Meter, plain_ip, silence_limit, sockets
+from paramserver.wire.errors import NotAllowed, ParamserverError, RequestError, status_code
+from paramserver.wire.logs import event
+from paramserver.wire.security.certificates import TLS_NAME
+from paramserver.wire.security.named_keys import Holder, holder_of
+from paramserver.wire.security.ownership import ADMIN, Identity
 from paramserver.wire.transport.address import split_address
 
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 Context = grpc.aio.ServicerContext[Any, Any]
 
-#: Maximum length of the user's name, which is stored with the job.
-LONGEST_USER = 256
+#: A call is aborted if its next request is due, and nothing arrives for this many seconds.
+SILENCE_S = 60.0
+
+#: gRPC refuses a status of more than 8 KiB.
+_LONGEST_ERROR = 6000
+
+#: The log has at most one line in this many seconds for refusals of the same key and kind.
+QUIET_S = 60.0
+
+#: When a refusal was last logged, by key and kind. Peers cannot invent either of them, so this stays small.
+_logged_at: dict[tuple[str, str], float] = {}
+
+
+def named_key_of(context: Context) -> Holder | None:
+    """Return the named key that the caller has proved in the handshake.
+
+    Returns:
+        None if the caller has the server's own key, or the server runs with `--insecure`.
+
+    Raises:
+        NotAllowed: if the certificate is of neither kind.
+    """
+    auth = context.auth_context()
+    if b"ssl" not in auth.get("transport_security_type", ()):
+        return None
+    subject = b" ".join(auth.get("x509_common_name", ())).decode(errors="replace")
+    if subject == TLS_NAME:
+        return None
+    if (holder := holder_of(subject)) is None:
+        raise NotAllowed(f"this server does not understand the certificate for {subject!r}: it may need an upgrade")
+    return holder
+
+
+def identity_of(context: Context) -> Identity:
+    """Return the key of the caller."""
+    holder = named_key_of(context)
+    return ADMIN if holder is None else Identity(holder.name, holder.role)
 
 
 def caller(context: Context) -> str:
@@ -40,12 +87,43 @@ def meter_of(context: Context) -> Meter:
     return Meter(find)
 
 
-class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
-    """Ends an RPC with the status code and the message of a `ParamserverError`."""
+async def next_message(messages: AsyncIterator[T], meter: Meter) -> T | None:
+    """Return the next request of a call; None at its end. Raise `RequestError` if the caller stays silent."""
+    try:
+        async with silence_limit(SILENCE_S, meter):
+            return await anext(messages, None)
+    except TimeoutError:
+        raise RequestError(f"the client has sent nothing for {SILENCE_S:g} s") from None
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
+
+async def completed(change: Awaitable[T]) -> T:
+    """Finish a change even if the caller leaves. Its call counts as open meanwhile, so that changes cannot pile up."""
+    task = asyncio.ensure_future(change)
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        with suppress(ParamserverError):
+            await asyncio.shield(task)
+        raise
+
+
+class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
+    """Ends an RPC with the status code and the message of a `ParamserverError`, and logs refusals of each `kind`."""
+
+    def __init__(self, context: Context, kind: str = "owner") -> None:
+        self._context, self._kind = context, kind
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, NotAllowed):
+            self._log_refusal(error)
         if isinstance(error, ParamserverError):
-            await self._context.abort(status_code(error), str(error))
+            await self._context.abort(status_code(error), str(error)[:_LONGEST_ERROR])
+
+    def _log_refusal(self, error: NotAllowed) -> None:
+        key, now, where = "", time.monotonic(), caller(self._context)
+        with suppress(NotAllowed):
+            key = identity_of(self._context).name
+        if now - _logged_at.get((key, self._kind), -math.inf) >= QUIET_S:
+            _logged_at[key, self._kind] = now
+            fields = event("call_refused", key=key, address=where, reason=str(error))
+            log.warning("a call from %s was refused: %s", where, error, extra=fields)

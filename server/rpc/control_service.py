@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -13,20 +14,17 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.job_list import Caller, log_event
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.readers import Readers
-from paramserver.server.rpc.caller import LONGEST_USER, AbortOnError, Context, caller, meter_of
-from paramserver.server.rpc.permissions import check_owner, identity_of
+from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of, meter_of, next_message
 from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs, summarise
 from paramserver.server.rpc.timeline import describe_timeline
 from paramserver.server.storage.snapshot import Snapshot as JobSnapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
-from paramserver.system.linux.progress import Meter, silence_limit
+from paramserver.system.linux.progress import Meter
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import Busy, NotReady, RequestError
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
-
-T = TypeVar("T")
 
 #: Seconds between two messages to a client that watches a job.
 WATCH_EVERY_S = 0.2
@@ -34,11 +32,8 @@ WATCH_EVERY_S = 0.2
 #: The same for a job that is waiting.
 WAITING_EVERY_S = 1.0
 
-#: Maximum number of clients that read a snapshot at the same time.
+#: Maximum number of clients with one key that read a snapshot at the same time.
 MOST_COPIES = 2
-
-#: An upload is aborted if the client sends nothing for this many seconds.
-UPLOAD_SILENCE_S = 60.0
 
 SERVICE = pb.DESCRIPTOR.services_by_name["ControlService"].full_name
 
@@ -49,9 +44,9 @@ class ControlService(rpc.ControlServiceServicer):
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
         self._shared = SharedStatus(jobs, WATCH_EVERY_S)
-        # These limit the memory for snapshots in transit.
-        self._uploading = asyncio.Lock()
-        self._copying = asyncio.Semaphore(MOST_COPIES)
+        # These limit the memory for snapshots in transit. Each key has its own, so a slow client holds nobody else up.
+        self._uploading = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._copying = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MOST_COPIES))
 
     def _id_of(self, job: str) -> str:
         return self._jobs.job_list.id_of(job)
@@ -59,8 +54,7 @@ class ControlService(rpc.ControlServiceServicer):
     def _owned(self, context: Context, job_id: str) -> str:
         """Return the id of a job after checking that the caller may control it. An empty id means the current job."""
         job_id = job_id or ("" if self._jobs.run is None else self._jobs.run.job_id)
-        if (record := self._jobs.job_list.get(job_id)) is not None:
-            check_owner(context, record.name, record.key)
+        self._jobs.job_list.owned(job_id, identity_of(context))
         return job_id
 
     def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
@@ -69,7 +63,7 @@ class ControlService(rpc.ControlServiceServicer):
         record, run = self._jobs.job_list.get(job_id), self._jobs.run
         if request.job_id or record is None or run is None or run.engine.ended:
             return job_id
-        if record.key != who.key or not is_same_user(record.submitted_by, who.user):
+        if record.key != who.key.name or not is_same_user(record.submitted_by, who.user):
             owner = ", ".join(filter(None, (record.submitted_by, f"key {record.key}")))
             raise RequestError(
                 f"the running job belongs to somebody else ({owner}). If you mean this job, name it: paramserver "
@@ -82,7 +76,7 @@ class ControlService(rpc.ControlServiceServicer):
         async with AbortOnError(context):
             job, who = _job_of(request), _caller(context, request.user)
             # A client that disconnects must not leave the job half replaced.
-            await asyncio.shield(self._jobs.queue.submit(self._owned(context, request.job_id), job, who, request.name))
+            await completed(self._jobs.queue.submit(request.job_id, job, who, request.name))
         return pb.SubmitResponse(job_id=request.job_id)
 
     async def Resume(self, requests: AsyncIterator[pb.ResumeRequest], context: Context) -> pb.ResumeResponse:
@@ -93,15 +87,15 @@ class ControlService(rpc.ControlServiceServicer):
             request, who = first.job, _caller(context, first.job.user)
             job_id = self._owned(context, self._id_of(request.job_id))
             if request.job_id and not request.job_json:
-                return pb.ResumeResponse(resumed=await asyncio.shield(self._resume_as_saved(job_id, who)))
+                return pb.ResumeResponse(resumed=await completed(self._resume_as_saved(job_id, who)))
             job = _job_of(request)
             steps, sent = first.finished_steps if first.HasField("finished_steps") else -1, []
             if (second := await next_message(messages, meter)) is not None:
-                async with self._uploading:
-                    sent = await self._receive(second, messages, meter)
+                async with self._uploading[who.key.name]:
+                    sent = await self._receive(second, messages, meter, who.key.name)
                     steps = sent[0].finished_steps
             # As in `Submit`.
-            resumed = await asyncio.shield(self._jobs.queue.resume(job_id, job, who, steps, sent, request.name))
+            resumed = await completed(self._jobs.queue.resume(job_id, job, who, steps, sent, request.name))
         return pb.ResumeResponse(resumed=resumed)
 
     async def _resume_as_saved(self, job_id: str, who: Caller) -> bool:
@@ -122,13 +116,15 @@ class ControlService(rpc.ControlServiceServicer):
         return list_jobs(self._jobs)
 
     async def _receive(
-        self, first: pb.ResumeRequest, others: AsyncIterator[pb.ResumeRequest], meter: Meter
+        self, first: pb.ResumeRequest, others: AsyncIterator[pb.ResumeRequest], meter: Meter, key: str
     ) -> list[JobSnapshot]:
         receiver = SnapshotReceiver(self._jobs.place.partitions)
         receiver.take(first.chunk)
+        room = self._jobs.quotas.room(key)
         while (message := await next_message(others, meter)) is not None:
             receiver.take(message.chunk)
-        return await asyncio.get_running_loop().run_in_executor(None, receiver.snapshots)
+            self._jobs.quotas.check_room(key, receiver.nbytes, "the snapshot", room)
+        return await completed(asyncio.get_running_loop().run_in_executor(None, receiver.snapshots))
 
     async def ReadSnapshot(
         self, request: pb.ReadSnapshotRequest, context: Context
@@ -141,9 +137,9 @@ class ControlService(rpc.ControlServiceServicer):
                     "the server does not give out snapshots of a private job, because they hold the secret of its "
                     "noise: back up its state directory instead"
                 )
-            if self._copying.locked():
+            if (copying := self._copying[identity_of(context).name]).locked():
                 raise Busy(f"{MOST_COPIES} clients are reading snapshots; try again later")
-            async with self._copying:
+            async with copying:
                 async for chunk in run.snapshot_chunks():
                     yield pb.ReadSnapshotResponse(chunk=chunk)
 
@@ -259,11 +255,20 @@ class ControlService(rpc.ControlServiceServicer):
                 raise NotReady("no job is running")
             if not self._jobs.job_list.is_waiting(job_id):
                 await self._jobs.save_script()
-            version = await asyncio.shield(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))
+            version = await completed(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))
             if self._jobs.run is not None and self._jobs.run.job_id == job_id:
                 # The answer must stay true after a restart.
                 await self._jobs.until_saved(f"the job is stopped at version {version}")
         return pb.StopResponse(version=version)
+
+    async def Prioritize(self, request: pb.PrioritizeRequest, context: Context) -> pb.PrioritizeResponse:
+        """Move a waiting job to the front of the queue."""
+        async with AbortOnError(context):
+            if not self._jobs.job_list.is_waiting(job_id := self._id_of(request.job_id)):
+                # Explains an unknown or finished job.
+                self._jobs.current_job(job_id)
+            await completed(self._jobs.queue.prioritize(job_id, _caller(context, request.user)))
+        return pb.PrioritizeResponse()
 
     async def Snapshot(self, request: pb.SnapshotRequest, context: Context) -> pb.SnapshotResponse:
         """Take a snapshot now."""
@@ -295,23 +300,13 @@ class ControlService(rpc.ControlServiceServicer):
 
 
 def _caller(context: Context, user: str) -> Caller:
-    key = identity_of(context)
-    return Caller(user[:LONGEST_USER], key.name, caller(context), key.role == "admin")
+    return Caller(user, identity_of(context), caller(context))
 
 
 def _job_of(request: pb.SubmitRequest) -> Job:
-    if not 1 <= len(request.job_id) <= 256:
-        raise RequestError(f"a job_id has 1 to 256 characters, this one {len(request.job_id)}")
+    if not request.job_id:
+        raise RequestError("a job needs a job_id")
     return Job.from_json(request.job_json)
-
-
-async def next_message(messages: AsyncIterator[T], meter: Meter) -> T | None:
-    """Return the next message of an upload; None at its end. Raise `RequestError` if the client stays silent."""
-    try:
-        async with silence_limit(UPLOAD_SILENCE_S, meter):
-            return await anext(messages, None)
-    except TimeoutError:
-        raise RequestError(f"the client has sent nothing for {UPLOAD_SILENCE_S:g} s") from None
 
 
 def _as_running(status: pb.StatusResponse) -> pb.StatusResponse:

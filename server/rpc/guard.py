@@ -1,32 +1,41 @@
-"""Checks the caller's key at the start of every RPC, and ends the open calls of a key that is revoked.
+"""Checks every RPC: its key and that key's open calls before a request is read, and then the fields of each request.
 
-Nothing here runs for each message of a worker, so training is as fast with a named key as without one.
+It also ends the open calls of a key that is no longer valid. The messages of workers are checked in `framing` instead.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable
-from contextlib import aclosing, suppress
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import aclosing, contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
+from google.protobuf.message import DecodeError, Message
 
-from paramserver.server.rpc.caller import AbortOnError, Context
-from paramserver.server.rpc.permissions import check_role, log_refusal, named_key_of
+from paramserver.server.rpc.caller import AbortOnError, Context, meter_of, named_key_of, next_message
+from paramserver.server.rpc.permissions import check_role
 from paramserver.server.storage.key_list import KeyList
-from paramserver.wire.errors import NotAllowed, ParamserverError, status_code
-from paramserver.wire.security.named_keys import Holder
+from paramserver.wire.errors import ParamserverError, RequestError, Unreachable, status_code
+from paramserver.wire.limits import LARGE_CALLS, OPEN_CALLS, OPEN_LARGE_CALLS
+from paramserver.wire.security.certificates import signing_key
+from paramserver.wire.security.keys import accepted_keys
+from paramserver.wire.security.named_keys import ROOT, Holder
+from paramserver.wire.transport.bounds import check_encoding, check_fields
 
-#: The kinds of RPC, by whether their requests and their responses are streams.
-_KINDS = {
-    (False, False): "unary_unary",
-    (False, True): "unary_stream",
-    (True, False): "stream_unary",
-    (True, True): "stream_stream",
-}
+#: Seconds between two looks at the files of the server's key, while no call begins.
+_LOOK_S = 0.5
+
+
+class _Call(NamedTuple):
+    method: str
+    #: None: the server's own key, or an earlier one.
+    holder: Holder | None
+    #: What the peer has presented in the handshake, in PEM format; empty with `--insecure`.
+    certificates: bytes
 
 
 class Guard(grpc.aio.ServerInterceptor):
@@ -35,8 +44,11 @@ class Guard(grpc.aio.ServerInterceptor):
     def __init__(self) -> None:
         #: Empty until `use` is called, so that no named key is accepted.
         self._keys = KeyList()
-        #: The tasks of the open calls with named keys.
-        self._calls: dict[asyncio.Task[Any], Holder] = {}
+        self._server_keys = accepted_keys()
+        #: The tasks of the open calls.
+        self._calls: dict[asyncio.Task[Any], _Call] = {}
+        #: The number of open calls of each named key, and whether they are among `LARGE_CALLS`.
+        self._open = Counter[tuple[Holder, bool]]()
         #: The calls that were cancelled because of their key, and what their callers are told.
         self._ended: dict[asyncio.Task[Any], ParamserverError] = {}
 
@@ -45,62 +57,115 @@ class Guard(grpc.aio.ServerInterceptor):
         self._keys = keys
         keys.on_change.append(self._end_invalid_calls)
 
+    async def follow_server_key(self) -> None:
+        """End the calls of an old server key as soon as it is deleted or expires. Runs until cancelled."""
+        while self._server_keys:
+            await asyncio.sleep(_LOOK_S)
+            self._read_server_keys()
+
+    def _read_server_keys(self) -> None:
+        # If the key file is unusable, the server continues with the last keys, as in the handshake.
+        with suppress(RequestError):
+            if (keys := accepted_keys()) != self._server_keys:
+                self._server_keys = keys
+                self._end_invalid_calls()
+
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
         """Return the handler of an RPC, with the checks around it."""
         if (handler := await continuation(details)) is None:
             return None
-        kind = _KINDS[handler.request_streaming, handler.response_streaming]
-        guarded = partial(self._call, details.method, getattr(handler, kind))
+        # All requests count as streams, because gRPC would otherwise wait for the request before it calls the guard.
+        kind = "stream_stream" if handler.response_streaming else "stream_unary"
+        decode = handler.request_deserializer
+        # The commands of a coordinator need the server's own key, and are on the path of every step.
+        if decode is not None and ".PartitionService/" not in details.method:
+            decode = partial(_decode, type(decode(b"")))
         make = getattr(grpc, f"{kind}_rpc_method_handler")
-        return make(guarded, handler.request_deserializer, handler.response_serializer)
+        return make(partial(self._call, details.method, handler), decode, handler.response_serializer)
 
-    async def _call(self, method: str, behaviour: Callable[..., Any], request: Any, context: Context) -> Any:
-        async with AbortOnError(context):
-            holder = self._admit(method, context)
-        if holder is None:
-            return await _answer(behaviour, request, context)
+    async def _call(self, method: str, handler: Any, request: Any, context: Context) -> Any:
         task = asyncio.current_task()
         assert task is not None
-        self._calls[task] = holder
-        try:
-            return await _answer(behaviour, request, context)
-        except asyncio.CancelledError:
-            if (error := self._ended.get(task)) is None:
-                raise
-            task.uncancel()
-            # The call may have been aborted already.
-            with suppress(grpc.aio.UsageError):
-                await context.abort(status_code(error), str(error))
-        finally:
-            del self._calls[task]
-            self._ended.pop(task, None)
+        async with AbortOnError(context, method):
+            auth = context.auth_context()
+            # The first certificate is the one whose private key the peer has.
+            shown = b"".join((*auth.get("x509_pem_cert", ()), *auth.get("x509_pem_cert_chain", ())))
+            self._read_server_keys()
+            self._check(call := _Call(method, named_key_of(context), shown))
+            with self._counted(call.holder, method):
+                self._calls[task] = call
+                try:
+                    if not handler.request_streaming:
+                        if (request := await next_message(aiter(request), meter_of(context))) is None:
+                            raise RequestError("the call has no request")
+                        # A thief could begin a call with the old key, and complete it just after the change.
+                        self._read_server_keys()
+                        self._check(call)
+                    return await _answer(handler, request, context)
+                except asyncio.CancelledError:
+                    if (error := self._ended.get(task)) is None:
+                        raise
+                    task.uncancel()
+                    # The call may have been aborted already.
+                    with suppress(grpc.aio.UsageError):
+                        await context.abort(status_code(error), str(error))
+                finally:
+                    del self._calls[task]
+                    self._ended.pop(task, None)
 
-    def _admit(self, method: str, context: Context) -> Holder | None:
-        holder = None
+    def _check(self, call: _Call) -> None:
+        keys = self._server_keys
+        if (signer := keys and signing_key(call.certificates, keys)) is None:
+            # After this error, the peer reads its key again. On this machine, it then finds the new one.
+            raise Unreachable("the server's key has changed, and this connection was made with the old one")
+        if call.holder is not None:
+            self._keys.check(call.holder)
+        check_role(call.holder, call.method, is_outdated=signer in keys[1:])
+
+    @contextmanager
+    def _counted(self, holder: Holder | None, method: str) -> Iterator[None]:
+        if holder is None:
+            yield
+            return
+        is_large = method.rpartition("/")[2] in LARGE_CALLS
+        if self._open[holder, is_large] >= (most := OPEN_LARGE_CALLS if is_large else OPEN_CALLS[holder.role]):
+            # Clients and workers try again after this error.
+            raise Unreachable(
+                f"the key {holder.name} has {most} {'transfers' if is_large else 'calls'} open, which is its limit: "
+                "wait until one has ended, or give each machine its own key"
+            )
+        self._open[holder, is_large] += 1
         try:
-            holder = named_key_of(context)
-            if holder is not None:
-                self._keys.check(holder)
-            check_role(holder, method)
-        except NotAllowed as error:
-            log_refusal(context, "" if holder is None else holder.name, method, error)
-            raise
-        return holder
+            yield
+        finally:
+            self._open[holder, is_large] -= 1
 
     def _end_invalid_calls(self) -> None:
         # An admin who revokes their own key still gets the answer.
         for task in self._calls.keys() - self._ended.keys() - {asyncio.current_task()}:
             try:
-                self._keys.check(self._calls[task])
+                self._check(call := self._calls[task])
             except ParamserverError as error:
                 self._ended[task] = error
-                task.cancel(f"its key {self._calls[task].name} is no longer valid")
+                task.cancel(f"its key {ROOT if call.holder is None else call.holder.name} is no longer valid")
 
 
-async def _answer(behaviour: Callable[..., Any], request: Any, context: Context) -> Any:
+def _decode(kind: type[Message], data: bytes) -> Message:
+    try:
+        check_encoding(data, kind)
+        message = kind.FromString(data)
+    except (DecodeError, IndexError) as error:
+        raise RequestError(f"a message of {len(data):,} bytes is not a valid {kind.__name__}: {error}") from None
+    check_fields(message)
+    # A message keeps the memory of all that was removed from it, for as long as its call lasts.
+    return kind.FromString(message.SerializeToString()) if 2 * message.ByteSize() < len(data) else message
+
+
+async def _answer(handler: Any, request: Any, context: Context) -> Any:
     """Run a handler, which returns its response, yields its responses, or writes them itself."""
+    behaviour = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     result = behaviour(request, context)
     if not inspect.isasyncgen(result):
         return await result

@@ -7,8 +7,7 @@ import logging
 
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.remote_partition import RemotePartition
-from paramserver.server.rpc.caller import AbortOnError, Context, caller
-from paramserver.server.rpc.permissions import identity_of
+from paramserver.server.rpc.caller import AbortOnError, Context, caller, identity_of
 from paramserver.server.storage.key_list import KeyList
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc

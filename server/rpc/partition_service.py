@@ -167,7 +167,7 @@ class FollowerControl(rpc.ControlServiceServicer):
         await self._refuse(request, context)
         yield
 
-    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = ReadOutput = _refuse
+    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = ReadOutput = Prioritize = _refuse
     Watch = Pull = ReadSnapshot = ReadFiles = _refuse_stream
     AddKey = ListKeys = RevokeKey = WriteProject = WriteResults = _refuse
 

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import sys
 import time
 from collections.abc import AsyncIterator
 
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.script_controller import ScriptController
-from paramserver.server.rpc.caller import AbortOnError, Context
-from paramserver.server.rpc.permissions import check_may_run, identity_of
-from paramserver.system.linux.malloc import release_free_memory
+from paramserver.server.engine import events as ev
+from paramserver.server.rpc.caller import AbortOnError, Context, identity_of
+from paramserver.server.storage.snapshot_transfer import max_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.errors import NotReady, Unreachable
+from paramserver.wire.errors import Busy, NotReady, Unreachable
 
 SERVICE = pb.DESCRIPTOR.services_by_name["ScriptService"].full_name
 
@@ -32,6 +33,8 @@ class ScriptService(rpc.ScriptServiceServicer):
 
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
+        #: The state that is arriving. A newer upload empties this list, so that only one takes memory.
+        self._arriving: list[bytes] = []
 
     def _job(self, caller: pb.Caller) -> ScriptController:
         run = self._jobs.run
@@ -49,7 +52,9 @@ class ScriptService(rpc.ScriptServiceServicer):
         """Let the main process run a block before the others."""
         async with AbortOnError(context):
             run, caller = self._job(request.caller), request.caller
-            check_may_run(context, run.job_id, run.owner)
+            self._jobs.job_list.owned(run.job_id, key := identity_of(context), computes=True)
+            self._jobs.quotas.remember(key.name, ("process", caller.process))
+            self._jobs.quotas.remember(key.name, ("block", request.block), len(request.value))
             run.watch.note_waiting(caller.process, run.clock())
             if not request.is_done:
                 return pb.RunBlockResponse(value=run.blocks.enter(caller.process, caller.loop, request.block))
@@ -63,6 +68,7 @@ class ScriptService(rpc.ScriptServiceServicer):
         async with AbortOnError(context):
             messages, began = aiter(requests), time.monotonic()
             offer = await _next(messages)
+            self._jobs.quotas.remember(identity_of(context).name, ("offer", offer.caller.process), offer.ByteSize())
             while (answer := (run := self._run(offer.caller, context)).answer_offer(offer)) is None:
                 if not offer.is_last and time.monotonic() > max(began, run.received_at) + COMPARE_S:
                     answer = pb.SaveStateResponse()
@@ -71,16 +77,41 @@ class ScriptService(rpc.ScriptServiceServicer):
             # A cancelled call may never resume this generator.
             context.add_done_callback(lambda _context: run.end_upload(offer))  # type: ignore[arg-type]
             yield answer
-            chunks, hasher, began = list[bytes](), hashlib.sha256(), time.monotonic()
-            while answer.send:
-                message = await _next(messages)
+            if answer.send:
+                await self._receive(run, offer, messages, context)
+
+    async def _receive(
+        self,
+        run: ScriptController,
+        offer: pb.SaveStateRequest,
+        rest: AsyncIterator[pb.SaveStateRequest],
+        context: Context,
+    ) -> None:
+        self._arriving.clear()
+        chunks = self._arriving = []
+        hasher, began, size, room = hashlib.sha256(), time.monotonic(), 0, self._jobs.quotas.room(run.owner)
+        try:
+            while (
+                (message := await _next(rest)) and self._run(offer.caller, context) is run and chunks is self._arriving
+            ):
                 chunks.append(message.payload)
                 hasher.update(chunks[-1])
-                self._run(offer.caller, context).received_at = time.monotonic()
+                size, run.received_at = size + sys.getsizeof(chunks[-1]), time.monotonic()
+                if size > max_bytes():
+                    raise Busy(
+                        f"the state of the script has more than {max_bytes():,} bytes, half of the server's memory"
+                    )
+                self._jobs.quotas.check_room(run.owner, size, "the state of the script", room)
                 run.watch.note_waiting(offer.caller.process, run.received_at)
                 if message.last:
-                    run.save(offer, chunks, hasher.hexdigest(), time.monotonic() - began)
-                    return
+                    return run.save(offer, [*chunks], hasher.hexdigest(), time.monotonic() - began)
+            raise NotReady("the job has continued without this process")
+        except Busy as error:
+            # Every later state would be refused too.
+            run.feed(ev.Broken(str(error)))
+            raise
+        finally:
+            chunks.clear()
 
     async def LoadState(self, request: pb.LoadStateRequest, context: Context) -> AsyncIterator[pb.LoadStateResponse]:
         """Stream the state that the process was told to load."""
@@ -94,8 +125,6 @@ class ScriptService(rpc.ScriptServiceServicer):
                 raise
             for chunk in chunks:
                 yield pb.LoadStateResponse(payload=chunk)
-            del chunks
-            release_free_memory()
 
 
 async def _next(messages: AsyncIterator[pb.SaveStateRequest]) -> pb.SaveStateRequest:

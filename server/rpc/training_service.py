@@ -10,13 +10,12 @@ from typing import Any
 
 import grpc
 
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.rpc import permissions
 from paramserver.server.rpc.caller import Context, caller, meter_of
+from paramserver.server.rpc.caller import identity_of as key_of
 from paramserver.system.linux.progress import silence_limit
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable, status_code
@@ -79,17 +78,13 @@ class TrainingService:
         message, _ = decode_worker_message(data)
         if message.WhichOneof("kind") != "join":
             raise ProtocolError(f"the first message must be join, not {message.WhichOneof('kind') or 'empty'}")
-        join = message.join
+        # A copy, because a message keeps the memory of all that was removed from it.
+        join, key = pb.Join.FromString(message.join.SerializeToString()), key_of(context)
         self._jobs.check_protocol(join)
-        if not 1 <= len(join.worker) <= 256:
-            raise ProtocolError(f"a worker name has 1 to 256 characters, this one {len(join.worker)}")
-        self._jobs.check(join)
-        if join.HasField("loop"):
-            record = self._jobs.job_list.get(join.loop.job_id) if isinstance(self._jobs, JobManager) else None
-            if record is None:
-                raise Unreachable("the server does not have the job of this process yet")
-            permissions.check_may_run(context, record.name, record.key)
-        session = Session(join, meter=meter, key=permissions.identity_of(context).name, totals=self._jobs.totals)
+        if not join.worker:
+            raise ProtocolError("a worker needs a name")
+        self._jobs.check(join, key)
+        session = Session(join, meter=meter, key=key, totals=self._jobs.totals)
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
         if self._jobs.probe is not None:
             welcome.probe.pid, welcome.probe.descriptor = os.getpid(), self._jobs.probe.descriptor
@@ -104,7 +99,7 @@ class TrainingService:
         writer = asyncio.create_task(_write(session, context))
         writer.add_done_callback(_retrieve)
         reason = "its connection broke"
-        session.presence = Presence(session.join, caller(context), session.key, session.totals)
+        session.presence = Presence(session.join, caller(context), session.key.name, session.totals)
         serving = asyncio.current_task()
         assert serving is not None
         session.cut = serving.cancel
@@ -124,6 +119,8 @@ class TrainingService:
                         break
                     continue
                 self._jobs.take(session, message, payload)
+                # Otherwise each idle stream could hold a message of the largest size.
+                del data, message, payload
             self._leave(session, reason)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WRITE_S), session.writing:

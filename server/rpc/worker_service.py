@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 
 from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.rpc.caller import Context
-from paramserver.server.rpc.permissions import identity_of
+from paramserver.server.rpc.caller import AbortOnError, Context, identity_of
 from paramserver.server.rpc.status import summarise
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.errors import RequestError
 from paramserver.wire.job.states import to_word
+from paramserver.wire.security.ownership import Identity
 
 #: Seconds between two reports of a worker.
 PAUSE_S = 0.2
@@ -23,6 +24,9 @@ SILENT_S = 60.0
 
 #: If a worker was silent for more than `_GAP_S`, a client on its machine gets `_RECONNECT_S` to reconnect.
 _GAP_S, _RECONNECT_S = 5.0, 15.0
+
+#: Seconds after the end of a job in which a worker can still add to its output, and for which a silent worker is known.
+LATE_S = 600.0
 
 _ENDED = "done", "stopped", "failed"
 
@@ -37,13 +41,20 @@ class WorkerService(rpc.WorkerServiceServicer):
         #: Until when each worker counts as unaware.
         self._unaware: dict[str, float] = {}
         self._heard_at: dict[str, float] = {}
+        self._cleaned_at = time.monotonic()
 
     async def Report(self, request: pb.ReportRequest, context: Context) -> pb.ReportResponse:
         """Keep the output, pass the report to the running job, and name that job."""
-        jobs, run = self._jobs, self._jobs.run
-        if run is not None and not self._may_run(run.job_id, context):
+        jobs, run, key = self._jobs, self._jobs.run, identity_of(context)
+        async with AbortOnError(context):
+            sizes = [(each.name, len(each.error)) for each in request.processes]
+            if len(dict(sizes)) < len(sizes):
+                raise RequestError(f"worker {request.worker!r} reports two processes with the same name")
+            for name, size in {("", 0), *sizes, *((each.process, 0) for each in request.output)}:
+                jobs.quotas.remember(key.name, (request.worker, request.host, name), size)
+        if run is not None and not key.computes_for(run.owner):
             run = None
-        if request.output and self._may_run(request.job_id, context):
+        if request.output and self._may_print(request.job_id, key):
             # This comes first, so that a client has all output when it sees the end of the job.
             output = jobs.outputs.of(request.job_id)
             output.take(request, run.shows if run is not None and run.job_id == request.job_id else output.was_shown)
@@ -61,19 +72,20 @@ class WorkerService(rpc.WorkerServiceServicer):
         self._note_awareness(request, response)
         return response
 
-    def _may_run(self, job_id: str, context: Context) -> bool:
-        """Return whether a worker may hear of a job. A member must not run, end or speak for another's script."""
-        record, key = self._jobs.job_list.get(job_id), identity_of(context)
-        if record is None or key.role != "member" or key.name == record.key:
-            return True
-        run = self._jobs.run
-        return run is not None and run.job_id == job_id and not run.job.is_script
+    def _may_print(self, job_id: str, key: Identity) -> bool:
+        if (record := self._jobs.job_list.get(job_id)) is None:
+            return False
+        is_recent = job_id == self._jobs.job_list.current_id or time.time() < record.ended_at + LATE_S
+        return key.computes_for(record.key) if is_recent else key.controls(record.key)
 
     def _note_awareness(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
         now = time.monotonic()
         if request.worker and now > self._heard_at.get(request.worker, now) + _GAP_S:
             self._unaware[f"the client on {request.host}"] = now + _RECONNECT_S
         self._heard_at[request.worker] = now
+        if now > self._cleaned_at + SILENT_S:
+            self._heard_at = {name: at for name, at in self._heard_at.items() if at + LATE_S > now}
+            self._unaware, self._cleaned_at = {name: at for name, at in self._unaware.items() if at > now}, now
         if not request.worker:
             response.unaware.extend(name for name, until in self._unaware.items() if until > now)
         elif response.job_id:

@@ -11,14 +11,12 @@ import heapq
 import json
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
-from paramserver.server.storage.job_records import JobRecord
-from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 
 #: Limit for the output of a job that is shown, and again for the rest.
@@ -26,6 +24,9 @@ KEPT_BYTES = 1 << 21
 
 #: An answer ends with the piece that reaches this size.
 _ANSWER_BYTES = 1 << 19
+
+#: The number of jobs whose output is in memory if it is also on disk, and of notices that are recognised as repeated.
+_JOBS_IN_MEMORY, _KNOWN_NOTICES = 16, 1000
 
 
 class _Piece(NamedTuple):
@@ -42,7 +43,7 @@ class _Piece(NamedTuple):
     @property
     def size(self) -> int:
         """An estimate of the memory that the piece takes."""
-        return len(self.data) + 256
+        return len(self.data) + len(self.process) + len(self.worker) + 256
 
 
 class JobOutput:
@@ -59,6 +60,7 @@ class JobOutput:
         self._reported: dict[str, int] = {}
         #: The notices of processes so far, with their attempts.
         self._notices: set[tuple[float, bytes]] = set()
+        self._was_shown: dict[str, bool] = {}
         self.newest = 0
         with suppress(OSError):
             for line in () if file is None else file.read_bytes().splitlines():
@@ -68,23 +70,29 @@ class JobOutput:
 
     def take(self, report: pb.ReportRequest, shows: Callable[[str], bool]) -> None:
         """Add the pieces of a report that are new. If several processes have the same notice, it is kept once."""
+        new = []
         for each in report.output:
             if each.number <= self._reported.get(report.worker, 0):
                 continue
-            if (is_notice := each.stream == pb.Output.STREAM_NOTICE) and each.process:
+            if each.stream == pb.Output.STREAM_NOTICE and each.process:
                 if (notice := (report.attempt, hashlib.sha256(each.data).digest())) in self._notices:
                     continue
-                self._notices.add(notice)
-            self.add(each, is_notice or shows(each.process), report.worker)
+                if len(self._notices) < _KNOWN_NOTICES:
+                    self._notices.add(notice)
+            new.append(each)
+        self.add(new, shows, report.worker)
 
-    def add(self, output: pb.Output, is_shown: bool = True, worker: str = "") -> None:
-        """Add a piece under the next number."""
-        # With the clock, numbers increase after a restart even if the file is lost.
-        number, data = max(self.newest + 1, time.time_ns() // 1000), output.data.decode("latin-1")
-        self._keep(piece := _Piece(number, output.process, output.stream, data, is_shown, worker, output.number))
+    def add(self, outputs: Iterable[pb.Output], shows: Callable[[str], bool] = bool, worker: str = "") -> None:
+        """Add pieces under the next numbers. Notices are always shown."""
+        pieces, mode = [], "a"
+        for each in outputs:
+            # With the clock, numbers increase after a restart even if the file is lost.
+            number, data = max(self.newest + 1, time.time_ns() // 1000), each.data.decode("latin-1")
+            is_shown = each.stream == pb.Output.STREAM_NOTICE or shows(each.process)
+            pieces.append(_Piece(number, each.process, each.stream, data, is_shown, worker, each.number))
+            self._keep(pieces[-1])
         if self._file is None:
             return
-        pieces, mode = [piece], "a"
         if self._written > 4 * KEPT_BYTES:
             pieces, mode, self._written = [*heapq.merge(*self._pieces.values())], "w", sum(self._sizes.values())
         with suppress(OSError):
@@ -94,6 +102,8 @@ class JobOutput:
 
     def _keep(self, piece: _Piece) -> None:
         self.newest, self._reported[piece.worker] = piece.number, piece.reported
+        if piece.stream != pb.Output.STREAM_NOTICE:
+            self._was_shown[piece.process] = piece.is_shown
         self._written += piece.size
         self._sizes[piece.is_shown] += piece.size
         (pieces := self._pieces[piece.is_shown]).append(piece)
@@ -102,9 +112,7 @@ class JobOutput:
 
     def was_shown(self, process: str) -> bool:
         """Return whether the last output of a process was shown; True if it has none."""
-        pieces = heapq.merge(*map(reversed, self._pieces.values()), reverse=True)
-        own = (each for each in pieces if each.process == process and each.stream != pb.Output.STREAM_NOTICE)
-        return next((each.is_shown for each in own), True)
+        return self._was_shown.get(process, True)
 
     def read(self, after: int, with_hidden: bool) -> Iterator[pb.Output]:
         """Yield the oldest pieces with numbers above `after`, as many as fit in an answer."""
@@ -118,45 +126,34 @@ class JobOutput:
 
 
 class Outputs:
-    """The output of the current job, of those that wait, and of as many earlier ones as `--keep-jobs` says.
+    """The output of the jobs that the server keeps. `state` is its state directory, if it has one."""
 
-    Args:
-        records: returns the server's jobs, those that have begun in that order.
-    """
-
-    def __init__(self, directory: StateDirectory | None, records: Callable[[], Sequence[JobRecord]]) -> None:
-        self._folder = None if directory is None else directory.path / "output"
-        self._count = 1 + (KEPT_JOBS if directory is None else directory.kept_jobs)
-        self._records = records
+    def __init__(self, state: Path | None) -> None:
+        self._folder = None if state is None else state / "output"
+        self._kept: set[str] = set()
+        #: The output that is in memory, the one that was used last at the end.
         self._jobs: dict[str, JobOutput] = {}
+
+    def file(self, job_id: str) -> Path | None:
+        """Return the file for the output of a job, whose id can be any text."""
+        return self._folder and self._folder / f"{hashlib.sha256(job_id.encode()).hexdigest()[:32]}.jsonl"
 
     def of(self, job_id: str) -> JobOutput:
         """Return the output of a job. For a job that is unknown or too old, it is empty and forgets what it gets."""
-        if job_id not in self._jobs:
-            if job_id not in self.remove_old():
-                return JobOutput(None)
-            self._jobs[job_id] = JobOutput(None if self._folder is None else self._folder / _file_name(job_id))
+        if job_id not in self._kept:
+            return JobOutput(None)
+        self._jobs[job_id] = self._jobs.pop(job_id) if job_id in self._jobs else JobOutput(self.file(job_id))
+        if self._folder is not None and len(self._jobs) > _JOBS_IN_MEMORY:
+            del self._jobs[next(iter(self._jobs))]
         return self._jobs[job_id]
 
     def notify(self, job_id: str, text: str) -> None:
         """Add a message for the owner of a job."""
-        self.of(job_id).add(pb.Output(stream=pb.Output.STREAM_NOTICE, data=text.encode(errors="replace")))
+        self.of(job_id).add([pb.Output(stream=pb.Output.STREAM_NOTICE, data=text.encode(errors="replace"))])
 
-    def remove_old(self) -> set[str]:
-        """Remove the output of old jobs, and return the ids of the others."""
-        records = self._records()
-        # A job that was stopped before its turn pushes nothing out.
-        begun = [each.job_id for each in records if not each.waiting and (each.started_at or each.end is None)]
-        kept = {*begun[-self._count :], *(each.job_id for each in records if each.waiting)}
-        self._jobs = {job_id: output for job_id, output in self._jobs.items() if job_id in kept}
-        names = {*map(_file_name, kept)}
+    def keep_only(self, job_ids: set[str]) -> None:
+        """Remove the output of all other jobs."""
+        self._kept, self._jobs = job_ids, {name: output for name, output in self._jobs.items() if name in job_ids}
         with suppress(OSError):
-            for file in () if self._folder is None else [*self._folder.iterdir()]:
-                if file.name not in names:
-                    file.unlink()
-        return kept
-
-
-def _file_name(job_id: str) -> str:
-    # An id can be any text.
-    return f"{hashlib.sha256(job_id.encode()).hexdigest()[:32]}.jsonl"
+            for file in () if self._folder is None else {*self._folder.iterdir()}.difference(map(self.file, job_ids)):
+                file.unlink()

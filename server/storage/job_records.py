@@ -56,6 +56,11 @@ class JobRecord(BaseModel, frozen=True):
     total_steps: int = 0
     loss: float | None = None
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether the job has ever had its turn."""
+        return bool(self.started_at or self.steps)
+
 
 _LIST = TypeAdapter(list[JobRecord])
 
@@ -103,7 +108,7 @@ class JobRecords:
         # A leftover file does no harm, and the next call tries again.
         with suppress(OSError):
             for file in [*self._directory.path.glob("waiting-*")]:
-                if file.name not in map(_file_name, needed):
+                if file.name not in map(waiting_name, needed):
                     file.unlink()
 
     def write_snapshots(self, snapshots: Iterable[Snapshot]) -> tuple[str, ...]:
@@ -114,12 +119,14 @@ class JobRecords:
         """
         checksums = []
         for snapshot in snapshots:
-            data = b"".join(snapshot.pieces(""))
-            checksums.append(checksum := hashlib.sha256(data).hexdigest())
+            pieces, digest = [*snapshot.pieces("")], hashlib.sha256()
+            for piece in pieces:
+                digest.update(piece)
+            checksums.append(checksum := digest.hexdigest())
             if self._directory is None:
-                self._in_memory[checksum] = data
+                self._in_memory[checksum] = b"".join(pieces)
             else:
-                self._directory.write_file(_file_name(checksum), [memoryview(data)])
+                self._directory.write_file(waiting_name(checksum), pieces)
         return tuple(checksums)
 
     def read_snapshots(self, checksums: Sequence[str]) -> list[Snapshot]:
@@ -134,7 +141,7 @@ class JobRecords:
     def _bytes_of(self, checksum: str) -> bytes:
         if self._directory is None:
             return self._in_memory[checksum]
-        file = self._directory.path / _file_name(checksum)
+        file = self._directory.path / waiting_name(checksum)
         try:
             data = file.read_bytes()
         except OSError as error:
@@ -145,5 +152,6 @@ class JobRecords:
         return data
 
 
-def _file_name(checksum: str) -> str:
+def waiting_name(checksum: str) -> str:
+    """Return the name of the file of a waiting snapshot."""
     return f"waiting-{checksum}.snapshot"

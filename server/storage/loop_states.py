@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -81,8 +81,8 @@ class LoopStates:
         del self._states[serial]
         return False
 
-    async def read(self, state: SavedState) -> Sequence[bytes]:
-        """Return the bytes of a state.
+    async def read(self, state: SavedState) -> Iterable[bytes]:
+        """Return the bytes of a state. They are read as they are used, since many processes may load it at once.
 
         Raises:
             NotReady: if it is gone or damaged.
@@ -90,13 +90,33 @@ class LoopStates:
         if (serial := self._serial_of(state)) in self._unwritten:
             return self._unwritten[serial]
 
-        def read() -> list[bytes]:
+        def read() -> Iterator[bytes]:
             with suppress(OSError), self._file(serial).open("rb") as file:
-                if checksum_of(chunks := [*iter(lambda: file.read(CHUNK_BYTES), b"")]) == state.checksum:
-                    return chunks
+                if hashlib.file_digest(file, "sha256").hexdigest() == state.checksum:
+                    file.seek(0)
+                    yield b""
+                    yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+                    return
             raise NotReady(f"the state of step {state.round} is damaged or missing")
 
-        return await asyncio.to_thread(read)
+        # The check ends with an empty chunk.
+        await asyncio.to_thread(next, chunks := read())
+        return chunks
+
+    def files(self) -> dict[str, list[Path]]:
+        """Return the files of the states, by the ids of their jobs."""
+        files: dict[str, list[Path]] = {}
+        for file in () if self._folder is None else self._folder.glob("[0-9]" * 10 + "*"):
+            if (state := self._states.get(int(file.name[:10]))) is not None:
+                files.setdefault(state.run.job_id, []).append(file)
+        return files
+
+    def remove(self, jobs: Container[tuple[str, str]]) -> None:
+        """Remove the states of the jobs with these keys and ids."""
+        for serial in [serial for serial, each in self._states.items() if (each.run.key, each.run.job_id) in jobs]:
+            del self._states[serial]
+            self._unwritten.pop(serial, None)
+            self._thread.submit(_remove_files, [self._file(serial)])
 
     def add(self, state: SavedState, chunks: Sequence[bytes]) -> asyncio.Task[str]:
         """Keep a state, which can be read at once. The task writes it, and returns why that has failed, if it has."""

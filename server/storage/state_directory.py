@@ -6,7 +6,7 @@
     snapshot.partial                     an unfinished snapshot, which is ignored
     finished/                            the last snapshot of earlier jobs
     jobs.json, waiting-*.snapshot        the list of jobs, see `job_records`
-    files/                               the files that travel with jobs, see `file_service`
+    files/                               the files that travel with jobs, see `job_files`
     *.log                                gradients after the snapshots, see `wal_format`
 
 All files of a job share a tag, which is chosen when the job is submitted. It is read from the file names and never
@@ -26,7 +26,7 @@ import os
 import re
 import shutil
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
@@ -49,7 +49,7 @@ KEPT = 2
 #: Number of lease terms reserved for each server start. Each range lies above all earlier ones.
 TERMS_PER_START = 1 << 32
 
-#: How many earlier jobs leave their last parameters in `finished/`, unless the operator chooses another number.
+#: How many earlier jobs of each key leave their last parameters in `finished/`, by default.
 KEPT_JOBS = 100
 
 FINISHED = "finished"
@@ -93,6 +93,10 @@ class StateDirectory:
     def __init__(self, path: Path, kept_jobs: int = KEPT_JOBS) -> None:
         self.path = path
         self.kept_jobs = kept_jobs
+        #: Whether the result of each job stays, see `Quotas`. Of all other jobs, the last `kept_jobs` stay.
+        self.keeps: Mapping[str, bool] = {}
+        #: The job of each file in `finished/` that was read.
+        self._finished_ids: dict[Path, str] = {}
         with _as_state_error(self.path):
             _make(path)
             self._lock = disk.open_folder(path)
@@ -218,12 +222,32 @@ class StateDirectory:
                 # already exists if an earlier attempt to begin a job has failed.
                 with suppress(FileExistsError):
                     (folder / newest.name).hardlink_to(newest)
-                for old in sorted(folder.iterdir())[: -self.kept_jobs]:
-                    old.unlink()
+                self.remove_old()
             except OSError as error:
                 log.warning("the last parameters of job %s are not kept: %s", self._job_id, error.strerror)
             else:
                 log.info("the last parameters of job %s are kept in %s", self._job_id, folder / newest.name)
+
+    def results(self) -> dict[str, list[Path]]:
+        """Return the last snapshots of earlier jobs by their ids, the oldest first. A damaged file counts as a job."""
+        ids, results = {}, dict[str, list[Path]]()
+        with suppress(OSError):
+            for file in _snapshots(self.path / FINISHED):
+                job_id = file.name
+                with suppress(StateError):
+                    job_id = ids[file] = self._finished_ids.get(file) or read_metadata(file)["job_id"]
+                results[job_id] = [*results.pop(job_id, ()), file]
+        self._finished_ids = ids
+        return results
+
+    def remove_old(self) -> None:
+        """Remove the results that do not stay according to `keeps`. A file that cannot be removed does no harm."""
+        results = self.results()
+        others = [job_id for job_id in results if job_id not in self.keeps][-self.kept_jobs :]
+        for job_id, files in results.items():
+            for file in files[:-KEPT] if self.keeps.get(job_id, job_id in others) else files:
+                with suppress(OSError):
+                    file.unlink()
 
     def finished(self) -> Iterator[tuple[Path, dict[str, Any]]]:
         """Yield the last snapshot of each earlier job, the oldest first, with the result of `read_metadata`."""
@@ -241,7 +265,7 @@ class StateDirectory:
             StateError: if that fails.
         """
         with _as_state_error(self.path):
-            if files := [file for file, about in self.finished() if about["job_id"] == job_id]:
+            if files := self.results().get(job_id):
                 for file in files:
                     file.unlink()
                 disk.sync_folder(self.path / FINISHED)
@@ -253,7 +277,7 @@ class StateDirectory:
             StateError: if a newer program has written it.
         """
         # A job that was continued can have finished several times.
-        files = [file for file, found in self.finished() if found["job_id"] == job_id]
+        files = self.results().get(job_id, [])
         for snapshot, fault in map(_read, reversed(files)):
             if snapshot is not None:
                 return snapshot

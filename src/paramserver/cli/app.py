@@ -16,7 +16,18 @@ from paramserver.cli.key_command import key_app
 from paramserver.cli.launch_command import check, launch
 from paramserver.cli.local_commands import dashboard, demo, plan, serve, train, work
 from paramserver.cli.model_commands import evaluate, predict
-from paramserver.cli.server_commands import checkpoint, export, jobs, logs, resume, set_policy, status, stop, watch
+from paramserver.cli.server_commands import (
+    checkpoint,
+    export,
+    jobs,
+    logs,
+    prioritize,
+    resume,
+    set_policy,
+    status,
+    stop,
+    watch,
+)
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.system.signals import ENDING, Terminated, handle
 from paramserver.wire.errors import ParamserverError, exit_status
@@ -76,7 +87,22 @@ _SETTINGS: dict[object, dict[str, Any]] = {each: {"allow_interspersed_args": Fal
 _SETTINGS |= dict.fromkeys((serve, work), _FORWARD_ARGUMENTS)
 
 # In the order of --help: to begin with, separate processes, a shared server, and results.
-for _command in (demo, train, launch, check, serve, work, jobs, status, watch, logs, dashboard, stop, resume):
+for _command in (
+    demo,
+    train,
+    launch,
+    check,
+    serve,
+    work,
+    jobs,
+    status,
+    watch,
+    logs,
+    dashboard,
+    stop,
+    resume,
+    prioritize,
+):
     app.command(context_settings=_SETTINGS.get(_command))(_command)
 app.command("set")(set_policy)
 for _other in (checkpoint, predict, evaluate, export, plan):

@@ -256,3 +256,16 @@ def resume(
             raise NotReady(f"the server has no snapshot of job {job}: run its `paramserver train` command again")
         reply = client.status(job)
     print_answer(as_json, summary(reply), f"job {reply.name} {describe_state(reply)}")
+
+
+def prioritize(
+    job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a waiting job.")],
+    server: Server = DEFAULT_SERVER,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: AsJson = False,
+) -> None:
+    """Move a waiting job to the front of the queue. This needs an admin's key."""
+    with client_of(job, server, timeout) as client:
+        client.prioritize(job)
+        reply = client.status(job)
+    print_answer(as_json, summary(reply), f"job {reply.name} {describe_state(reply)}")

@@ -1703,6 +1703,18 @@ class StopResponse(_message.Message):
     version: int
     def __init__(self, version: _Optional[int] = ...) -> None: ...
 
+class PrioritizeRequest(_message.Message):
+    __slots__ = ("job_id", "user")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    user: str
+    def __init__(self, job_id: _Optional[str] = ..., user: _Optional[str] = ...) -> None: ...
+
+class PrioritizeResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class SetPolicyRequest(_message.Message):
     __slots__ = ("mode", "backup_workers", "staleness", "max_delay", "job_id", "user")
     MODE_FIELD_NUMBER: _ClassVar[int]
@@ -1888,7 +1900,7 @@ class Following(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("job_id", "job_json", "version", "term", "train_json", "total_steps", "best", "source")
+    __slots__ = ("job_id", "job_json", "version", "term", "train_json", "total_steps", "best", "source", "owner", "keeps")
     class Source(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SOURCE_UNSPECIFIED: _ClassVar[Begin.Source]
@@ -1897,6 +1909,13 @@ class Begin(_message.Message):
     SOURCE_UNSPECIFIED: Begin.Source
     SOURCE_MEMORY: Begin.Source
     SOURCE_SENT: Begin.Source
+    class KeepsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bool
+        def __init__(self, key: _Optional[str] = ..., value: bool = ...) -> None: ...
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_JSON_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -1905,6 +1924,8 @@ class Begin(_message.Message):
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     version: int
@@ -1913,7 +1934,9 @@ class Begin(_message.Message):
     total_steps: int
     best: int
     source: Begin.Source
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ...) -> None: ...
+    owner: str
+    keeps: _containers.ScalarMap[str, bool]
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ...) -> None: ...
 
 class Begun(_message.Message):
     __slots__ = ("error", "best")

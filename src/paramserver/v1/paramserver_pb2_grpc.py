@@ -200,6 +200,11 @@ class ControlServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.StopRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.StopResponse.FromString,
                 _registered_method=True)
+        self.Prioritize = channel.unary_unary(
+                '/paramserver.v1.ControlService/Prioritize',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.PrioritizeRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.PrioritizeResponse.FromString,
+                _registered_method=True)
         self.SetPolicy = channel.unary_unary(
                 '/paramserver.v1.ControlService/SetPolicy',
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.SetPolicyRequest.SerializeToString,
@@ -295,6 +300,13 @@ class ControlServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Prioritize(self, request, context):
+        """Moves a waiting job to the front of the queue, durably. Needs an admin's key. NOT_FOUND: the job is running.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SetPolicy(self, request, context):
         """Changes the consistency policy of the running job. θ stays as it is; the current steps are computed again.
         Returns when the policy is on disk. INVALID_ARGUMENT: a value is out of bounds, and nothing has changed.
@@ -369,6 +381,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.Stop,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.StopRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.StopResponse.SerializeToString,
+            ),
+            'Prioritize': grpc.unary_unary_rpc_method_handler(
+                    servicer.Prioritize,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.PrioritizeRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.PrioritizeResponse.SerializeToString,
             ),
             'SetPolicy': grpc.unary_unary_rpc_method_handler(
                     servicer.SetPolicy,
@@ -612,6 +629,33 @@ class ControlService(object):
             '/paramserver.v1.ControlService/Stop',
             paramserver_dot_v1_dot_paramserver__pb2.StopRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.StopResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Prioritize(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.ControlService/Prioritize',
+            paramserver_dot_v1_dot_paramserver__pb2.PrioritizeRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.PrioritizeResponse.FromString,
             options,
             channel_credentials,
             insecure,

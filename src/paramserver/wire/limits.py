@@ -1,6 +1,11 @@
-"""The limits for everything that a peer sends to a server. `message_limits.py` applies those of the fields."""
+"""The limits for everything that a peer sends to a server, and for what one named key may use of it.
+
+`transport.bounds` applies those of messages, `server.rpc.guard` those of calls, and `Quotas` the rest.
+"""
 
 from __future__ import annotations
+
+from sys import maxsize
 
 #: Counters stay exact in JSON and in floats, and a thousand of them can be added in 64 bits.
 MOST_COUNT = 2**53
@@ -13,3 +18,68 @@ MOST_ENTRIES = 1 << 16
 
 #: Characters of a job as JSON.
 JOB_TEXT = 1 << 20
+
+#: Fields of a message, and messages within it, at any depth. Decoding takes about 100 bytes for each of the latter.
+MOST_FIELDS, MOST_NESTED = 1 << 21, 1 << 18
+
+#: Only the size of the message limits this.
+ANY = maxsize
+
+_COLUMNS = "ShardStats.columns", "ShardStats.names", "Categories.values"
+
+#: The length of each text and byte string, if it is not `NAME`. A name without a dot applies in every message.
+LENGTHS = {
+    "payload": ANY,
+    "job_json": JOB_TEXT,
+    **dict.fromkeys(("reason", "refusal", "notes", "block", "mode", "label"), TEXT),
+    **dict.fromkeys(("Loop.identity", "origin", "Metric.name", "ScoreSums.totals", "ScoreSums.left_out"), TEXT),
+    **dict.fromkeys(("Part.attachment", "Loop.blocks", "RunBlockRequest.value"), ANY),
+    **dict.fromkeys((*_COLUMNS, "ClassSize.label", "ShardStats.source_version"), ANY),
+    "Heartbeat.fallback": 500,
+    "ProcessReport.error": 1 << 16,
+    "Output.data": 1 << 21,
+}
+
+#: These texts are only shown to people, so a longer one is shortened instead of refused.
+SHORTENED = {"reason", "refusal", "error", "notes", "fallback", "user", "host", "system", "versions"}
+
+#: The number of entries in each list and map, if it is not `MOST_ENTRIES`.
+ENTRIES = {
+    **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates", "ScoreSums.positives", "ScoreSums.negatives"), ANY),
+    **dict.fromkeys(("notes", "Scores.metrics", "ScoreSums.totals", "ScoreSums.left_out"), 4096),
+    **dict.fromkeys(("ReportRequest.processes", "Connections.unreachable"), 1024),
+    **dict.fromkeys(("Loop.identity", "origin", "ReportRequest.output"), 1 << 14),
+    **dict.fromkeys(("Join.features", "Invitation.hosts"), 128),
+}
+
+#: The largest value of each unsigned integer, if it is not `MOST_COUNT`. Floats are checked only if named here,
+#: and must not be negative: a loss, for example, may be anything.
+VALUES: dict[str, float] = {
+    **dict.fromkeys(("Join.processes", "Loop.shards", "ReportRequest.planned"), MOST_ENTRIES),
+    **dict.fromkeys(("computing_s", "bytes_per_s", "attempt"), MOST_COUNT),
+    **dict.fromkeys(("Progress.sent", "Progress.received", "vector_bytes"), 1 << 40),
+    # The column numbers of sparse data may be hashes.
+    "ShardStats.features": 2**63 - 1,
+}
+
+#: The open calls of a named key, by its role. A worker needs two, and two more for each process of a script.
+OPEN_CALLS = {"viewer": 32, "member": 256, "admin": 256, "worker": 512}
+
+#: These calls hold a job, an archive or parameters in memory, so a named key may have only a few of them open.
+LARGE_CALLS, OPEN_LARGE_CALLS = {"Submit", "Resume", "Pull", "ReadSnapshot", "WriteProject", "WriteResults"}, 4
+
+#: The waiting jobs of a named key, and those of the server's own key.
+WAITING_JOBS, OWN_WAITING_JOBS = 100, 1000
+
+#: Characters of settings in the list of jobs, for the waiting jobs of a key and again for its finished ones.
+LISTED_TEXT = 4 * JOB_TEXT
+
+#: The default of `serve --quota`, in GB.
+QUOTA_GB = 10.0
+
+#: Bytes that a named key has uploaded for jobs that it has not submitted.
+UNCLAIMED_BYTES = 300 * 10**6
+
+#: What a server remembers during one job about the workers and processes of a named key, in bytes, and what each of
+#: their names counts.
+REMEMBERED_BYTES, NAME_BYTES = 64 << 20, 8 << 10

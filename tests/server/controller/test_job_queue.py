@@ -17,8 +17,10 @@ from paramserver.server.rpc.status import describe, describe_waiting, list_jobs
 from paramserver.server.storage.job_records import RECORDS
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import limits
 from paramserver.wire.errors import Busy, JobError, JobFailed, JobLost, NotAllowed, RequestError, StateError
 from paramserver.wire.job.states import to_word
+from paramserver.wire.security.ownership import Identity
 from tests.jobs import make_job
 from tests.server.controller.test_earlier_jobs import ended, job, serving, until
 from tests.server.rpc.test_control_service import Disk
@@ -97,7 +99,7 @@ def test_names_are_unique_and_never_the_id_of_another_job() -> None:
 
 
 def test_a_job_that_could_never_start_is_refused_before_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(job_queue, "MOST_WAITING", 1)
+    monkeypatch.setattr(limits, "OWN_WAITING_JOBS", 1)
 
     async def scenario() -> None:
         async with serving(None) as jobs:
@@ -152,7 +154,7 @@ def test_a_crash_after_any_write_neither_loses_a_job_nor_runs_it_twice(
         async with serving(state) as jobs:
             await jobs.queue.submit("a", ENDLESS)
             for job_id in "bc":
-                await jobs.queue.submit(job_id, job(), Caller(key=f"key of {job_id}"))
+                await jobs.queue.submit(job_id, job(), Caller(key=Identity(f"key of {job_id}", "admin")))
             await until(lambda: describe(jobs).version > 0)
             await jobs.until_idle()
             with monkeypatch.context() as patch:
@@ -198,7 +200,7 @@ def test_an_extended_job_that_is_stopped_in_the_queue_is_not_reported_as_done(tm
             await jobs.queue.submit("b", ENDLESS)
             assert (await jobs.find("a")).engine.phase == "done"
             for steps in (5, 7):
-                assert await jobs.queue.resume("a", job(steps), Caller("bob@laptop", "bob"))
+                assert await jobs.queue.resume("a", job(steps), Caller("bob@laptop", Identity("bob", "admin")))
             assert (states(jobs), describe_waiting(jobs, "a").key) == ({"b": "running", "a": "waiting"}, "admin")
             await jobs.queue.stop("", job_id="a")
             assert (await jobs.find("a")).engine.phase == "stopped"
@@ -302,10 +304,10 @@ def test_a_new_job_never_gets_the_result_of_an_earlier_one_with_its_id(
 def test_the_queue_checks_the_owner_of_an_id_that_was_free_when_the_request_arrived() -> None:
     async def scenario() -> None:
         async with serving(None) as jobs:
-            await jobs.queue.submit("nightly", ENDLESS, Caller(key="alice", is_admin=False))
+            await jobs.queue.submit("nightly", ENDLESS, Caller(key=Identity("alice", "member")))
             for request in (jobs.queue.submit, jobs.queue.resume):
                 with pytest.raises(NotAllowed, match="belongs to the key alice"):
-                    await request("nightly", ENDLESS, Caller(key="bob", is_admin=False))
+                    await request("nightly", ENDLESS, Caller(key=Identity("bob", "member")))
 
     asyncio.run(scenario())
 

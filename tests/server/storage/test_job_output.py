@@ -5,8 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 from paramserver.server.storage.job_output import KEPT_BYTES, JobOutput, Outputs
-from paramserver.server.storage.job_records import JobRecord
-from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 
 
@@ -54,14 +52,11 @@ def test_the_notice_of_any_process_is_shown_once() -> None:
     assert [each.process for each in output.read(0, with_hidden=False)] == ["other"]
 
 
-def test_output_is_kept_for_as_many_jobs_as_results_are(tmp_path: Path) -> None:
-    records: list[JobRecord] = []
-    directory = StateDirectory(tmp_path, kept_jobs=1)
-    outputs = Outputs(directory, lambda: records)
-    for name in "abc":
-        records.append(JobRecord(job_id=name, name=name, key="", started_at=1.0))
+def test_only_the_output_of_kept_jobs_stays(tmp_path: Path) -> None:
+    outputs = Outputs(tmp_path)
+    for before, name in ("-a", "ab", "bc"):
+        outputs.keep_only({before, name})
         outputs.notify(name, name)
     outputs.notify("unknown", "text")
-    directory.close()
     assert [read(outputs.of(name)) for name in ("a", "b", "c", "unknown")] == [[], [b"b"], [b"c"], []]
     assert len([*(tmp_path / "output").iterdir()]) == 2

@@ -646,6 +646,8 @@ class Job(Section):
         """Return the job from JSON, the form in messages and files."""
         try:
             sections = json.loads(text)
+            # JSON can escape half of a surrogate pair, which no message or file can hold.
+            json.dumps(sections, ensure_ascii=False).encode()
         except (ValueError, RecursionError) as error:
             raise JobError(f"job: not valid JSON: {error}") from None
         if not isinstance(sections, dict):

@@ -5,10 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, PlainSerializer, PlainValidator, WrapValidator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    PlainSerializer,
+    PlainValidator,
+    WrapValidator,
+    field_validator,
+)
 from pydantic_core import PydanticKnownError
 
 from paramserver.wire.job.file_names import with_slashes, without_drive
+from paramserver.wire.limits import MOST_COUNT
 
 
 def is_custom(name: str) -> bool:
@@ -46,6 +55,13 @@ class Section(BaseModel):
     """A section of the job file. It is immutable, and refuses wrong types and unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
+
+    @field_validator("*")
+    @classmethod
+    def _fits_in_messages(cls, value: Any) -> Any:
+        if isinstance(value, int) and abs(value) > MOST_COUNT:
+            raise ValueError(f"the number is too large; the limit is {MOST_COUNT:,}")
+        return value
 
     def __eq__(self, other: object) -> bool:
         """Compare the values of all keys, whether or not they were set explicitly."""

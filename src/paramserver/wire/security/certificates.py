@@ -31,6 +31,9 @@ FOREVER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
 SECRET_BYTES = 32
 
+#: A chain has one certificate for each key change in a week.
+_LONGEST_CHAIN = 16
+
 #: These keep the private keys apart that are derived from a secret.
 _OF_AUTHORITY, _OF_HOLDER = b"paramserver authority v1", b"paramserver holder v1"
 
@@ -96,6 +99,35 @@ def read_issued(secret: bytes, own: bytes, authority: bytes) -> tuple[str, Certi
         raise ValueError("the certificate is for another secret")
     subject = certificate.subject.rfc4514_string().removeprefix("CN=")
     return subject, _as_pem(private_key, [certificate], [load_der_x509_certificate(authority)])
+
+
+@lru_cache(maxsize=1024)
+def signing_key(shown: bytes, keys: tuple[bytes, ...]) -> bytes | None:
+    """Return the key whose authority has signed the first certificate in `shown` (PEM); None if none of `keys` has.
+
+    The signature may be indirect, through the authorities that follow in `shown`. Names and ids do not count,
+    because the holder of an old key can write any of them into a certificate.
+    """
+    from cryptography import x509
+    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+
+    def is_signed(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+        try:
+            certificate.verify_directly_issued_by(issuer)
+            return issuer.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.ExtensionNotFound):
+            return False
+
+    authorities = {key: x509.load_pem_x509_certificate(certificate_for(key).authority) for key in keys}
+    try:
+        chain = x509.load_pem_x509_certificates(shown)
+    except ValueError:
+        return None
+    path = chain[:1]
+    for issuer in chain[1:_LONGEST_CHAIN]:
+        if is_signed(path[-1], issuer):
+            path.append(issuer)
+    return next((key for each in path for key in keys if is_signed(each, authorities[key])), None)
 
 
 def _private_key(secret: bytes, purpose: bytes) -> PrivateKey:

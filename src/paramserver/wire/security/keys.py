@@ -148,13 +148,27 @@ def own_certificate(server: str = "", only_as_client: bool = False) -> Certifica
     """
     if key := _run_key(server):
         return certificate_for(key)
-    own, now = _read_user_key(), datetime.now(UTC)
+    own = _read_user_key()
     if own is None:
         return None
     if isinstance(own, NamedKey):
         return own.certificate
-    old_keys = tuple(old for old in _old_keys() if old.until > now and old.secret != own)
-    return certificate_for(own, old_keys, only_as_client)
+    return certificate_for(own, _valid_old_keys(own), only_as_client)
+
+
+def accepted_keys() -> tuple[bytes, ...]:
+    """Return the key of this process, and then the old keys that it still accepts; empty if it has no key.
+
+    Raises:
+        RequestError: if there is no key, or it is malformed.
+    """
+    if key := _run_key(""):
+        return (key,)
+    return () if (own := _user_key()) is None else (own, *(old.secret for old in _valid_old_keys(own)))
+
+
+def _valid_old_keys(own: bytes) -> tuple[Key, ...]:
+    return tuple(old for old in _old_keys() if old.until > datetime.now(UTC) and old.secret != own)
 
 
 def ensure_key() -> None:

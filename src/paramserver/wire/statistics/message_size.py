@@ -10,10 +10,8 @@ from collections.abc import Iterable
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, RequestError
+from paramserver.wire.transport.bounds import check_fields
 from paramserver.wire.transport.data_channel import MAX_BYTES
-
-#: Maximum length of a worker's failure reason, in characters.
-MAX_REASON = 2000
 
 #: Room for the fields of the messages around the statistics.
 _MARGIN = 4096
@@ -31,10 +29,12 @@ def check_size(message: pb.TrainRequest, nbytes: int) -> None:
     Raises:
         RequestError: if it is too large.
     """
+    kind = message.WhichOneof("kind") or ""
     if nbytes > MAX_BYTES:
-        kind = message.WhichOneof("kind") or ""
         advice = f": {_ADVICE[kind]}" if kind in _ADVICE else ""
         raise RequestError(f"the worker's message {kind!r} takes {_mib(nbytes)}; {_mib(MAX_BYTES)} are allowed{advice}")
+    if kind in ("shard_stats", *_ADVICE):
+        check_fields(message)
 
 
 def check_statistics(stats: pb.ShardStats | pb.DatasetStats, moments_nbytes: int) -> None:

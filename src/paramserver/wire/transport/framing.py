@@ -15,7 +15,8 @@ import numpy as np
 from google.protobuf.message import DecodeError
 
 from paramserver.v1.paramserver_pb2 import TrainRequest, TrainResponse
-from paramserver.wire.errors import ProtocolError
+from paramserver.wire.errors import ProtocolError, RequestError
+from paramserver.wire.transport.bounds import SMALL_BYTES, check_encoding, check_fields, read_varint
 
 #: Tag byte of `payload`: field 15, wire type 2 (length-delimited).
 _PAYLOAD_TAG = 0x7A
@@ -30,6 +31,9 @@ _ALIGNED_FROM = 1024
 _SPLIT_FROM = 1 << 16
 #: The `filler` field (14, wire type 2) for each gap of 0, 1, 2, … bytes. Some are `_ALIGNMENT` bytes longer.
 _FILLERS = [b"", *(bytes([0x72, n]) + bytes(n) for n in (7, 8, 1, 2, 3, 4, 5))]
+
+#: These messages come with every step and hold only numbers, which the engine compares with its leases and the layout.
+_CHECKED_BY_ENGINE = {"push", "pushes", "push_rows", "pull_rows"}
 
 M = TypeVar("M", TrainRequest, TrainResponse)
 
@@ -100,8 +104,18 @@ def encode(header: TrainRequest | TrainResponse, payload: np.ndarray | None = No
 
 
 def decode_worker_message(data: Data) -> tuple[TrainRequest, memoryview]:
-    """Decode a message from a worker; the payload is a view of `data`."""
-    return _decode(data, TrainRequest)
+    """Decode a message from a worker; the payload is a view of `data`.
+
+    Raises:
+        ProtocolError: if it is malformed, or exceeds a limit of `wire.limits`.
+    """
+    message, payload = _decode(data, TrainRequest)
+    if message.WhichOneof("kind") not in _CHECKED_BY_ENGINE:
+        try:
+            check_fields(message)
+        except RequestError as error:
+            raise ProtocolError(str(error)) from None
+    return message, payload
 
 
 def decode_server_message(data: Data) -> tuple[TrainResponse, memoryview]:
@@ -121,10 +135,13 @@ def _decode(data: Data, kind: type[M]) -> tuple[M, memoryview]:
     try:
         if isinstance(data, InPlaceMessage):
             return kind.FromString(data.header), data.payload
-        if span := _find_payload(data, len(data)):
-            start, stop = span
-            return kind.FromString(bytes(data[:start])), memoryview(data)[stop:]
-        message = kind.FromString(bytes(data))
+        span = _find_payload(data, len(data))
+        head = bytes(data[: span[0]] if span else data)
+        if kind is TrainRequest and len(head) > SMALL_BYTES:
+            check_encoding(head, kind)
+        message = kind.FromString(head)
+        if span:
+            return message, memoryview(data)[span[1] :]
     except (DecodeError, IndexError) as error:
         raise ProtocolError(f"a message of {len(data)} bytes is not a {kind.__name__}: {error}") from None
     payload = memoryview(message.payload)
@@ -135,14 +152,19 @@ def _decode(data: Data, kind: type[M]) -> tuple[M, memoryview]:
 def _find_payload(data: bytes | memoryview, size: int) -> tuple[int, int] | None:
     """Return where the payload field and its content start, if it is the last field; else None."""
     position = 0
-    while position < size:
+    # A header and a filler may come first.
+    for _ in range(3):
+        if position >= size:
+            break
         tag = data[position]
         # These messages have only one-byte tags and length-delimited fields. Protobuf decodes anything else.
         if tag & 0x87 != _LENGTH_DELIMITED:
             return None
         length, start = data[position + 1], position + 2
         if length > 0x7F:
-            length, start = _read_varint(data, position + 1)
+            length, start = read_varint(data, position + 1)
+            if start > position + 6:
+                raise DecodeError("a length has more than five bytes")
         if tag == _PAYLOAD_TAG:
             return (position, start) if start + length == size else None
         position = start + length
@@ -157,17 +179,3 @@ def _varint(value: int) -> bytes:
         value >>= 7
     out.append(value)
     return bytes(out)
-
-
-def _read_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
-    value = shift = 0
-    while True:
-        byte = data[position]
-        position += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, position
-        shift += 7
-        # The limit of protobuf.
-        if shift > 28:
-            raise DecodeError("a length has more than five bytes")

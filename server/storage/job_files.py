@@ -1,0 +1,72 @@
+"""The archives that travel with jobs, and those that come back. The server never unpacks them.
+
+    files/<hash of the owner's key>-<hash of the job id>.project
+    files/<the same>.returned
+    files/<the same>.fetched    empty; the owner has read the returned files
+
+A client sends its files before it submits the job. Because the name includes the key, nobody can plant files for a job
+that somebody else is about to submit. Without a state directory, the files are in a temporary folder.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from paramserver.server.storage.job_records import JobRecord
+from paramserver.system import disk
+from paramserver.system.new_files import PRIVATE, atomically
+from paramserver.system.temporary import TemporaryFolder
+
+#: Files of no job are kept this long, because their job is about to be submitted.
+UNCLAIMED_S = 600.0
+
+
+class JobFiles:
+    """Names and removes the files. `state` is the state directory, if the server has one."""
+
+    def __init__(self, state: Path | None) -> None:
+        self._folder = None if state is None else state / "files"
+        self._temporary: TemporaryFolder | None = None
+
+    def path(self, key: str, job_id: str, kind: str) -> Path:
+        """Return a file of a job that belongs to the key with this name."""
+        if self._folder is None:
+            self._temporary = TemporaryFolder()
+            self._folder = self._temporary.path
+        return self._folder / f"{_hash(key)}-{_hash(job_id)}.{kind}"
+
+    def unclaimed(self, kept: Iterable[JobRecord], key: str = "") -> list[Path]:
+        """Return the files that belong to none of these jobs: those of a key, or by default all."""
+        stems = {f"{_hash(each.key)}-{_hash(each.job_id)}" for each in kept}
+        files = () if self._folder is None else self._folder.glob(f"{key and _hash(key)}*")
+        return [file for file in files if file.stem not in stems]
+
+    def keep_only(self, kept: Iterable[JobRecord]) -> None:
+        """Remove the files of all other jobs, unless they are new."""
+        for file in self.unclaimed(kept):
+            with suppress(OSError):
+                if time.time() - file.stat().st_mtime > UNCLAIMED_S:
+                    file.unlink()
+
+
+def write_archive(file: Path, data: bytearray, replace: bool) -> None:
+    """Write an archive durably. Keep an existing one, unless `replace`.
+
+    Raises:
+        OSError: if it cannot be written.
+    """
+    if file.exists() and (not replace or file.read_bytes() == data):
+        file.touch()
+        return
+    file.parent.mkdir(mode=0o700, exist_ok=True)
+    with atomically(file, PRIVATE) as new:
+        new.write(data)
+    disk.sync_folder(file.parent)
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:24]

@@ -1,0 +1,26 @@
+"""Who may do what with a job. A job belongs to the name of the key that has submitted it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from paramserver.wire.security.named_keys import ROOT, Role
+
+
+class Identity(NamedTuple):
+    """The key with which a peer has connected."""
+
+    name: str
+    role: Role
+
+    def controls(self, owner: str) -> bool:
+        """Return whether this key may change the jobs of the key `owner`, and read their results."""
+        return self.role == "admin" or (self.role == "member" and self.name == owner)
+
+    def computes_for(self, owner: str) -> bool:
+        """Return whether this key may take part in a running job of the key `owner`."""
+        return self.role == "worker" or self.controls(owner)
+
+
+#: The server's own key.
+ADMIN = Identity(ROOT, "admin")

@@ -1,0 +1,139 @@
+"""Checks a message from a peer against `wire.limits`. A field that the table does not name gets the default limits."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, MutableSequence
+from functools import cache
+from typing import Any, NamedTuple
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import DecodeError, Message
+
+from paramserver.wire import limits
+from paramserver.wire.errors import RequestError
+
+#: Whatever a message of this size holds, decoding it takes a few megabytes.
+SMALL_BYTES = 1 << 16
+
+#: Wire types of protobuf, and the sizes of those that have a fixed one.
+_VARINT, _LENGTH_DELIMITED, _FIXED_BYTES = 0, 2, {1: 8, 5: 4}
+
+
+class Bounds(NamedTuple):
+    """The limits of one field."""
+
+    name: str
+    entries: int
+    length: int
+    #: None if any number is allowed.
+    largest: float | None
+    is_shortened: bool
+
+
+@cache
+def bounds_of(field: FieldDescriptor) -> Bounds:
+    """Return the limits of a field."""
+    name = ".".join(field.full_name.split(".")[-2:])
+
+    def find(table: Mapping[str, Any], default: int | None) -> Any:
+        return table.get(name, table.get(field.name, default))
+
+    is_counter = field.type in (field.TYPE_UINT32, field.TYPE_UINT64)
+    entries, length = find(limits.ENTRIES, limits.MOST_ENTRIES), find(limits.LENGTHS, limits.NAME)
+    largest = find(limits.VALUES, limits.MOST_COUNT if is_counter else None)
+    return Bounds(name, entries, length, largest, field.name in limits.SHORTENED)
+
+
+def check_fields(message: Message) -> None:
+    """Check all fields of a message. Shorten its long descriptions and drop its unknown fields, in place.
+
+    Raises:
+        RequestError: with the field, its size or value, and the limit.
+    """
+    message.DiscardUnknownFields()
+    _check_message(message)
+
+
+def _check_message(message: Message) -> None:
+    for field, value in message.ListFields():
+        bounds = bounds_of(field)
+        if isinstance(value, str) and bounds.is_shortened:
+            setattr(message, field.name, value[: bounds.length])
+        elif isinstance(value, int | float | str | bytes | Message):
+            _check_value(value, bounds)
+        elif len(value) > bounds.entries:
+            raise RequestError(f"{bounds.name} has {len(value):,} entries, but the limit is {bounds.entries:,}")
+        elif bounds.is_shortened and isinstance(value, MutableSequence):
+            value[:] = [each[: bounds.length] for each in value]
+        elif bounds.entries < limits.ANY:
+            for each in (*value, *value.values()) if isinstance(value, Mapping) else value:
+                _check_value(each, bounds)
+
+
+def _check_value(value: float | str | bytes | Message, bounds: Bounds) -> None:
+    if isinstance(value, int | float):
+        if bounds.largest is not None and not 0 <= value <= bounds.largest:
+            raise RequestError(f"{bounds.name} is {value:,}, but must be between 0 and {bounds.largest:,}")
+    elif isinstance(value, Message):
+        _check_message(value)
+    elif len(value) > bounds.length:
+        unit = "characters" if isinstance(value, str) else "bytes"
+        raise RequestError(f"{bounds.name} has {len(value):,} {unit}, but the limit is {bounds.length:,}")
+
+
+def check_encoding(data: bytes, kind: type[Message]) -> None:
+    """Count the fields of a large message before it is decoded, since two bytes can encode an empty inner message.
+
+    Raises:
+        DecodeError, IndexError: if it has too many, or is malformed.
+    """
+    pending: list[tuple[Any, int, int]] = [(kind.DESCRIPTOR, 0, len(data))] if len(data) > SMALL_BYTES else []
+    fields = nested = 0
+    while pending:
+        descriptor, position, end = pending.pop()
+        inner, most = (
+            _inner_types(descriptor),
+            limits.MOST_FIELDS if _has_long_lists(descriptor) else limits.MOST_NESTED,
+        )
+        most = min(fields + most, limits.MOST_FIELDS)
+        while position < end:
+            tag, position = read_varint(data, position)
+            if tag & 7 in _FIXED_BYTES:
+                position += _FIXED_BYTES[tag & 7]
+            elif tag & 7 == _VARINT:
+                _, position = read_varint(data, position)
+            elif tag & 7 == _LENGTH_DELIMITED:
+                length, start = read_varint(data, position)
+                position = start + length
+                if (of_field := inner.get(tag >> 3)) is not None:
+                    nested += 1
+                    if _inner_types(of_field):
+                        pending.append((of_field, start, position))
+            else:
+                raise DecodeError(f"it has a field of wire type {tag & 7}")
+            if (fields := fields + 1) > most or nested > limits.MOST_NESTED:
+                raise DecodeError("it has too many fields")
+
+
+@cache
+def _inner_types(descriptor: Any) -> dict[int, Any]:
+    return {field.number: field.message_type for field in descriptor.fields if field.message_type}
+
+
+@cache
+def _has_long_lists(descriptor: Any) -> bool:
+    return any(bounds_of(field).entries == limits.ANY for field in descriptor.fields)
+
+
+def read_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
+    """Return a number in protobuf's encoding, and the position after it.
+
+    Raises:
+        DecodeError, IndexError: if it does not end.
+    """
+    value = shift = 0
+    while (byte := data[position]) >= 0x80:
+        value, shift, position = value | (byte & 0x7F) << shift, shift + 7, position + 1
+        if shift > 63:
+            raise DecodeError("a number has more than ten bytes")
+    return value | byte << shift, position + 1
