@@ -30,7 +30,7 @@ LARGE_BYTES = 10**7
 #: Names of files that usually hold a key.
 _KEYS = ("key", "*[._-]key", "*.pem", "id_rsa*", "id_ecdsa*", "id_ed25519*")
 #: A folder with one of these sets of entries is an environment of Python, the state of a server, or a run directory.
-_MARKS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "port"), ("job.json", "lock"))
+_MARKS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "address"), ("job.json", "lock"))
 
 
 def with_project(job: Job) -> Job:

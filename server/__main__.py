@@ -20,6 +20,7 @@ from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
 from paramserver.wire.limits import QUOTA_GB
 from paramserver.wire.logs import add_log_format, log_to_stderr, report_error
+from paramserver.wire.security.backup_key import restore_key
 from paramserver.wire.security.keys import ensure_server_key, use_no_key
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import DEFAULT_SERVER
@@ -135,6 +136,8 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
             use_no_key()
             log.warning("--insecure: anyone who can reach the port can read the parameters and run code on the workers")
         else:
+            if arguments.state is not None:
+                restore_key(arguments.state)
             ensure_server_key()
         # The server runs its own threads. Extra threads in numerical libraries would only slow it down.
         with threadpool_limits(limits=1):

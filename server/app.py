@@ -18,8 +18,8 @@ from grpc_reflection.v1alpha import reflection
 
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.follower.follower import Follower
+from paramserver.server.rpc import backup_service, file_service, key_service, worker_service
 from paramserver.server.rpc import control_service as control
-from paramserver.server.rpc import file_service, key_service, worker_service
 from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import script_service as script
 from paramserver.server.rpc import training_service as training
@@ -45,6 +45,7 @@ from paramserver.wire.transport.address import (
     check_address,
     is_loopback,
     join_address,
+    port_of,
     split_address,
 )
 from paramserver.wire.transport.data_channel import MAX_BYTES
@@ -59,8 +60,8 @@ log = logging.getLogger(__name__)
 #: After this many seconds without a worker, the log says how to start one.
 WITHOUT_WORKER_S = 10.0
 
-#: File in the state directory with the port of the last start.
-PORT_FILE = "port"
+#: File in the state directory with the address of the last start.
+ADDRESS_FILE = "address"
 
 #: Seconds for streams to end after SIGTERM.
 GRACE_S = 1.0
@@ -143,7 +144,7 @@ async def serve(
     guard = Guard()
     server = grpc.aio.server(interceptors=[guard], options=(*OPTIONS, most_connections))
     # Bind before opening the state directory, so that a server that cannot listen leaves it unchanged.
-    port = _bind_again(server, listen, None if state is None else state / PORT_FILE) or _bind(server, listen)
+    port = _bind_again(server, listen, None if state is None else state / ADDRESS_FILE) or _bind(server, listen)
     channels = _open_data_port(listen, data_port)
     metrics_port = await _bind_metrics(metrics) if metrics else None
     if address_file is not None:
@@ -155,10 +156,11 @@ async def serve(
     jobs = make_job_manager(place, peers, directory, load, quota_gb)
     if isinstance(jobs, JobManager):
         jobs.queue.is_for_one_job = is_for_one_job
+    address = listen if listen.startswith("unix:") else f"{listen.rsplit(':', 1)[0]}:{port}"
     if state is not None:
-        # The port file is optional, so ignore errors such as a full disk.
+        # This file is optional, so ignore errors such as a full disk.
         with contextlib.suppress(OSError):
-            write_text(state / PORT_FILE, str(port), PRIVATE)
+            write_text(state / ADDRESS_FILE, address_for_clients(address), PRIVATE)
     services = add_services(server, jobs, channels, keys)
     health = HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(health, server)
@@ -166,7 +168,6 @@ async def serve(
     await server.start()
     for name in ("", *services):
         await health.set(name, health_pb2.HealthCheckResponse.SERVING)
-    address = listen if listen.startswith("unix:") else f"{listen.rsplit(':', 1)[0]}:{port}"
     advertised = join_address(advertise, port) if advertise else address_for_clients(address)
     log.info("listening on %s", address)
     if metrics_port is not None:
@@ -226,12 +227,14 @@ def add_services(
     server.add_generic_rpc_handlers((TrainingService(jobs, data_port).handler(),))
     files = FollowerControl(jobs) if isinstance(jobs, Follower) else file_service.FileService(jobs)
     rpc.add_FileServiceServicer_to_server(files, server)  # type: ignore[no-untyped-call]
+    rpc.add_BackupServiceServicer_to_server(backup_service.BackupService(jobs), server)  # type: ignore[no-untyped-call]
     if not isinstance(jobs, Follower):
         rpc.add_ControlServiceServicer_to_server(ControlService(jobs), server)  # type: ignore[no-untyped-call]
         rpc.add_ScriptServiceServicer_to_server(script.ScriptService(jobs), server)  # type: ignore[no-untyped-call]
         rpc.add_KeyServiceServicer_to_server(KeyService(keys), server)  # type: ignore[no-untyped-call]
         rpc.add_WorkerServiceServicer_to_server(worker_service.WorkerService(jobs), server)  # type: ignore[no-untyped-call]
-        return [each.SERVICE for each in (training, control, script, key_service, file_service, worker_service)]
+        modules = training, control, script, key_service, file_service, worker_service, backup_service
+        return [each.SERVICE for each in modules]
     rpc.add_ControlServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_KeyServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_PartitionServiceServicer_to_server(PartitionService(jobs, data_port, keys), server)  # type: ignore[no-untyped-call]
@@ -298,7 +301,7 @@ def _bind_again(server: grpc.aio.Server, listen: str, file: Path | None) -> int:
     if file is None or port != "0" or listen.startswith("unix:"):
         return 0
     try:
-        return add_port(server, f"{host}:{int(file.read_text(encoding='ascii'))}")
+        return add_port(server, f"{host}:{port_of(file.read_text(encoding='utf-8'))}")
     except (OSError, ValueError, RuntimeError):
         return 0
 

@@ -52,6 +52,8 @@ class Checkpointer:
         #: The snapshot that was started last, until its outcome is recorded.
         self._pending: asyncio.Future[Saved] | None = None
         self._asking = asyncio.Lock()
+        #: Held while this server writes its part. Until it has, all servers keep their snapshots of version `_common`.
+        self.completing = asyncio.Lock()
         self._phase = run.engine.phase
         self._job = run.job
         #: The state of the last snapshot; None if it has failed.
@@ -229,7 +231,8 @@ class Checkpointer:
             if error := (await answer).saved.error:
                 raise StateError(f"a follower could not write it: {error}")
         loop = asyncio.get_running_loop()
-        saved = await loop.run_in_executor(self._thread, self._directory.save, snapshot, self._common)
+        async with self.completing:
+            saved = await loop.run_in_executor(self._thread, self._directory.save, snapshot, self._common)
         self._common = None if snapshot.engine is None else snapshot.version
         # The hash of a part is not that of θ.
         return saved._replace(theta_sha256="") if answers else saved

@@ -7,7 +7,8 @@ import gc
 import logging
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -388,6 +389,25 @@ class JobManager(WorkerHost):
         if self._checkpointer is None:
             raise StateError(f"durability is {self.durability}")
         return await self._checkpointer.save()
+
+    @asynccontextmanager
+    async def common_state(self) -> AsyncIterator[None]:
+        """Save the job, and keep one version of it on the disks of all servers during the block. Training continues.
+
+        Raises:
+            Unreachable: if a follower is missing, or the servers may have rolled back during the block.
+        """
+        async with self.queue.held():
+            self.followers.check()
+            cluster = self.followers.cluster
+            # If the job cannot be saved now, for example on a full disk, its last saved state is still worth having.
+            with suppress(NotReady, StateError):
+                await self.save()
+            await self.loop_states.until_written()
+            async with nullcontext() if self._checkpointer is None else self._checkpointer.completing:
+                yield
+            if self.followers.cluster != cluster:
+                raise Unreachable(self.followers.why_not_open)
 
     async def save_script(self) -> None:
         """If a script is training, give it a few steps' time to save its state, because it is about to be stopped."""

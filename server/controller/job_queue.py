@@ -351,6 +351,10 @@ class JobQueue:
         self._host.publish_change()
         return run.engine.version
 
+    def held(self) -> asyncio.Lock:
+        """Return a context in which no job is added or started."""
+        return self._lock
+
     def why_waiting(self, job_id: str) -> str:
         """Describe what a waiting job waits for."""
         ahead = [record.job_id for record in self._list.waiting].index(job_id)

@@ -49,6 +49,11 @@ class Follower(WorkerHost):
         # One thread, so that snapshots reach the disk in order.
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
 
+    @property
+    def directory(self) -> StateDirectory | None:
+        """The state directory, if the server has one."""
+        return self._directory
+
     async def follow(self, lead: pb.Lead, send: Send, end: Callable[[], None]) -> pb.Following:
         """Follow a coordinator, which replaces an earlier one.
 

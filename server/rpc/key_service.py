@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hmac
 import logging
 
 from paramserver.server.controller.job_manager import JobManager
@@ -14,7 +13,7 @@ from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotSaved, RequestError
 from paramserver.wire.logs import event
 from paramserver.wire.security.keys import own_key
-from paramserver.wire.security.named_keys import new_holder, new_named_key
+from paramserver.wire.security.named_keys import new_holder, new_named_key, signer_of
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +31,7 @@ class KeyService(rpc.KeyServiceServicer):
         async with AbortOnError(context):
             holder, server_key = new_holder(request.name, request.role, self._keys.next_number()), _server_key()
             text, before = new_named_key(server_key, holder), self._keys.entries.get(holder.name)
-            self._keys.add(holder, _signer(server_key), request.replace)
+            self._keys.add(holder, signer_of(server_key), request.replace)
             if before is not None and not before.revoked_s:
                 _log_change("revoked", before, context)
             _log_change("added", self._keys.entries[holder.name], context)
@@ -41,7 +40,7 @@ class KeyService(rpc.KeyServiceServicer):
     async def ListKeys(self, _request: pb.ListKeysRequest, context: Context) -> pb.ListKeysResponse:
         """Return the newest key of each name."""
         async with AbortOnError(context):
-            signer = _signer(_server_key())
+            signer = signer_of(_server_key())
         return pb.ListKeysResponse(keys=[entry for _, entry in sorted(self._keys.entries.items())], signer=signer)
 
     async def RevokeKey(self, request: pb.RevokeKeyRequest, context: Context) -> pb.RevokeKeyResponse:
@@ -77,10 +76,6 @@ def _server_key() -> bytes:
     if (key := own_key()) is None:
         raise RequestError("this server runs with --insecure, so it has no keys and everybody is an admin")
     return key
-
-
-def _signer(server_key: bytes) -> str:
-    return hmac.new(server_key, b"signer of named keys", "sha256").hexdigest()[:16]
 
 
 def _log_change(change: str, entry: pb.KeyEntry, context: Context) -> None:

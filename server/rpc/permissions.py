@@ -38,6 +38,7 @@ PERMISSIONS: dict[str, tuple[Role, ...]] = {
     "/paramserver.v1.KeyService/AddKey": _ADMINISTER,
     "/paramserver.v1.KeyService/ListKeys": _ADMINISTER,
     "/paramserver.v1.KeyService/RevokeKey": _ADMINISTER,
+    "/paramserver.v1.BackupService/Backup": _ONLY_SERVERS,
     "/paramserver.v1.PartitionService/Follow": _ONLY_SERVERS,
     "/paramserver.v1.PartitionService/Read": _ONLY_SERVERS,
     "/grpc.health.v1.Health/Check": _SUBMIT,

@@ -97,6 +97,9 @@ class JobOutput:
             pieces, mode, self._written = [*heapq.merge(*self._pieces.values())], "w", sum(self._sizes.values())
         with suppress(OSError):
             self._file.parent.mkdir(mode=0o700, exist_ok=True)
+            if mode == "w":
+                # A backup may be reading the old file.
+                self._file.unlink(missing_ok=True)
             with self._file.open(mode, encoding="ascii") as file:
                 file.writelines(f"\n{json.dumps(each)}" for each in pieces)
 

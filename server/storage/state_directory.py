@@ -1,6 +1,7 @@
 """The state directory of a server: its last two snapshots, each written atomically.
 
     server.json                          how many times a server has started here
+    address                              the address of the last start
     <serial>-<tag>-<sha256>.safetensors  a snapshot; its name holds the hash of its bytes, so that one rename puts
                                          content and checksum in place together
     snapshot.partial                     an unfinished snapshot, which is ignored

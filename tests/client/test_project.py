@@ -50,9 +50,8 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_secrets_environments_runs_and_large_files_stay(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    names = (
-        ".env .git/config env/pyvenv.cfg runs/a/x lib/__pycache__/x.pyc key lab.key mine state/server.json state/port"
-    )
+    names = ".env .git/config env/pyvenv.cfg runs/a/x lib/__pycache__/x.pyc key lab.key mine"
+    names += " state/server.json state/address"
     write(folder, dict.fromkeys(names.split(), "") | {"big.bin": "x" * (10**7 + 1), "../secret": ""})
     (folder / "link").symlink_to(folder / "../secret")
     monkeypatch.setenv("PARAMSERVER_KEY_FILE", str(folder / "mine"))

@@ -17,6 +17,7 @@ from paramserver.cli.launch_command import check, launch
 from paramserver.cli.local_commands import dashboard, demo, plan, serve, train, work
 from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.server_commands import (
+    backup,
     checkpoint,
     export,
     jobs,
@@ -87,25 +88,10 @@ _SETTINGS: dict[object, dict[str, Any]] = {each: {"allow_interspersed_args": Fal
 _SETTINGS |= dict.fromkeys((serve, work), _FORWARD_ARGUMENTS)
 
 # In the order of --help: to begin with, separate processes, a shared server, and results.
-for _command in (
-    demo,
-    train,
-    launch,
-    check,
-    serve,
-    work,
-    jobs,
-    status,
-    watch,
-    logs,
-    dashboard,
-    stop,
-    resume,
-    prioritize,
-):
+for _command in (demo, train, launch, check, serve, work, jobs, status, watch, logs, dashboard, stop, resume):
     app.command(context_settings=_SETTINGS.get(_command))(_command)
 app.command("set")(set_policy)
-for _other in (checkpoint, predict, evaluate, export, plan):
+for _other in (prioritize, checkpoint, backup, predict, evaluate, export, plan):
     app.command()(_other)
 app.add_typer(key_app, name="key")
 

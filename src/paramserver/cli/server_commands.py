@@ -14,6 +14,7 @@ import typer
 
 from paramserver.cli.output import describe_state, print_answer, print_jobs, print_json, print_status
 from paramserver.cli.status_json import job_summary, summary
+from paramserver.client.connection.backup import back_up
 from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.terminal import progress_on_stderr
@@ -224,6 +225,19 @@ def set_policy(
         train = client.set_policy(mode, backup_workers=backup_workers, staleness=staleness, max_delay=max_delay).train
     policy = train.model_dump(include={"mode", "backup_workers", "staleness", "max_delay"})
     print_answer(as_json, policy, ", ".join(f"{name} = {value}" for name, value in policy.items()))
+
+
+def backup(
+    folder: Annotated[Path, typer.Argument(metavar="DIR", help="A new folder for the backup.")],
+    server: Server = DEFAULT_SERVER,
+    timeout: Timeout = TIMEOUT_S,
+) -> None:
+    """Copy a server's keys, jobs and results, while it trains.
+
+    This needs the server's own key. To restore the server, start it with a copy of the folder as its --state.
+    """
+    has_key = back_up(server, folder, timeout)
+    print(f"the backup is in {folder}" + ("; it holds the server's key, so keep it secret" if has_key else ""))
 
 
 def checkpoint(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:

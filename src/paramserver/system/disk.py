@@ -23,6 +23,9 @@ else:
 #: The file that stands for its folder on Windows, where a folder cannot be opened.
 FOLDER_LOCK = ".lock"
 
+#: Whether a file can be replaced or deleted while it is open, and its reader keeps the old content.
+KEEPS_OPEN_FILES = sys.platform != "win32"
+
 #: Windows refuses to replace a file that a reader or a virus scanner has open. This is how long to wait for them.
 _IN_USE_S = 5.0
 _POLL_S = 0.02

@@ -2189,3 +2189,19 @@ class RevokeKeyRequest(_message.Message):
 class RevokeKeyResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class BackupRequest(_message.Message):
+    __slots__ = ("is_from_coordinator",)
+    IS_FROM_COORDINATOR_FIELD_NUMBER: _ClassVar[int]
+    is_from_coordinator: bool
+    def __init__(self, is_from_coordinator: bool = ...) -> None: ...
+
+class BackupResponse(_message.Message):
+    __slots__ = ("signer", "path", "payload")
+    SIGNER_FIELD_NUMBER: _ClassVar[int]
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    signer: str
+    path: str
+    payload: bytes
+    def __init__(self, signer: _Optional[str] = ..., path: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...

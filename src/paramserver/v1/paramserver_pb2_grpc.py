@@ -1361,6 +1361,84 @@ class KeyService(object):
             _registered_method=True)
 
 
+class BackupServiceStub(object):
+    """For the holder of the server's own key, because a backup has the secrets of private jobs.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Backup = channel.unary_stream(
+                '/paramserver.v1.BackupService/Backup',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.BackupRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.BackupResponse.FromString,
+                _registered_method=True)
+
+
+class BackupServiceServicer(object):
+    """For the holder of the server's own key, because a backup has the secrets of private jobs.
+    """
+
+    def Backup(self, request, context):
+        """Streams the files of the state directory as they were at one moment, while training continues. A coordinator adds
+        those of its followers. The backup is complete only if the call ends with OK. INVALID_ARGUMENT: a server has no
+        state directory, or cannot read it. UNAVAILABLE: a follower is missing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_BackupServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Backup': grpc.unary_stream_rpc_method_handler(
+                    servicer.Backup,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.BackupRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.BackupResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'paramserver.v1.BackupService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('paramserver.v1.BackupService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class BackupService(object):
+    """For the holder of the server's own key, because a backup has the secrets of private jobs.
+    """
+
+    @staticmethod
+    def Backup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/paramserver.v1.BackupService/Backup',
+            paramserver_dot_v1_dot_paramserver__pb2.BackupRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.BackupResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
 class PartitionServiceStub(object):
     """For the coordinator, if several servers share θ. The other servers are its followers and carry out its commands. Each
     server holds one partition of θ.

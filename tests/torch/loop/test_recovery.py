@@ -74,6 +74,31 @@ def test_the_run_continues_after_the_disk_is_lost_and_after_everything_died(scri
     assert 12 < int(second.lines("part")[0]) <= 22
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("survives", [True, False])
+def test_the_run_continues_from_a_backup(scripts: Scripts, alone: Script, survives: bool) -> None:
+    control = scripts.server("127.0.0.1:0", "--state", "state")
+    script = scripts.script(POINTS, control.address, DISTURB="wait update 3,wait update 13,wait part 25")
+    waiting_at(scripts, 3)
+    # The main process saves its state for a process that joins.
+    scripts.script(POINTS, control.address, DISTURB="die update 12")
+    release_step(scripts, control, 3, workers=2)
+    until(lambda: [*scripts.folder.glob("state/loops/*.json")], "a saved state")
+    waiting_at(scripts, 13)
+    assert scripts.run("cli", "backup", "backup", "--server", control.address)[0] == 0
+    (scripts.folder / "go-13").touch()
+    waiting_at(scripts, 25)
+    control.process.kill()
+    control.process.wait()
+    for each in scripts.scripts[survives:]:
+        each.process.kill()
+    scripts.server(control.address, "--state", "backup")
+    (scripts.folder / "go-25").touch()
+    script = script if survives else scripts.script(POINTS, control.address)
+    assert script.result() == alone.result()
+    assert survives or 3 < int(script.lines("part")[0]) <= 14
+
+
 @pytest.mark.parametrize("has_memory", [True, False])
 def test_a_silent_process_catches_up_unless_its_sums_are_gone(
     scripts: Scripts, alone: Script, has_memory: bool

@@ -239,6 +239,15 @@ def encoded_key() -> str:
     return INSECURE if key is None else _encode(key)
 
 
+def read_key(path: Path) -> str:
+    """Return the server's key in a file, as text.
+
+    Raises:
+        RequestError: if it is malformed, or other users can read or change it.
+    """
+    return _encode(_decode(_read(path).strip(), str(path)))
+
+
 def write_key(path: Path, key: str, replace: bool = False) -> None:
     """Write a key to a file that only its owner can read. Keep an existing key, unless `replace`.
 

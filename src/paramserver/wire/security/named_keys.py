@@ -7,6 +7,7 @@ it, and the certificate of that authority. The subject of the first certificate 
 from __future__ import annotations
 
 import base64
+import hmac
 import re
 import secrets
 import zlib
@@ -70,6 +71,11 @@ def holder_of(subject: str) -> Holder | None:
     """Return the holder that the subject of a certificate names; None if it is not that of a named key."""
     match = _SUBJECT.fullmatch(subject)
     return None if match is None else Holder(match[1], cast(Role, match[2]), match[3])
+
+
+def signer_of(server_key: bytes) -> str:
+    """Return a text that identifies a server's key without revealing it, see `KeyEntry.signer`."""
+    return hmac.new(server_key, b"signer of named keys", "sha256").hexdigest()[:16]
 
 
 def new_named_key(server_key: bytes, holder: Holder) -> str:

@@ -1,0 +1,69 @@
+"""Fetches a backup from a running server. The folder appears only when it is complete and on disk."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from itertools import groupby
+from pathlib import Path
+
+from paramserver.client.connection.retry import RetryPolicy, open_channel
+from paramserver.system.disk import sync_folder
+from paramserver.system.new_files import PRIVATE, create
+from paramserver.system.temporary import TemporaryFolder
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import BackupServiceStub
+from paramserver.wire.errors import ProtocolError, RequestError
+from paramserver.wire.security.backup_key import add_key, may_travel
+from paramserver.wire.security.keys import KEY_VARIABLE, own_key, run_key_for
+from paramserver.wire.security.named_keys import signer_of
+from paramserver.wire.transport.address import addresses_of
+
+
+def back_up(server: str, target: Path, timeout_s: float) -> bool:
+    """Write a backup to a new folder, and return whether it holds the server's key.
+
+    Raises:
+        RequestError: if the folder exists or cannot be written, or the server refuses.
+        Unreachable: if a server does not answer.
+    """
+    if os.path.lexists(target):
+        raise RequestError(f"{target} exists already: name a new folder for each backup")
+    address = addresses_of(server)[0]
+    key = own_key(address)
+    # The key of a local run must never become the user's key.
+    with_key = key is not None and not run_key_for(address)
+
+    def attempt(_left_s: float) -> None:
+        with TemporaryFolder(target.parent) as folder, open_channel(address) as channel:
+            replies = BackupServiceStub(channel).Backup(pb.BackupRequest())  # type: ignore[no-untyped-call]
+            if next(replies, pb.BackupResponse()).signer != (signer_of(key) if key else ""):
+                raise RequestError(
+                    f"the server at {address} has a newer key than yours, and a backup must hold that one: run "
+                    f"`paramserver key` on its machine, and set {KEY_VARIABLE} here to the key that it prints"
+                )
+            _write_files(replies, folder)
+            for each, _, names in os.walk(folder):
+                if with_key and "server.json" in names:
+                    add_key(Path(each))
+                sync_folder(Path(each))
+            folder.rename(target)
+        sync_folder(target.parent)
+
+    try:
+        RetryPolicy(lambda: address, timeout_s).call(attempt)
+    except OSError as error:
+        raise RequestError(f"the backup {target} cannot be written: {error.strerror}") from None
+    return with_key
+
+
+def _write_files(replies: Iterator[pb.BackupResponse], folder: Path) -> None:
+    for path, pieces in groupby(replies, lambda reply: reply.path):
+        if len(path) > 255 or not all(map(may_travel, path.split("/"))):
+            raise ProtocolError(f"the server has sent the file {path[:255]!r}, which cannot be part of a backup")
+        for parent in reversed(Path(path).parents):
+            (folder / parent).mkdir(mode=0o700, exist_ok=True)
+        with create(folder / path, PRIVATE) as file:
+            file.writelines(piece.payload for piece in pieces)
+            file.flush()
+            os.fsync(file.fileno())

@@ -1,0 +1,79 @@
+"""Streams the state directories of all servers. Once their files are open, nothing waits for the caller."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import AsyncExitStack, aclosing, closing
+
+import grpc
+
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.controller.remote_partition import OPTIONS
+from paramserver.server.follower.follower import Follower
+from paramserver.server.rpc.caller import AbortOnError, Context, caller
+from paramserver.server.storage.open_files import OpenFiles
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.errors import RequestError, from_rpc_error
+from paramserver.wire.logs import event
+from paramserver.wire.security.keys import own_key
+from paramserver.wire.security.named_keys import signer_of
+from paramserver.wire.transport.grpc_channels import open_async_channel
+
+log = logging.getLogger(__name__)
+
+SERVICE = pb.DESCRIPTOR.services_by_name["BackupService"].full_name
+
+#: The messages of one server. Its files are open once the first one has been read.
+_Part = AsyncGenerator[pb.BackupResponse, None]
+
+
+class BackupService(rpc.BackupServiceServicer):
+    """Answers `paramserver backup`, or on a follower the coordinator."""
+
+    def __init__(self, jobs: JobManager | Follower) -> None:
+        self._jobs = jobs
+
+    async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
+        """Stream the files of this server and of its followers."""
+        jobs, parts = self._jobs, [self._own_part()]
+        async with AbortOnError(context), AsyncExitStack() as opened:
+            async with AsyncExitStack() as held:
+                if isinstance(jobs, JobManager):
+                    await held.enter_async_context(jobs.common_state())
+                    parts += [_part_of(remote.address) for remote in jobs.followers.remotes]
+                elif not request.is_from_coordinator:
+                    raise RequestError(f"this is {jobs.place}: name the coordinator, partition 0, instead")
+                firsts = [await anext(await opened.enter_async_context(aclosing(part))) for part in parts]
+            where = caller(context)
+            log.info("a backup was started by %s", where, extra=event("backup_started", address=where))
+            yield firsts[0]
+            for partition, part in enumerate(parts):
+                async for piece in part:
+                    if len(parts) > 1:
+                        piece.path = f"server-{partition}/{piece.path}"
+                    yield piece
+
+    async def _own_part(self) -> _Part:
+        if (directory := self._jobs.directory) is None:
+            who = self._jobs.place if self._jobs.place.partitions > 1 else "this server"
+            raise RequestError(f"{who} saves nothing that could be backed up: start it with --state DIR")
+        with closing(OpenFiles(directory.path)) as files:
+            await files.open_all()
+            yield pb.BackupResponse(signer=signer_of(key) if (key := own_key()) else "")
+            async for path, payload in files.pieces():
+                yield pb.BackupResponse(path=path, payload=payload)
+
+
+async def _part_of(follower: str) -> _Part:
+    # A separate connection, so that commands never wait behind files.
+    async with open_async_channel(follower, (*OPTIONS, ("grpc.use_local_subchannel_pool", 1))) as channel:
+        call = rpc.BackupServiceStub(channel).Backup(pb.BackupRequest(is_from_coordinator=True))  # type: ignore[no-untyped-call]
+        try:
+            async for reply in call:
+                yield reply
+        except grpc.RpcError as error:
+            raise from_rpc_error(error, follower) from None
+        finally:
+            call.cancel()

@@ -1,0 +1,111 @@
+"""The files of a state directory as they were at one moment, for a backup.
+
+The server replaces, deletes and appends to its files, but never overwrites their bytes. So an open file keeps its
+content up to the size that it had. This needs no space on disk, and leaves nothing behind if the server is killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from paramserver.system.disk import KEEPS_OPEN_FILES
+from paramserver.system.sockets import raise_descriptor_limit
+from paramserver.wire.errors import StateError
+from paramserver.wire.security.backup_key import may_travel
+from paramserver.wire.security.keys import key_file, old_key_file
+
+_PIECE_BYTES = 1 << 20
+
+#: If files still change after this many passes, another program is writing them.
+_MOST_PASSES = 100
+
+
+class OpenFiles:
+    """Holds what `kill -9` would have left in a state directory during `open_all`. Belongs to the event loop."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        #: By their paths in the directory.
+        self._files: dict[str, BinaryIO] = {}
+        #: The inode and the size of each of `_files`.
+        self._opened: dict[str, tuple[int, int]] = {}
+
+    async def open_all(self) -> None:
+        """Open all files.
+
+        Raises:
+            StateError: if that fails.
+        """
+        if not KEEPS_OPEN_FILES:
+            raise StateError(f"a server on Windows cannot make a backup: stop it, and copy {self._path} and its key")
+        try:
+            # In a thread, because the first pass may have to wait for the disk.
+            found = await asyncio.to_thread(self._list)
+            # While this blocks the event loop, no write begins. The threads finish theirs within a few passes.
+            for _ in range(_MOST_PASSES):
+                self._catch_up(found)
+                if (found := self._list()) == self._opened:
+                    return
+        except OSError as error:
+            way = ". Start the server with a higher `ulimit -n`" if error.errno == errno.EMFILE else ""
+            raise StateError(f"the server cannot open {error.filename}: {error.strerror}{way}") from None
+        raise StateError(f"another program keeps changing files in {self._path}: let it write somewhere else")
+
+    def _list(self) -> dict[str, tuple[int, int]]:
+        # The operator may keep the key in this directory.
+        keys = [file.stat() for file in (key_file(), old_key_file()) if os.path.exists(file)]
+        files = (each for each in _walk(str(self._path)) if not any(os.path.samestat(each[1], key) for key in keys))
+        return {name: (stat.st_ino, stat.st_size) for name, stat in files}
+
+    def _catch_up(self, found: dict[str, tuple[int, int]]) -> None:
+        for name, _ in self._opened.items() - found.items():
+            self._files.pop(name).close()
+            del self._opened[name]
+        # Snapshots and new connections need descriptors too.
+        highest = raise_descriptor_limit() * 3 // 4
+        for name in found.keys() - self._opened.keys():
+            with suppress(FileNotFoundError):
+                self._files[name] = file = (self._path / name).open("rb")
+                stat = os.fstat(file.fileno())
+                self._opened[name] = stat.st_ino, stat.st_size
+                if file.fileno() > highest:
+                    raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), f"the {len(found)} files in {self._path}")
+
+    async def pieces(self) -> AsyncIterator[tuple[str, bytes]]:
+        """Yield the content of one file after another, with its path. An empty file has one empty piece.
+
+        Raises:
+            StateError: if a file cannot be read.
+        """
+        for name, (_, size) in sorted(self._opened.items()):
+            with self._files.pop(name) as file:
+                for start in range(0, max(size, 1), _PIECE_BYTES):
+                    try:
+                        piece = await asyncio.to_thread(file.read, count := min(size - start, _PIECE_BYTES))
+                    except OSError as error:
+                        raise StateError(f"the server cannot read {self._path / name}: {error.strerror}") from None
+                    if len(piece) < count:
+                        raise StateError(f"another program has shortened {self._path / name}: repeat the backup")
+                    yield name, piece
+
+    def close(self) -> None:
+        """Close the files that were not read."""
+        for file in self._files.values():
+            file.close()
+
+
+def _walk(folder: str, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the files below a folder, except unfinished ones, which are hidden or end in `.partial`."""
+    for entry in [*os.scandir(folder)]:
+        if may_travel(entry.name) and not entry.name.endswith(".partial"):
+            with suppress(FileNotFoundError):
+                if entry.is_dir():
+                    yield from _walk(entry.path, f"{prefix}{entry.name}/")
+                elif entry.is_file():
+                    yield prefix + entry.name, entry.stat()

@@ -1,0 +1,65 @@
+"""The server's key in a backup. The client adds its own copy, so the key is never sent."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from pathlib import Path
+
+from paramserver.system.disk import sync_folder
+from paramserver.wire.errors import StateError
+from paramserver.wire.security import keys
+
+log = logging.getLogger(__name__)
+
+#: The files of the key and of the earlier keys, in the state directory of a backup.
+KEY, OLD_KEYS = "server.key", "server.key.old"
+
+
+def may_travel(name: str) -> bool:
+    """Return whether a server may send a file or a folder of this name: it is plain, not hidden, and not a key's."""
+    return bool(re.fullmatch(r"[\w-]+(\.[\w-]+)*", name, re.ASCII)) and name.lower() not in (KEY, OLD_KEYS)
+
+
+def add_key(state: Path) -> None:
+    """Copy the user's key into a state directory, with the earlier keys that named keys may still depend on."""
+    keys.write_key(state / KEY, keys.encoded_key())
+    if not os.environ.get(keys.KEY_VARIABLE):
+        _copy(keys.old_key_file(), state / OLD_KEYS)
+
+
+def restore_key(state: Path) -> None:
+    """If a state directory comes from a backup, move its key to the user's key file.
+
+    Raises:
+        RequestError: if the user has another key, or the key cannot be moved.
+    """
+    saved, own, given = state / KEY, keys.key_file(), os.environ.get(keys.KEY_VARIABLE)
+    is_backup = os.path.exists(saved) and os.path.exists(state / "server.json")
+    if not is_backup or given == keys.INSECURE or os.environ.get(keys.RUN_VARIABLE) or own.resolve() == saved.resolve():
+        return
+    try:
+        key = keys.read_key(saved)
+        if not given and not own.exists():
+            _copy(state / OLD_KEYS, keys.old_key_file())
+            keys.write_key(own, key)
+            sync_folder(own.parent)
+            log.info("the key of the backup is now in %s", own)
+        if keys.encoded_key() != key:
+            way = f"unset {keys.KEY_VARIABLE}" if given else f"set {keys.FILE_VARIABLE} to a new file"
+            raise StateError(
+                f"{state} is the backup of a server with another key than the one in "
+                f"{keys.KEY_VARIABLE if given else own}, so its workers and named keys would be locked out. To use the "
+                f"key of the backup, {way}. To keep yours, delete {saved}"
+            )
+        # Otherwise the server would refuse to start after the next change of its key.
+        (state / OLD_KEYS).unlink(missing_ok=True)
+        saved.unlink()
+    except OSError as error:
+        raise StateError(f"the key {saved} cannot be moved to {own}: {error.strerror}") from None
+
+
+def _copy(source: Path, target: Path) -> None:
+    if source.exists() and (text := source.read_text(encoding="ascii", errors="replace").strip()):
+        keys.write_key(target, text)
