@@ -16,6 +16,7 @@ import numpy as np
 
 from paramserver.server.engine.events import Progress, Validated
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.limits import HISTORY_POINTS
 from paramserver.wire.tensors.layout import Array
 
 #: Maximum number of points per reply, so that no message grows with the length of a run.
@@ -23,7 +24,7 @@ POINTS_PER_REPLY = 10_000
 
 #: Maximum numbers of points (4 MB) and of validations. Only the older half is thinned out, so clients that watch the
 #: job miss none.
-MAX_POINTS = 100_000
+MAX_POINTS = HISTORY_POINTS
 MAX_VALIDATIONS = 10_000
 
 #: The type of each column, see the module `array`.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from typing import Literal, Self
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, Field
 
 from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.sites import Site
@@ -51,7 +51,8 @@ class EngineState(BaseModel):
     reason: str
     cause: Cause = ""
     version: int
-    shards: tuple[ShardRecord, ...]
+    #: An error for each invalid entry would take a thousand times the memory of its JSON.
+    shards: tuple[ShardRecord, ...] = Field(fail_fast=True)
     total_steps: int
     #: Followers leave this field and the next ones at their defaults.
     finished_steps: int = 0
@@ -64,4 +65,4 @@ class EngineState(BaseModel):
     flat_losses: int = 0
     small_gradients: int = 0
     validation: ValidationState = ValidationState()
-    sites: tuple[Site, ...] = ()
+    sites: tuple[Site, ...] = Field(default=(), fail_fast=True)

@@ -123,9 +123,9 @@ class Store:
             StateError: if the state does not fit. Compiled updates do not check the sizes of arrays.
         """
         state = self.updater.state
-        for name, own in state._asdict().items():
-            saved = optimizer_state.get(name)
-            if saved is None or (saved.shape, saved.dtype) != (own.shape, own.dtype):
+        for name in (*state._fields, *optimizer_state):
+            saved, own = optimizer_state.get(name), state._asdict().get(name)
+            if saved is None or own is None or (saved.shape, saved.dtype) != (own.shape, own.dtype):
                 raise StateError(f"the optimizer's state {name!r} does not fit the parameters: the snapshot is damaged")
         self.version = version
         self.updater.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})

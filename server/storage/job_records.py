@@ -136,7 +136,7 @@ class JobRecords:
             StateError: if one is missing or damaged.
             Busy: if the disk fails, which may pass.
         """
-        return [parse(memoryview(self._bytes_of(checksum))) for checksum in checksums]
+        return [parse(self._bytes_of(checksum)) for checksum in checksums]
 
     def _bytes_of(self, checksum: str) -> bytes:
         if self._directory is None:

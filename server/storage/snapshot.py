@@ -9,18 +9,23 @@ from __future__ import annotations
 import json
 import secrets
 import struct
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
+from pydantic import ValidationError
+from safetensors import SafetensorError, safe_open
+from safetensors.numpy import load
 
 from paramserver.server.engine.state import EngineState
 from paramserver.server.partition.embeddings.rows import Contents
 from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.server.partition.store import Frozen, Store
+from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.methods import Methods
@@ -33,8 +38,9 @@ from paramserver.wire.tensors.partitions import partition_layouts
 #: Incremented whenever older releases can no longer read what this one writes.
 FORMAT = 1
 
-_DTYPES = {"F32": "<f4", "F64": "<f8", "U64": "<u8", "I64": "<i8"}
-_CODES = {np.dtype(code): name for name, code in _DTYPES.items()}
+_MALFORMED = ValueError, KeyError, TypeError, RecursionError, StopIteration, ParseError
+
+_CODES = {np.dtype("<f4"): "F32", np.dtype("<f8"): "F64", np.dtype("<u8"): "U64", np.dtype("<i8"): "I64"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +65,7 @@ class Parameters:
         return cls(store.layout, theta, state, store.copy_tables(), store.best, store.former_best)
 
     def to_store(self, job: Job, methods: Methods, partition: int, total_steps: int, version: int) -> Store:
-        """Return a store with a copy of these parameters, which may be views of the bytes of a whole file.
+        """Return a store with a copy of these parameters.
 
         Raises:
             StateError: if they belong to another server.
@@ -223,29 +229,49 @@ def theta_by_name(layout: Layout, theta: Array, tables: Mapping[str, Contents]) 
     return tensors
 
 
-def parse(data: memoryview) -> Snapshot:
-    """Read an undamaged file. θ, tables and the optimizer's state are views of `data`.
+def header_of(data: bytes) -> str:
+    """Return the JSON at the start of a file. The library returns its metadata only for files on disk."""
+    return data[8 : 8 + int.from_bytes(data[:8], "little")].decode()
+
+
+def parse(data: bytes | memoryview) -> Snapshot:
+    """Read an undamaged file. This takes twice its size in memory, if the caller keeps no reference to `data`.
 
     Raises:
         StateError: if it was written by a newer program, or is not a snapshot at all.
     """
     try:
-        (length,) = struct.unpack_from("<Q", data)
-        header = json.loads(bytes(data[8 : 8 + length]))
-        metadata = header.pop("__metadata__")
+        arrays = load(data := bytes(data))
+        metadata = json.loads(header_of(data))["__metadata__"]
         written = int(metadata["format"])
-    except (ValueError, KeyError, TypeError, AttributeError, struct.error) as error:
+    except (SafetensorError, AttributeError, *_MALFORMED) as error:
         raise StateError(f"not a snapshot: {error!r}") from None
+    del data
+    release_free_memory()
     if written > FORMAT:
         raise StateError(f"has format {written}, this program reads up to format {FORMAT}; use a newer one")
     try:
-        return _from_record(json.loads(metadata["snapshot"]), header, data[8 + length :])
+        snapshot = _from_record(json.loads(metadata["snapshot"]), arrays)
+        if differing := array_forms(arrays) ^ array_forms(snapshot._arrays()):
+            raise ValueError(f"the array {min(differing)[0]!r} does not fit the job")
     except JobError as error:
         raise StateError(
             f"this version of paramserver cannot read its job: {error}; start the version that wrote it, or a newer one"
         ) from None
-    except (ValueError, KeyError, TypeError) as error:
+    except ValidationError as error:
+        # Describing thousands of faults takes far more memory than the file.
+        faults = error if error.error_count() <= 10 else f"{error.error_count():,} values are wrong"
+        raise StateError(f"a snapshot that this program cannot read: {faults}") from None
+    except _MALFORMED as error:
         raise StateError(f"a snapshot that this program cannot read: {error}") from error
+    del arrays
+    release_free_memory()
+    return snapshot
+
+
+def array_forms(arrays: Mapping[str, Array]) -> set[tuple[str, str, tuple[int, ...]]]:
+    """Return the name, type and shape of each array. A type that no snapshot has raises `KeyError`."""
+    return {(name, _CODES[array.dtype], array.shape) for name, array in arrays.items()}
 
 
 def read_metadata(file: Path) -> dict[str, Any]:
@@ -255,26 +281,24 @@ def read_metadata(file: Path) -> dict[str, Any]:
         StateError: if the file is damaged.
     """
     try:
-        with file.open("rb") as opened:
-            (length,) = struct.unpack("<Q", opened.read(8))
-            header = json.loads(opened.read(min(length, file.stat().st_size)))
-        record = json.loads(header["__metadata__"]["snapshot"])
+        with safe_open(file, "numpy") as opened:
+            record = json.loads(opened.metadata()["snapshot"])
         return {key: record[key] for key in ("job_id", "job", "engine")}
-    except (OSError, ValueError, KeyError, TypeError, struct.error) as error:
+    except (OSError, SafetensorError, *_MALFORMED) as error:
         raise StateError(f"{file} cannot be read: {error}") from None
 
 
-def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryview) -> Snapshot:
-    arrays = {
-        name: np.frombuffer(data[slice(*entry["data_offsets"])], _DTYPES[entry["dtype"]])
-        for name, entry in header.items()
-    }
+def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapshot:
+    # The library returns the arrays in a random order.
+    groups = defaultdict[str, dict[str, Array]](dict)
+    for name in sorted(arrays):
+        group, _, last = name.rpartition("/")
+        groups[group][last] = arrays[name]
     job = Job.from_dict(record["job"])
     stats = ParseDict(record["stats"], pb.DatasetStats()) if record["stats"] else None
     moments = None
     if stats is not None and "moments/mean" in arrays:
-        # A view would keep the whole file in memory while the job runs.
-        moments = Moments(stats.rows, arrays["moments/mean"].copy(), arrays["moments/m2"].copy())
+        moments = Moments(stats.rows, arrays["moments/mean"], arrays["moments/m2"])
     parameters = None
     if record["layout"] is not None:
         whole = Layout(record["layout"], job.train.dtype)
@@ -283,20 +307,19 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
         layout = next(part for part in partition_layouts(whole, job) if part.start == start)
 
         def flat(prefix: str) -> Array:
-            # The tensors are adjacent and in the order of the layout, so together they are the flat vector.
-            offsets = [header[f"{prefix}/{tensor.name}"]["data_offsets"] for tensor in layout.tensors]
-            return np.frombuffer(data[offsets[0][0] : offsets[-1][1]] if offsets else b"", layout.dtype)
+            tensors = [arrays[f"{prefix}/{tensor.name}"] for tensor in layout.tensors]
+            return np.concatenate([np.empty(0, layout.dtype), *tensors], axis=None, casting="no")
 
         def tables(prefix: str) -> dict[str, Contents]:
             return {
-                name: _contents(Table(*described), _under(f"{prefix}/{name}/", arrays))
+                name: _contents(Table(*described), groups[f"{prefix}/{name}"], groups[f"{prefix}/{name}/state"])
                 for name, described in record["tables"].items()
             }
 
         def best(key: str) -> Frozen | None:
-            return Frozen(record[key], flat(key), tables(f"{key}.table")) if record[key] else None
+            return Frozen(int(record[key]), flat(key), tables(f"{key}.table")) if record[key] else None
 
-        state = _under("optimizer/", arrays)
+        state = groups["optimizer"]
         parameters = Parameters(layout, flat("theta"), state, tables("table"), best("best"), best("former_best"))
     return Snapshot(
         job_id=record["job_id"],
@@ -306,7 +329,7 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
         parameters=parameters,
         stats=stats,
         moments=moments,
-        history=_under("history/", arrays),
+        history=groups["history"],
         validations=[ParseDict(each, pb.Validation()) for each in record["validations"]],
         train=None if record["train"] is None else TrainSection.model_validate(record["train"]),
         submitted_by=record["submitted_by"],
@@ -314,14 +337,6 @@ def _from_record(record: dict[str, Any], header: dict[str, Any], data: memoryvie
     )
 
 
-def _contents(table: Table, arrays: Mapping[str, Array]) -> Contents:
-    def of_rows(array: Array) -> Array:
-        return array.reshape(-1, table.dim)
-
-    state = {name: of_rows(array) for name, array in _under("state/", arrays).items()}
+def _contents(table: Table, arrays: Mapping[str, Array], state: Mapping[str, Array]) -> Contents:
     removed = int(arrays["removed"].sum()) if "removed" in arrays else 0
-    return Contents(table, arrays["keys"], of_rows(arrays["rows"]), state, arrays.get("touched"), removed)
-
-
-def _under(prefix: str, arrays: Mapping[str, Array]) -> dict[str, Array]:
-    return {name.removeprefix(prefix): array for name, array in arrays.items() if name.startswith(prefix)}
+    return Contents(table, arrays["keys"], arrays["rows"], state, arrays.get("touched"), removed)

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import hashlib
+import io
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from paramserver.server.partition.embeddings.rows import Contents
-from paramserver.server.storage.snapshot import Parameters, Snapshot, parse
+from paramserver.server.partition.optimizers import make_optimizer
+from paramserver.server.storage.snapshot import Parameters, Snapshot, array_forms, parse
+from paramserver.server.storage.snapshot_limits import check_header, check_values
 from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
 from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.section import is_custom
+from paramserver.wire.limits import MOST_COUNT
 from paramserver.wire.tensors.embeddings import check_tables
 from paramserver.wire.tensors.partitions import partition_layouts
 
@@ -22,8 +27,8 @@ CHUNK_BYTES = 1 << 20
 #: Keys of the train section that `SetPolicy` changes.
 _SWITCHED = {"mode", "backup_workers", "staleness", "max_delay"}
 
-#: Counters must fit in the signed 64-bit integers of SQLite and shared memory, with room to grow.
-_MAX_COUNT = 2**61
+#: The columns of `History`.
+_HISTORY = {"step": np.uint64, "version": np.uint64, "loss": np.float64, "samples": np.uint64, "seconds": np.float64}
 
 
 def chunks(snapshot: Snapshot, partition: int) -> Iterator[pb.SnapshotChunk]:
@@ -52,8 +57,8 @@ class SnapshotReceiver:
     def __init__(self, count: int, first: int = 0) -> None:
         self._partitions = range(first, first + count)
         self._limit = max_bytes()
-        self._complete: list[bytearray] = []
-        self._data, self._digest = bytearray(), hashlib.sha256()
+        self._complete: list[bytes] = []
+        self._data, self._digest = io.BytesIO(), hashlib.sha256()
         #: Number of bytes that have arrived.
         self.nbytes = 0
 
@@ -69,16 +74,16 @@ class SnapshotReceiver:
             raise StateError(f"the snapshot has more than {self._limit:,} bytes, half of this machine's memory")
         if chunk.partition != expected or expected not in self._partitions:
             raise StateError(f"a chunk of the snapshot of partition {chunk.partition} is out of order")
-        self._data += payload
+        self._data.write(payload)
         self._digest.update(payload)
         if chunk.sha256:
             if chunk.sha256 != self._digest.digest():
                 raise StateError("the snapshot was damaged in transit: its checksum does not match")
-            self._complete.append(self._data)
-            self._data, self._digest = bytearray(), hashlib.sha256()
+            self._complete.append(self._data.getvalue())
+            self._data, self._digest = io.BytesIO(), hashlib.sha256()
 
     def snapshots(self) -> list[Snapshot]:
-        """Return the snapshots in order, after checking that their contents fit together.
+        """Return the snapshots in order, after checking that their contents fit together. Call this only once.
 
         Raises:
             StateError: if one is missing or invalid.
@@ -86,9 +91,11 @@ class SnapshotReceiver:
         if len(self._complete) != len(self._partitions):
             raise StateError(f"the snapshots of {len(self._complete)} of {len(self._partitions)} servers have arrived")
         try:
-            parsed = [parse(memoryview(data).toreadonly()) for data in self._complete]
-            for partition, snapshot in zip(self._partitions, parsed, strict=True):
-                _check(snapshot, partition)
+            parsed = []
+            for partition in self._partitions:
+                check_header(self._complete[0], None if self._partitions.start else len(self._partitions))
+                parsed.append(parse(self._complete.pop(0)))
+                _check(parsed[-1], partition)
             _check_same_version(parsed)
         except ParamserverError as error:
             raise StateError(f"the snapshot is invalid: {error}") from None
@@ -108,6 +115,7 @@ def _check(snapshot: Snapshot, partition: int) -> None:
     if state is None or parameters is None:
         raise StateError("it has no parameters")
     _require(isinstance(snapshot.job_id, str) and isinstance(snapshot.submitted_by, str), "its names are not text")
+    check_values(snapshot)
     has_secret = job.privacy is not None and not snapshot.erases_secret
     _require(len(snapshot.secret) == (32 if has_secret else 0), "its secret does not fit the job")
     if snapshot.train is not None:
@@ -118,20 +126,34 @@ def _check(snapshot: Snapshot, partition: int) -> None:
         _require(is_same, "its policy differs from the job in keys that cannot be switched")
     _require(len(state.shards) == job.data.shards, f"it has {len(state.shards)} shards, its job {job.data.shards}")
     _require(1 <= state.total_steps <= MAX_STEPS, f"it has {state.total_steps} steps")
-    validation = state.validation
-    counts = [state.version, state.samples, validation.step, *state.staleness, *state.staleness.values()]
-    counts += [count for shard in state.shards for count in (shard.clock, shard.rows, shard.samples)]
-    _require(all(0 <= count < _MAX_COUNT for count in counts), "a counter is out of bounds")
     _check_parameters(parameters, job, partition)
     if partition:
         return
     clocks = [shard.clock for shard in state.shards]
     _require(state.finished_steps == min(clocks) and max(clocks) <= state.total_steps, "its steps do not fit together")
     _require(state.phase != "train" or state.reason or min(clocks) < state.total_steps, "it has no step left")
-    _require(0 <= state.elapsed_s < _MAX_COUNT, "its training time is out of bounds")
+    _require(0 <= state.elapsed_s < MOST_COUNT, "its training time is out of bounds")
     _require(snapshot.stats is not None and all(shard.rows for shard in state.shards), "it has no statistics")
-    _require(len({column.size for column in (snapshot.history or {}).values()}) == 1, "its history is incomplete")
-    _require(not validation.best_version or parameters.best is not None, "its best parameters are missing")
+    _require(not state.validation.best_version or parameters.best is not None, "its best parameters are missing")
+    _require(len(state.sites) == job.data.sites, f"it has {len(state.sites)} sites, its job {job.data.sites}")
+    _require(all(state.staleness.values()), "it lists a staleness that no gradient had")
+    _require(all(len(each) == 4 for each in snapshot.platforms), "a platform is incomplete")
+    if (moments := snapshot.moments) is not None:
+        forms = {(each.shape, each.dtype.name) for each in (moments.mean, moments.m2)}
+        _require(forms == {((moments.mean.size,), "float64")}, "its means and deviations do not fit together")
+    _check_history(snapshot)
+
+
+def _check_history(snapshot: Snapshot) -> None:
+    history = snapshot.history or {}
+    _require({name: column.dtype for name, column in history.items()} == _HISTORY, "its history has other columns")
+    steps, seconds = history["step"], history["seconds"]
+    _require(all(column.shape == (steps.size,) for column in history.values()), "its history is incomplete")
+    _require(np.all(np.abs(seconds) <= MOST_COUNT), "a time in its history is out of bounds")
+    # Clients ask for the entries after the last one that they have.
+    versions = np.array([each.version for each in snapshot.validations])
+    for counts, last in ((steps, snapshot.finished_steps), (versions, snapshot.version)):
+        _require(np.all(counts[:-1] < counts[1:]) and np.all(counts <= last), "its history is out of order")
 
 
 def _check_parameters(parameters: Parameters, job: Job, partition: int) -> None:
@@ -142,18 +164,23 @@ def _check_parameters(parameters: Parameters, job: Job, partition: int) -> None:
     for each in (parameters, parameters.best, parameters.former_best):
         if each is None:
             continue
-        _require(each.theta.size == layout.size, f"θ has {each.theta.size} elements, its layout {layout.size}")
         for name, contents in each.tables.items():
             _require(_is_whole(contents, layout.dtype), f"the keys and rows of table {name!r} do not fit together")
+    # `Store.restore` checks the state of a user's optimizer, once its code is loaded.
+    if not is_custom(job.optimizer.name):
+        fresh = make_optimizer(job.optimizer, False).init(layout.size, layout.dtype)._asdict()
+        _require(array_forms(parameters.optimizer_state) == array_forms(fresh), "its optimizer's state does not fit")
+        for name, contents in parameters.tables.items():
+            _require(contents.state.keys() == fresh.keys(), f"the optimizer's state of table {name!r} does not fit")
 
 
 def _is_whole(contents: Contents, dtype: np.dtype[np.generic]) -> bool:
     keys, shape = contents.keys, (contents.keys.size, contents.table.dim)
     return (
         keys.dtype == np.int64
-        and np.unique(keys).size == keys.size
+        and np.unique(keys).shape == keys.shape
         and all((array.shape, array.dtype) == (shape, dtype) for array in (contents.rows, *contents.state.values()))
-        and (contents.touched is None or contents.touched.shape == keys.shape)
+        and (contents.touched is None or (contents.touched.shape, contents.touched.dtype) == (keys.shape, keys.dtype))
     )
 
 

@@ -504,15 +504,16 @@ def _make(path: Path) -> None:
 def _read(file: Path) -> tuple[Snapshot | None, str]:
     """Return the snapshot, or None and what is wrong with the file."""
     try:
-        data = file.read_bytes()
+        # In a list, so that `parse` can get the only reference.
+        data = [file.read_bytes()]
     except OSError as error:
         return None, f"snapshot {file}: {error.strerror}"
-    digest = hashlib.sha256(data).hexdigest()
+    digest = hashlib.sha256(data[0]).hexdigest()
     promised = file.name.split("-")[2].removesuffix(".safetensors")
     if digest != promised:
-        return None, f"snapshot {file} is damaged: {len(data)} bytes with SHA-256 {digest}, its name says {promised}"
+        return None, f"snapshot {file} is damaged: {len(data[0])} bytes with SHA-256 {digest}, its name says {promised}"
     try:
-        return parse(memoryview(data)), ""
+        return parse(data.pop()), ""
     except StateError as error:
         # The file is undamaged, so falling back to an older snapshot would only hide the error.
         raise StateError(f"snapshot {file}: {error}") from None

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import gc
+import hashlib
 import time
+import tracemalloc
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -20,7 +23,7 @@ from paramserver.wire.job.methods import BUILT_IN, load_nothing
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Layout
-from tests.in_process import Training, at_once
+from tests.in_process import Training, at_once, read_snapshots
 from tests.jobs import make_job
 from tests.server.storage.test_wal import job
 
@@ -70,3 +73,17 @@ def test_a_snapshot_copies_theta_only_if_an_update_can_follow() -> None:
     training.on_message = compare
     training.finish(at_once)
     assert shared == {False: {False}, True: {True}}
+
+
+def test_reading_a_snapshot_takes_twice_its_size(tmp_path: Path) -> None:
+    layout = Layout([("w", (10**6,)), ("b", (1,))], (submitted := make_job()).train.dtype)
+    data = b"".join(
+        Snapshot("j", submitted, None, Parameters(layout, np.ones(layout.size, layout.dtype), {})).pieces("")
+    )
+    (tmp_path / f"0000000001-00000000-{hashlib.sha256(data).hexdigest()}.safetensors").write_bytes(data)
+    tracemalloc.start()
+    try:
+        assert read_snapshots(tmp_path)
+        assert tracemalloc.get_traced_memory()[1] < 2.2 * len(data)
+    finally:
+        tracemalloc.stop()

@@ -6,14 +6,17 @@ import asyncio
 import hashlib
 import json
 import struct
+import tracemalloc
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import pytest
+from safetensors.numpy import load, save
 
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.storage import snapshot_transfer
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.snapshot import Snapshot, header_of
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError, StateError
@@ -48,12 +51,14 @@ def test_a_snapshot_arrives_unchanged_in_small_chunks(snapshot: Snapshot, monkey
         received(*parts)
 
 
-def _shorten(entry: dict[str, Any], nbytes: int) -> None:
-    entry["data_offsets"][1] -= nbytes
+def taken_apart(snapshot: Snapshot) -> tuple[dict[str, Any], dict[str, Any]]:
+    data = b"".join(snapshot.pieces(""))
+    return json.loads(json.loads(header_of(data))["__metadata__"]["snapshot"]), load(data)
 
 
-def _first(header: dict[str, Any], prefix: str, suffix: str = "") -> Any:
-    return next(entry for name, entry in header.items() if name.startswith(prefix) and name.endswith(suffix))
+def as_chunk(record: dict[str, Any] | str, arrays: dict[str, Any]) -> pb.SnapshotChunk:
+    data = save(arrays, {"format": "1", "snapshot": record if isinstance(record, str) else json.dumps(record)})
+    return pb.SnapshotChunk(payload=data, sha256=hashlib.sha256(data).digest())
 
 
 FAULTS: dict[str, Callable[[dict[str, Any], dict[str, Any]], object]] = {
@@ -68,31 +73,71 @@ FAULTS: dict[str, Callable[[dict[str, Any], dict[str, Any]], object]] = {
     "code in the policy": lambda record, _: record.update(train={"steps": 4, "mode": "os:system"}),
     "another problem": lambda record, _: record["job"]["optimizer"].update(learning_rate=9.0),
     "a secret": lambda record, _: record.update(secret="00"),
-    "short keys": lambda _, header: _shorten(_first(header, "table/", "/keys"), 8),
-    "short history": lambda _, header: _shorten(header["history/loss"], 8),
-    "no history": lambda _, header: header.pop("history/loss"),
-    "short optimizer state": lambda _, header: _shorten(_first(header, "optimizer/"), 4),
+    "huge best version": lambda record, _: record["engine"]["validation"].update(best_version=2**64),
+    "huge counter as text": lambda record, _: record["engine"].update(flat_losses=str(2**64)),
+    "huge statistics": lambda record, _: record["stats"].update(features=str(2**63)),
+    "long reason": lambda record, _: record["engine"].update(reason="x" * 10**5),
+    "unknown array": lambda _, arrays: arrays.update(other=np.ones(1)),
+    "unknown column": lambda _, arrays: arrays.update({"history/other": arrays["history/loss"]}),
+    "unknown optimizer state": lambda _, arrays: arrays.update({"optimizer/other": np.ones(1)}),
+    "huge history": lambda _, arrays: arrays["history/samples"].fill(2**63),
+    "unordered history": lambda _, arrays: arrays["history/step"].fill(1),
 }
 
 
 @pytest.mark.parametrize("fault", [None, *FAULTS])
 def test_an_invalid_snapshot_is_refused_and_starts_no_job(snapshot: Snapshot, fault: str | None) -> None:
-    data = b"".join(snapshot.pieces(""))
-    (length,) = struct.unpack_from("<Q", data)
-    header = json.loads(data[8 : 8 + length])
-    record = json.loads(header["__metadata__"]["snapshot"])
+    record, arrays = taken_apart(snapshot)
     if fault is not None:
-        FAULTS[fault](record, header)
-    header["__metadata__"]["snapshot"] = json.dumps(record)
-    text = json.dumps(header).encode()
-    data = struct.pack("<Q", len(text)) + text + data[8 + length :]
+        FAULTS[fault](record, arrays)
 
     async def is_started() -> bool:
         jobs = JobManager()
         try:
-            sent = received(pb.SnapshotChunk(payload=data, sha256=hashlib.sha256(data).digest()))
+            sent = received(as_chunk(record, arrays))
             return await jobs.queue.resume("j", snapshot.job, steps=sent.finished_steps, sent=[sent])
         except RequestError:
             return jobs.run is not None
 
     assert asyncio.run(is_started()) == (fault is None)
+
+
+def test_every_array_must_be_there_with_its_shape_and_type(snapshot: Snapshot) -> None:
+    record, arrays = taken_apart(snapshot)
+    for name, array in arrays.items():
+        others = {key: each for key, each in arrays.items() if key != name}
+        retyped = np.ones(array.shape, np.float32 if array.itemsize == 8 else np.float64)
+        for changed in ({}, {name: array.ravel()[1:]}, {name: array[None]}, {name: retyped}):
+            with pytest.raises(StateError, match="invalid"):
+                received(as_chunk(record, others | changed))
+
+
+def test_arrays_cannot_share_their_bytes(snapshot: Snapshot) -> None:
+    data = b"".join(snapshot.pieces(""))
+    header = json.loads(before := header_of(data))
+    text = json.dumps(header | {"history/version": header["history/step"]}).encode()
+    data = struct.pack("<Q", len(text)) + text + data[8 + len(before) :]
+    with pytest.raises(StateError, match="not a snapshot"):
+        received(pb.SnapshotChunk(payload=data, sha256=hashlib.sha256(data).digest()))
+
+
+@pytest.mark.long
+def test_a_header_that_is_costly_to_parse_is_refused_cheaply(snapshot: Snapshot) -> None:
+    record, arrays = taken_apart(snapshot)
+    for costly, why in (
+        ("[" * 500_000, "RecursionError"),
+        (" " * (33 << 20), "bytes in its header"),
+        (record | {"other": [[]] * 10**6}, "values in its header"),
+        (record | {"validations": [{}] * 10**5}, "100,000 validations"),
+        (record | {"engine": record["engine"] | {"shards": [{}] * 10**5}}, "Field required"),
+        (record | {"job": record["job"] | {"server": {"partitions": 1024}}}, "for 1024 servers"),
+        (record | {"train": dict.fromkeys(map(str, range(50_000)), 0)}, "50,000 values are wrong"),
+    ):
+        chunk = as_chunk(costly, arrays)
+        tracemalloc.start()
+        try:
+            with pytest.raises(StateError, match=why):
+                received(chunk)
+            assert tracemalloc.get_traced_memory()[1] < 30 * chunk.ByteSize(), why
+        finally:
+            tracemalloc.stop()

@@ -1,0 +1,115 @@
+"""Bounds every value in a snapshot from a peer. The rules follow from types, so they also cover future fields."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import fields, is_dataclass
+from typing import Any
+
+import numpy as np
+from google.protobuf.message import Message
+from pydantic import BaseModel
+
+from paramserver.server.storage.snapshot import Snapshot, header_of
+from paramserver.wire import limits
+from paramserver.wire.errors import StateError
+from paramserver.wire.statistics.message_size import check_statistics
+from paramserver.wire.tensors.layout import Layout
+
+#: These may hold any number, even NaN. All other numbers are counts or times.
+_ANY_NUMBER = {"loss", "value", "best_loss", "best_losses", "test", "best_test", "denominator", "scale", "keys"}
+_ANY_NUMBER |= {"labels", "label_mean", "label_deviation", "weight"}
+
+#: The schema of a job and `snapshot_transfer` check these.
+_CHECKED_ELSEWHERE = {"job", "train", "elapsed_s", "optimizer_state"}
+
+
+def check_header(data: bytes, partitions: int | None) -> None:
+    """Check that a file is cheap to parse. `partitions` is the number of servers, if it is known.
+
+    Raises:
+        StateError: if it is not. A malformed header can raise any error.
+    """
+    _at_most(int.from_bytes(data[:8], "little"), limits.SNAPSHOT_HEADER, "bytes in its header")
+    record = _small_json(_small_json(header_of(data))["__metadata__"]["snapshot"])
+    _at_most(len(json.dumps([record["job"], record["train"]])), limits.JOB_TEXT, "characters in its job")
+    _at_most(len(record["validations"]), limits.MOST_ENTRIES, "validations")
+    # Most of this is part of every status.
+    summary = [record["platforms"], record["engine"] and record["engine"] | {"shards": []}]
+    _at_most(len(json.dumps(summary)), limits.SNAPSHOT_SUMMARY, "characters in its summary")
+    saved = record["job"].get("server", {}).get("partitions", 1)
+    if partitions not in (None, saved):
+        raise StateError(f"it is for {saved!r:.20} servers, not for {partitions}")
+
+
+def _small_json(text: str) -> Any:
+    _at_most(sum(map(text.count, ",[{")), limits.SNAPSHOT_VALUES, "values in its header")
+    return json.loads(text)
+
+
+def check_values(snapshot: Snapshot) -> None:
+    """Check every number, text, list and array of a snapshot.
+
+    Raises:
+        ParamserverError: with the place of the first value that is out of bounds.
+    """
+    _check(snapshot, ())
+    if snapshot.stats is not None:
+        check_statistics(snapshot.stats, 0 if snapshot.moments is None else 2 * snapshot.moments.mean.nbytes)
+    for column in (snapshot.history or {}).values():
+        _at_most(column.size, limits.HISTORY_POINTS, "points in its history")
+
+
+def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
+    """Check a value. `path` has the names of the fields that lead to it."""
+    place = ".".join(path)
+    _at_most(len(path), limits.SNAPSHOT_DEPTH, f"levels in {place}")
+    # Only the total size of the data's statistics is limited, as in a worker's message.
+    if "stats" not in path:
+        _check_size(value, place)
+    if isinstance(value, int | float):
+        if is_count and not 0 <= value <= limits.MOST_COUNT:
+            raise StateError(f"{place} is {value!r:.40}; a number from 0 to {limits.MOST_COUNT:,} is expected")
+    elif isinstance(value, str):
+        # This fails for text that no message can hold.
+        value.encode()
+    elif isinstance(value, np.ndarray):
+        if value.dtype.kind != "f" and value.size:
+            # The rows of an earlier job have negative versions.
+            _check(max(int(value.max()), -int(value.min())), path, is_count)
+    elif isinstance(value, Layout):
+        _check(value.whole.tensors, path)
+    elif isinstance(value, Mapping):
+        _check([*value], path)
+        _check([*value.values()], path, is_count)
+    elif isinstance(value, Sequence):
+        for each in value:
+            _check(each, path, is_count)
+    else:
+        for name in _fields(value):
+            if name not in _CHECKED_ELSEWHERE:
+                _check(getattr(value, name), (*path, name), name not in _ANY_NUMBER)
+
+
+def _check_size(value: object, place: str) -> None:
+    if isinstance(value, str):
+        # A reason may have a name added to it.
+        _at_most(len(value), 2 * limits.TEXT, f"characters in {place}")
+    elif isinstance(value, Sequence):
+        _at_most(len(value), limits.MOST_ENTRIES, f"entries in {place}")
+    elif isinstance(value, Message):
+        _at_most(value.ByteSize(), limits.SNAPSHOT_SUMMARY, f"bytes in {place}")
+
+
+def _fields(value: object) -> Iterable[str]:
+    if isinstance(value, Message):
+        return value.DESCRIPTOR.fields_by_name
+    if isinstance(value, BaseModel):
+        return type(value).model_fields
+    return [each.name for each in fields(value)] if is_dataclass(value) else ()
+
+
+def _at_most(count: int, most: int, what: str) -> None:
+    if count > most:
+        raise StateError(f"it has {count:,} {what}; {most:,} are allowed")
