@@ -149,7 +149,7 @@ class LoopState:
             StateError: if they are damaged.
         """
         try:
-            return dict(read(data, self.objects.device))
+            return {**read(data, self.objects.device)}
         except ParamserverError:
             # The download has failed.
             raise

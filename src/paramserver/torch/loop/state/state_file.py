@@ -27,6 +27,9 @@ _NAMES = {getattr(torch, name): short for name, short in _TYPES.items() if hasat
 
 _CHUNK_BYTES = 1 << 20
 
+#: The limit of the safetensors format.
+_MOST_HEADER_BYTES = 10**8
+
 
 def dumps(state: object) -> bytes:
     """Return the bytes of `write` at once."""
@@ -72,9 +75,10 @@ def write(state: object, constants: Iterable[object] = ()) -> tuple[int, Iterato
             if not value.is_contiguous() and value.permute(order).is_contiguous():
                 return ["permuted", encode(value.permute(order)), np.argsort(order).tolist()]
             return ["tensor", add(value), value.device.type == "cpu"]
-        if isinstance(value, torch.Tensor) and value.layout in (torch.sparse_coo, torch.sparse_csr):
-            sparse = value.detach().to_sparse_coo()
-            return ["sparse", encode(sparse._indices()), encode(sparse._values()), value.shape, value.is_sparse]
+        if isinstance(value, torch.Tensor) and value.layout == torch.sparse_coo:
+            return ["coo", [encode(value._indices()), encode(value._values())], value.shape]
+        if isinstance(value, torch.Tensor) and value.layout == torch.sparse_csr:
+            return ["csr", [*map(encode, (value.crow_indices(), value.col_indices(), value.values()))], value.shape]
         if isinstance(value, defaultdict) and value.default_factory in _DEFAULTS.values():
             return ["defaultdict", getattr(value.default_factory, "__name__", ""), encode(dict(value))]
         if isinstance(value, Mapping):
@@ -88,7 +92,8 @@ def write(state: object, constants: Iterable[object] = ()) -> tuple[int, Iterato
         raise TypeError(kind)
 
     header["__metadata__"] = {"state": json.dumps(encode(state))}
-    text = json.dumps(header).encode()
+    if len(text := json.dumps(header).encode()) > _MOST_HEADER_BYTES:
+        raise TypeError(f"list or text of more than {_MOST_HEADER_BYTES // 10**6} MB")
     arrays.appendleft(len(text).to_bytes(8, "little") + text)
     return len(arrays[0]) + end, _chunks(arrays)
 
@@ -110,9 +115,12 @@ def _read_tensors(chunks: Iterator[bytes]) -> tuple[dict[str, torch.Tensor], str
     """Return the tensors of a file, and the rest of its state as JSON."""
     rest = memoryview(b"")
 
-    def filled(tensor: torch.Tensor) -> Any:
+    def take(nbytes: int) -> torch.Tensor:
         nonlocal rest
-        room = (whole := bytes_of(tensor)).data
+        # PyTorch aligns its own memory, and the last bits of its reductions may depend on that. Unlike `torch.empty`,
+        # a storage is never filled in advance, so only the bytes that arrive take memory.
+        whole = torch.empty(0, dtype=torch.uint8, device="cpu").set_(torch.UntypedStorage(nbytes, device="cpu"))
+        room = whole.numpy().data
         while room:
             if not (rest := rest or memoryview(next(chunks, b""))):
                 raise ValueError("it ends too early")
@@ -120,13 +128,16 @@ def _read_tensors(chunks: Iterator[bytes]) -> tuple[dict[str, torch.Tensor], str
             room[:count], room, rest = rest[:count], room[count:], rest[count:]
         return whole
 
-    length = int.from_bytes(filled(torch.empty(8, dtype=torch.uint8, device="cpu")), "little")
-    header = json.loads(filled(torch.empty(length, dtype=torch.uint8, device="cpu")).tobytes())
+    if (length := int.from_bytes(take(8).numpy(), "little")) > _MOST_HEADER_BYTES:
+        raise ValueError(f"its header has {length:,} bytes; {_MOST_HEADER_BYTES:,} are allowed")
+    header, end = json.loads(take(length).numpy().tobytes()), 0
     tree, types, tensors = header.pop("__metadata__")["state"], {name: each for each, name in _NAMES.items()}, {}
     for name, entry in sorted(header.items(), key=lambda each: each[1]["data_offsets"]):
-        # PyTorch aligns its own memory, and the last bits of its reductions may depend on that.
-        tensors[name] = torch.empty(entry["shape"], dtype=types[entry["dtype"]], device="cpu")
-        filled(tensors[name])
+        dtype, shape = types[entry["dtype"]], torch.Size(entry["shape"])
+        nbytes = shape.numel() * dtype.itemsize
+        if entry["data_offsets"] != [end, end := end + nbytes]:
+            raise ValueError(f"tensor {name!r:.40} overlaps another one, or does not fit its shape")
+        tensors[name] = take(nbytes).view(dtype).view(shape).detach()
     if rest or any(chunks):
         raise ValueError("it has more bytes than its tensors")
     return tensors, tree
@@ -142,13 +153,13 @@ def read(chunks: Iterable[bytes], device: torch.device | str = "cpu") -> Any:
                 return tensors.pop(name).to("cpu" if is_on_cpu else device)
             case ["permuted", tensor, order]:
                 return decode(tensor).permute(order)
-            case ["sparse", indices, values, shape, is_coo]:
-                sparse = torch.sparse_coo_tensor(decode(indices), decode(values), shape, check_invariants=True)
-                return sparse if is_coo else sparse.to_sparse_csr()
-            case ["array" | "scalar" as kind, name, dtype, shape]:
+            case ["coo" | "csr" as kind, parts, shape] if all(part[0] in ("tensor", "permuted") for part in parts):
+                make = torch.sparse_coo_tensor if kind == "coo" else torch.sparse_csr_tensor
+                return make(*map(decode, parts), shape, check_invariants=True)
+            case ["array" | "scalar" as kind, name, dtype, shape] if np.dtype(dtype).kind in "biufc":
                 array = np.frombuffer(tensors.pop(name).numpy().tobytes(), dtype).reshape(shape).copy()
                 return array if kind == "array" else array[()]
-            case ["defaultdict", default, items]:
+            case ["defaultdict", default, ["dict", _] as items]:
                 return defaultdict(_DEFAULTS[default], decode(items))
             case ["deque", items, longest]:
                 return deque(map(decode, items), longest)
@@ -162,6 +173,8 @@ def read(chunks: Iterable[bytes], device: torch.device | str = "cpu") -> Any:
                 return _MAPPINGS[kind]({decode(key): decode(each) for key, each in items})
             case [kind, items]:
                 return _SEQUENCES[kind]([*map(decode, items)])
+            case list():
+                raise ValueError(f"it has the unknown entry {value!r:.40}")
         return value
 
     return decode(json.loads(tree))
