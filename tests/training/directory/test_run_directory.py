@@ -10,8 +10,9 @@ import pytest
 
 from paramserver import Job, Point
 from paramserver.models.loading import session_objects
-from paramserver.training.directory.files import new_run
+from paramserver.training.directory.files import new_run, result_entry
 from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.training.results.result import read_without_model
 from paramserver.wire.errors import RequestError
 
 HISTORY = [Point(step, step, 0.1 * step, 3.0 / step, 100 * step) for step in range(1, 41)]
@@ -178,3 +179,14 @@ def test_an_existing_directory_becomes_private_once_it_holds_a_run(tmp_path: Pat
     with pytest.raises(RequestError, match="is not empty"):
         new(tmp_path / "full")
     assert (tmp_path / "full").stat().st_mode & 0o777 == 0o755
+
+
+@pytest.mark.parametrize("name", ["result.json", "history.jsonl", "trace.json"])
+def test_deeply_nested_json_counts_as_damage(tmp_path: Path, job: Job, name: str) -> None:
+    for file, text in (
+        {"job.json": job.to_json(), "result.json": "{}", "history.jsonl": ""} | {name: "[" * 10**6}
+    ).items():
+        (tmp_path / file).write_text(text)
+    assert result_entry(tmp_path, "status") is None
+    with pytest.raises(RequestError, match="cannot be read"):
+        read_without_model(tmp_path)

@@ -116,6 +116,6 @@ def read_text(file: Path) -> str:
 
 def result_entry(run: Path, key: str) -> Any:
     """Return an entry of `result.json`, such as `status`; None if the last attempt of the run has not ended."""
-    with suppress(OSError, ValueError, KeyError, TypeError):
+    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
         return json.loads((run / RESULT).read_text(encoding="utf-8"))[key]
     return None

@@ -70,7 +70,7 @@ def read_history(run: Path) -> tuple[list[Point], list[Validation]]:
     """Return the points and the validations of a run.
 
     Raises:
-        OSError, ValueError, KeyError, TypeError: if the file is missing or damaged.
+        OSError, ValueError, KeyError, TypeError, RecursionError: if the file is missing or damaged.
     """
     points, validations = [], []
     for entry in map(json.loads, (run / HISTORY).read_text(encoding="utf-8").splitlines()):

@@ -210,7 +210,7 @@ def read_result(run: Path, job: Job, model: Model) -> Result:
             data=replace(TrainingData.from_encoding(job, encoding), notes=notes),
             model=TrainedModel(model, job, encoding, theta),
         )
-    except (OSError, ValueError, KeyError, TypeError) as error:
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise RequestError(
             f"the run in {run} is finished, but its files cannot be read: {error}. Delete its {RESULT} to write them "
             "again from the last snapshot"
@@ -233,7 +233,7 @@ def read_without_model(run: Path) -> Result:
         )
     try:
         return _recorded(run, Job.from_json((run / JOB).read_text(encoding="utf-8")))
-    except (OSError, ValueError, KeyError, TypeError, JobError) as error:
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError, JobError) as error:
         raise RequestError(f"the files of the run in {run} cannot be read: {error}") from None
 
 
