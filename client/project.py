@@ -175,11 +175,30 @@ def _why_stays(path: Path, folder: Path) -> str:
     if not os.access(path, os.R_OK) or not (path.is_dir() or path.is_file()):
         return "it cannot be read"
     if path.is_dir():
-        is_own = path.name == "runs" or any(all((path / name).exists() for name in mark) for mark in _MARKS)
-        return "it holds runs or installed packages" if is_own else ""
-    if any(fnmatch(path.name, key) for key in _KEYS) or path.resolve() in (
-        key_file().resolve(),
-        old_key_file().resolve(),
-    ):
+        return "it holds runs or installed packages" if path.name == "runs" or _is_marked(path) else ""
+    if _may_be_key(path):
         return "it may be a key"
     return f"it is larger than {LARGE_BYTES // 10**6} MB" if path.stat().st_size > LARGE_BYTES else ""
+
+
+def _is_marked(folder: Path) -> bool:
+    return any(all((folder / name).exists() for name in mark) for mark in _MARKS)
+
+
+def _may_be_key(path: Path) -> bool:
+    own = key_file().resolve(), old_key_file().resolve()
+    return any(fnmatch(path.name.lower(), key) for key in _KEYS) or path.resolve() in own
+
+
+def why_protected(folder: Path, name: str) -> str:
+    """Return why a worker's file must not be written to this place in the user's folder; empty if it may be."""
+    path, real = folder / name, folder.resolve()
+    if any(_is_marked(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
+        return "is in an environment of Python, a run directory or a state directory"
+    if not path.is_file():
+        return ""
+    if path.stat().st_size > MOST_BYTES:
+        return f"would replace a file of more than {MOST_BYTES // 10**6} MB"
+    with path.open("rb") as file:
+        is_program = file.read(4).startswith((b"#!", b"\x7fELF"))
+    return "would replace a program or a key" if is_program or _may_be_key(path) else ""

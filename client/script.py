@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import codecs
 import hmac
 import json
 import logging
 import os
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from paramserver.client.connection.client import ENDED, Client
-from paramserver.models.files.archive import can_return, unpack
+from paramserver.client.project import why_protected
+from paramserver.models.files.archive import unpack, unpack_results
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
@@ -22,7 +25,7 @@ from paramserver.wire.job.identity import identity_of
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import to_word
 from paramserver.wire.security.keys import own_key
-from paramserver.wire.security.printable import printable
+from paramserver.wire.security.printable import printable, printable_output
 
 log = logging.getLogger(__name__)
 
@@ -130,7 +133,11 @@ def _choose_id(client: Client, job: Job) -> str:
         return usual
     if to_word(pb.JobState, earlier.job.state) in ENDED:
         results = client.files(usual, returned=True, unless_fetched=True, is_preview=True)
-        if not (results and unpack(results).files):
+        try:
+            if not unpack_results(results).files:
+                return usual
+        except ProtocolError:
+            # There are no results, or none that could ever be fetched.
             return usual
     if not (changed := sorted(unpack(sent).digests.items() ^ now.digests.items())):
         return usual
@@ -151,10 +158,11 @@ def fetch_results(client: Client, job_id: str, folder: Path, unless_fetched: boo
     """
     if not (data := client.files(job_id, returned=True, unless_fetched=unless_fetched)):
         return []
-    archive = unpack(data)
-    if code := [name for name in archive.files if not can_return(name)]:
-        raise ProtocolError(f"the files of job {job_id} are refused, because {code[0]} could be run as code")
+    archive = unpack_results(data)
     try:
+        for name in archive.files:
+            if why := why_protected(folder, name):
+                raise RequestError(f"{name} {why}")
         return archive.write(folder)
     except (OSError, RequestError) as error:
         again = f"paramserver export {job_id} --server {client.address} --out FOLDER"
@@ -165,6 +173,8 @@ def _follow(client: Client, job: Job, job_id: str, after: int) -> pb.ReadOutputR
     """Show the output of a job, and return the reply that says how it has ended."""
     assert job.script is not None
     has_waited = False
+    # A piece may end in the middle of a character.
+    decoders = defaultdict[int, codecs.IncrementalDecoder](lambda: codecs.getincrementaldecoder("utf-8")("replace"))
     while True:
         client.check()
         try:
@@ -176,7 +186,7 @@ def _follow(client: Client, job: Job, job_id: str, after: int) -> pb.ReadOutputR
             continue
         for piece in reply.output:
             after = piece.number
-            _show(piece)
+            _show(piece, printable_output(decoders[piece.stream].decode(piece.data)))
         if reply.job.state == pb.JOB_STATE_WAITING and not has_waited:
             has_waited = True
             log.warning("job %s waits for its turn: %s", reply.job.name, client.status(job_id).reason)
@@ -186,14 +196,14 @@ def _follow(client: Client, job: Job, job_id: str, after: int) -> pb.ReadOutputR
             time.sleep(_POLL_S)
 
 
-def _show(piece: pb.Output) -> None:
+def _show(piece: pb.Output, text: str) -> None:
     stream = sys.stdout if piece.stream == pb.Output.STREAM_STDOUT else sys.stderr
-    data = b"paramserver: %s\n" % piece.data if piece.stream == pb.Output.STREAM_NOTICE else piece.data
+    text = f"paramserver: {text}\n" if piece.stream == pb.Output.STREAM_NOTICE else text
     # Training continues if the reader has gone, as with `| head`.
     with suppress(OSError, ValueError):
         stream.flush()
         if hasattr(stream, "buffer"):
-            stream.buffer.write(data)
+            stream.buffer.write(text.encode())
         else:
-            stream.write(data.decode(errors="replace"))
+            stream.write(text)
         stream.flush()

@@ -22,14 +22,14 @@ from typing import Any, BinaryIO, TypeVar
 
 import grpc
 
-from paramserver.models.files.archive import Archive, can_return, joined, pack, pieces, unpack
+from paramserver.models.files.archive import Archive, can_return, joined, pack, pieces, unpack, unpack_results
 from paramserver.system import disk
 from paramserver.system.new_files import atomically, write_text
 from paramserver.system.owners import is_own_folder
 from paramserver.system.processes import user_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import FileServiceStub
-from paramserver.wire.errors import ParamserverError, RequestError, Unreachable, from_rpc_error
+from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.address import Server, addresses_of
@@ -72,10 +72,11 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         write_text(folder.with_name("given.json"), json.dumps({"kept": [*kept]}))
         for name in _files(folder).keys() - kept:
             (folder / name).unlink()
-        if returned:
+        # Any worker may have sent these files. If they are missing or refused, the job runs without them.
+        with suppress(ProtocolError):
             # A finished script runs its last lines again, which may read what it wrote the first time. If the project
             # has changed, only files that cannot be sent are restored: the user may have replaced or deleted others.
-            earlier, stayed = unpack(returned), tuple(f"{name}/" for name in project.stayed)
+            earlier, stayed = unpack_results(returned), tuple(f"{name}/" for name in project.stayed)
             _write_missing(earlier, folder, ("",) if earlier.project == project.version else stayed)
         written = _files(folder)
         _write_missing(project, folder)
@@ -117,8 +118,9 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
     """
     written, sent, why = _written(folder), [], ""
     if returns:
-        sent = _smallest({name: version for name, version in written.items() if can_return(name)})
-        why = f": code, hidden files and more than {MOST_BYTES // 10**6} MB are not returned"
+        inside = (name for name in written if (folder / name).resolve().is_relative_to(folder))
+        sent = _smallest({name: written[name] for name in inside if can_return(name)})
+        why = f": links out of the folder, code, hidden files and more than {MOST_BYTES // 10**6} MB are not returned"
         try:
             # Even an empty archive is sent, because it replaces that of an earlier attempt.
             data = pack(folder, sent, project=_given(folder).get("project", ""))

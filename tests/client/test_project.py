@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -18,7 +19,7 @@ from paramserver.server.controller.continuation import continued_snapshot
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.schema import Job
-from tests.models.files.test_archive import archive_of
+from tests.models.files.test_archive import HOSTILE, archive_of
 
 FILES = {
     "model.py": "import lib.layers\nclass Net: ...",
@@ -119,9 +120,38 @@ def test_other_files_do_not_make_another_job(folder: Path) -> None:
     assert continued_snapshot(Snapshot.first("job", before), after).job.project == after.project
 
 
-@pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile", "compose.override.yml"])
+@pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile", "HEAD", "compose.override.yml"])
 def test_a_worker_cannot_return_code(folder: Path, name: str) -> None:
     client: Any = SimpleNamespace(files=lambda *_, **__: archive_of("best.pt", name))
     with pytest.raises(ProtocolError, match="could be run as code"):
         fetch_results(client, "job", folder)
     assert not (folder / "best.pt").exists()
+
+
+def returning(data: bytes) -> Any:
+    return SimpleNamespace(files=lambda *_, **__: data, address="server")
+
+
+@pytest.mark.parametrize("fault", HOSTILE)
+def test_a_hostile_archive_writes_nothing(tmp_path: Path, fault: str) -> None:
+    with pytest.raises(ProtocolError, match="is refused"):
+        fetch_results(returning(HOSTILE[fault]()), "job", tmp_path / "out")
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize("name", ["env/bin/activate", "state/keys.json", "tool", "lab.key", "rows.csv"])
+def test_a_worker_cannot_replace_programs_keys_states_or_large_data(folder: Path, name: str) -> None:
+    write(
+        folder, dict.fromkeys(["env/pyvenv.cfg", "state/server.json", "state/port", "lab.key"], "") | {"tool": "#!sh"}
+    )
+    os.truncate(folder / "rows.csv", project.MOST_BYTES + 1)
+    with pytest.raises(RequestError, match=f"{name} .* Fetch them with"):
+        fetch_results(returning(archive_of("best.pt", name)), "job", folder)
+    assert not (folder / "best.pt").exists()
+
+
+def test_a_returned_file_is_not_executable_and_replaces_a_link_instead_of_its_target(folder: Path) -> None:
+    (folder / "best.pt").symlink_to("model.py")
+    (file,) = fetch_results(returning(archive_of("best.pt", mode=0o6777)), "job", folder)
+    assert not file.lstat().st_mode & 0o7111
+    assert (folder / "model.py").read_text() == FILES["model.py"]

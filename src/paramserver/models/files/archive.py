@@ -5,22 +5,33 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import os
 import re
 import stat
 import zipfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from paramserver.models.loading.path_rules import is_user_code
+from paramserver.models.loading.path_rules import folded, is_user_code
 from paramserver.system.new_files import atomically
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 
 #: Endings of files that the user or their tools may run. A worker can never return such a file.
-_CODE = (".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml")
-_CODE_NAMES = re.compile(r"(gnu)?makefile|dockerfile|(docker-)?compose(\.\w+)?\.ya?ml|requirements\.txt")
+_CODE = (
+    *(".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml"),
+    *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
+)
+#: With a file HEAD, Git takes a folder for a repository, and runs the commands that its file `config` names.
+_CODE_NAMES = re.compile(
+    r"(gnu)?makefile|dockerfile|(docker-)?compose(\.\w+)?\.ya?ml|requirements.*\.txt|environment\.ya?ml|"
+    r"(setup|pyvenv)\.cfg|(tox|pytest)\.ini|entry_points\.txt|head"
+)
+
+#: Bytes of a path and of each of its parts, and the number of parts. A temporary name adds 18 bytes to the last part.
+_LONGEST_PATH, _LONGEST_PART, _MOST_PARTS = 768, 237, 32
 
 #: The output of the command that submits a job is often written to such a file in the project.
 _LOGS = (".log", ".out")
@@ -53,13 +64,17 @@ class Archive(NamedTuple):
         """Write the files below a folder, and return their paths.
 
         Raises:
-            RequestError: if a link would lead a file out of the folder or into a hidden one. Nothing is written then.
+            RequestError: if a link would lead a file out of the folder or into a hidden one, or a file and a folder
+                would have the same name. Nothing is written then.
             OSError: if a file cannot be written.
         """
         paths, real = [folder / name for name in self.files], folder.resolve()
         for path in paths:
             if not is_user_code(path.parent.resolve() / path.name, real):
                 raise RequestError(f"{path} leads out of {folder}, or into a hidden folder, so no file was written")
+            nearest = next(filter(os.path.lexists, path.parents))
+            if path.is_dir() or not nearest.is_dir():
+                raise RequestError(f"{path if path.is_dir() else nearest} is in the way, so no file was written")
         for path, (content, is_executable) in zip(paths, self.files.values(), strict=True):
             path.parent.mkdir(parents=True, exist_ok=True)
             with atomically(path, 0o777 if is_executable else 0o666, sync=False) as file:
@@ -69,7 +84,10 @@ class Archive(NamedTuple):
 
 def can_travel(name: str) -> bool:
     """Return whether a name is a plain relative path that is not hidden and not among installed packages."""
-    is_plain = name.isprintable() and "\\" not in name and all(part and part[0] != "." for part in name.split("/"))
+    if not name.isprintable() or "\\" in name or re.match("[A-Za-z]:", name) or len(name.encode()) > _LONGEST_PATH:
+        return False
+    parts = name.encode().split(b"/")
+    is_plain = len(parts) <= _MOST_PARTS and all(0 < len(part) <= _LONGEST_PART and part[:1] != b"." for part in parts)
     return is_plain and is_user_code(PurePosixPath("/", name), PurePosixPath("/"))
 
 
@@ -79,12 +97,30 @@ def can_return(name: str) -> bool:
     return can_travel(name) and not last.endswith(_CODE) and not _CODE_NAMES.fullmatch(last)
 
 
-def pack(folder: Path, names: Iterable[str], stayed: Mapping[str, str] | None = None, project: str = "") -> bytes:
+def _check_names(names: Iterable[str]) -> None:
+    """Raise `RequestError` unless all these files can exist together, also on a disk that ignores case."""
+    files, folders = dict[tuple[str, ...], str](), set[tuple[str, ...]]()
+    for name in names:
+        if not can_travel(name):
+            raise RequestError(f"{name!r:.200} is not a plain file below the folder")
+        if (parts := folded(PurePosixPath(name))) in files:
+            raise RequestError(f"{files[parts]!r} and {name!r} are the same file on some systems: rename one of them")
+        files[parts] = name
+        folders.update(parts[:end] for end in range(1, len(parts)))
+        if len(folders) > MOST_FILES:
+            raise RequestError(f"the files are in more than {MOST_FILES} folders")
+    if both := folders & files.keys():
+        raise RequestError(f"{files[min(both)]!r} is not a plain file, because a folder has its name: rename one")
+
+
+def pack(folder: Path, names: Collection[str], stayed: Mapping[str, str] | None = None, project: str = "") -> bytes:
     """Return an archive of files in a folder. Its bytes do not depend on their times, owners or order.
 
     Raises:
         OSError: if a file cannot be read.
+        RequestError: if `unpack` would refuse the names.
     """
+    _check_names(sorted(names))
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         for name in sorted(names):
@@ -104,24 +140,44 @@ def unpack(data: bytes) -> Archive:
         ProtocolError: if it is damaged or too large, or has an entry that is not a plain file below its folder.
     """
     try:
+        # `zipfile` makes an object for every entry before they can be counted. Files may be archives themselves.
+        if data.count(b"PK\1\2") > 20 * MOST_FILES:
+            raise ValueError(f"it lists more than {MOST_FILES} files")
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             entries, files = archive.infolist(), {}
             if len(entries) > MOST_FILES or sum(entry.file_size for entry in entries) > MOST_BYTES:
                 raise ValueError(f"it expands to more than {MOST_FILES} files or {MOST_BYTES // 10**6} MB")
-            folders = {str(folder) for entry in entries for folder in PurePosixPath(entry.filename[:4096]).parents}
+            if sum(entry.compress_size for entry in entries) > len(data):
+                raise ValueError("its files overlap")
+            _check_names(entry.orig_filename for entry in entries)
             for entry in entries:
-                name, mode = entry.filename, entry.external_attr >> 16
-                is_file = stat.S_IFMT(mode) in (0, stat.S_IFREG) and name not in folders
+                name, mode, size = entry.orig_filename, entry.external_attr >> 16, entry.file_size
                 # Python does not limit the output of other methods of compression.
-                if not (can_travel(name) and is_file and entry.compress_type <= zipfile.ZIP_DEFLATED):
+                if stat.S_IFMT(mode) not in (0, stat.S_IFREG) or entry.compress_type > zipfile.ZIP_DEFLATED:
                     raise ValueError(f"{name!r} is not a plain file below the folder")
+                # Otherwise `zipfile` would silently cut off a file that is longer than it claims.
+                entry.file_size += 1
                 with archive.open(entry) as file:
-                    files[name] = file.read(entry.file_size), bool(mode & stat.S_IXUSR)
+                    if len(content := file.read(size + 1)) != size:
+                        raise ValueError(f"{name!r} does not have the {size} bytes that it claims")
+                files[name] = content, bool(mode & stat.S_IXUSR)
             stayed, project = json.loads(archive.comment or '[{}, ""]')
             return Archive(files, {name: str(why) for name, why in stayed.items()}, str(project))
     except Exception as error:
         # A damaged archive can make `zipfile` raise almost any error.
-        raise ProtocolError(f"the archive of the job's files is refused: {error}") from None
+        raise ProtocolError(f"the archive of the job's files is refused: {error!s:.1000}") from None
+
+
+def unpack_results(data: bytes) -> Archive:
+    """Return the files that a worker has returned. None of them is executable.
+
+    Raises:
+        ProtocolError: if one of them is code, and as `unpack`.
+    """
+    archive = unpack(data)
+    if code := [name for name in archive.files if not can_return(name)]:
+        raise ProtocolError(f"the files that the job has returned are refused, because {code[0]} could be run as code")
+    return archive._replace(files={name: (content, False) for name, (content, _) in archive.files.items()})
 
 
 def pieces(
