@@ -235,7 +235,7 @@ class JobList:
         """Limit each key's jobs. Those that never began go first, so that cancelling many of them removes no result."""
         finished = [each for each in self._records.values() if not each.waiting and each.job_id != self.current_id]
         counts, text = Counter[str](), Counter[str]()
-        for each in sorted(finished[::-1], key=lambda each: not each.has_begun):
+        for each in sorted(finished, key=lambda each: each.has_begun)[::-1]:
             counts[each.key] += 1
             text[each.key] += len(each.job_json)
             if counts[each.key] > MOST_FINISHED:

@@ -33,7 +33,7 @@ from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
-from paramserver.server.storage.state_directory import KEPT, KEPT_JOBS, Reach, Saved, StateDirectory
+from paramserver.server.storage.state_directory import KEPT_JOBS, Reach, Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import remove_segments
 from paramserver.system.linux.malloc import release_free_memory
@@ -69,6 +69,9 @@ COMEBACK_S = 10.0
 
 #: A script that is stopped gets at least this long to reach its next step, where it saves its state.
 SAVE_S = 10.0
+
+#: Seconds between two checks of the size of a job, whose tables may grow.
+MEASURE_S = 0.1
 
 
 class JobManager(WorkerHost):
@@ -120,6 +123,7 @@ class JobManager(WorkerHost):
         #: The job's phase after the last event.
         self._phase = ""
         self._is_end_logged = False
+        self._measured_at = -math.inf
         #: Describes a job that followers keep and this server does not have.
         self._left_over = ""
         #: Workers cannot join while a job is replaced with one of the same id.
@@ -690,21 +694,25 @@ class JobManager(WorkerHost):
             self.run.feed(ev.Transferred(session.name, time.monotonic() - idle_s))
 
     def _check_size(self) -> None:
-        """Fail a job whose snapshots would not fit in the quota of its owner."""
-        if (run := self.run) is not None and run.owner != ROOT and not run.engine.ended:
-            try:
-                self.quotas.check_room(run.owner, KEPT * run.snapshot_bytes, "the snapshots", self.quotas.quota)
-            except Busy as error:
-                run.feed(ev.Broken(str(error), "job"))
+        """Fail a job whose parameters are too large for its owner's quota, even while they are arriving."""
+        if (run := self.run) is None or run.engine.ended:
+            return
+        self._measured_at = time.monotonic()
+        try:
+            arriving = sum(each.initial.nbytes for each in self.sessions.values() if each.initial is not None)
+            self.quotas.check_state(run.owner, run.snapshot_bytes or arriving)
+        except Busy as error:
+            run.feed(ev.Broken(str(error), "job"))
 
     def _after_event(self) -> None:
         phase = self._phase if self.run is None else self.run.engine.phase
+        if self.owner != ROOT and (phase != self._phase or time.monotonic() > self._measured_at + MEASURE_S):
+            self._check_size()
         # There is no deadline while all workers are silent. The first one that wakes up creates one.
         if phase != self._phase or self._timer is None:
             self.set_timer()
         if phase != self._phase:
             self._phase = phase
-            self._check_size()
             self.publish_change()
         elif self._checkpointer is not None:
             self._checkpointer.save_if_due()
@@ -734,7 +742,6 @@ class JobManager(WorkerHost):
         self._timer = None
         if self.run is not None:
             self.run.feed(ev.Tick())
-            self._check_size()
 
     def publish_change(self) -> None:
         """Wake the watchers, and let the disk and the queue react to a change of the job or of the list of jobs."""

@@ -16,7 +16,8 @@ from paramserver.server.storage.job_files import UNCLAIMED_S, JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord, waiting_name
 from paramserver.server.storage.loop_states import LoopStates
-from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
+from paramserver.server.storage.state_directory import KEPT, KEPT_JOBS, StateDirectory
+from paramserver.system.memory import physical_bytes
 from paramserver.wire import limits
 from paramserver.wire.errors import Busy
 from paramserver.wire.security.named_keys import ROOT
@@ -42,7 +43,7 @@ class Quotas:
         quota: float,
     ) -> None:
         self._directory, self._jobs, self._files, self._states, self._outputs = directory, jobs, files, states, outputs
-        self.quota = quota
+        self.quota, self._memory = quota, physical_bytes()
         #: Whether each job keeps its files, as of the last `remove_old`.
         self.keeps: dict[str, bool] = {}
         #: For each key, the names that it has used during this job with their sizes, and the sum of those.
@@ -67,6 +68,15 @@ class Quotas:
                 f"{what} would take at least {nbytes / 1e6:,.1f} MB on the server, but the key {key} has only "
                 f"{max(room, 0) / 1e6:,.1f} MB left of its {self.quota / 1e9:g} GB: stop some of its waiting jobs, or "
                 "ask for a higher `serve --quota`"
+            )
+
+    def check_state(self, key: str, nbytes: int) -> None:
+        """Check the size of a snapshot, or of the state of a script; raise `Busy` if a key may not have it."""
+        if key != ROOT and nbytes > (most := min(self.quota / KEPT, self._memory / 4)):
+            why = "a quarter of the server's memory" if most < self.quota / KEPT else "half of `serve --quota`"
+            raise Busy(
+                f"the job's state takes at least {nbytes / 1e6:,.1f} MB, but the key {key} may have {most / 1e6:,.1f} "
+                f"MB, {why}: use a smaller model, or ask the server's operator"
             )
 
     def check_upload(self, key: str, nbytes: int) -> None:
@@ -123,7 +133,7 @@ class Quotas:
         counts, used, finished = Counter[tuple[str, bool]](), Counter[str](), []
         self.keeps = {each.job_id: bool(each.waiting) or each.job_id == self._jobs.current_id for each in records}
         # Jobs that never began come last and are counted apart, so that cancelling many of them removes no result.
-        for each in sorted(records[::-1], key=lambda each: not each.has_begun):
+        for each in sorted(records, key=lambda each: each.has_begun)[::-1]:
             if not self.keeps[each.job_id] and counts[each.key, each.has_begun] < most:
                 counts[each.key, each.has_begun] += 1
                 finished.append(each)

@@ -83,6 +83,13 @@ class InitialInProgress:
     arrived: Counter[int] = field(default_factory=Counter)
 
     @property
+    def nbytes(self) -> int:
+        """The size of the whole vector, and of the rows that have arrived."""
+        tables = () if self.tables is None else self.tables.tables.values()
+        rows = sum(self.arrived[number] * table.dim for number, table in enumerate(tables))
+        return (self.layout.size + rows) * self.layout.dtype.itemsize
+
+    @property
     def is_complete(self) -> bool:
         """Whether the vector and all rows have arrived."""
         return self.theta is not None and self.theta.written == self.layout.size and self.arrived.total() == self.rows

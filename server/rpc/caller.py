@@ -30,8 +30,8 @@ Context = grpc.aio.ServicerContext[Any, Any]
 #: A call is aborted if its next request is due, and nothing arrives for this many seconds.
 SILENCE_S = 60.0
 
-#: gRPC refuses a status of more than 8 KiB.
-_LONGEST_ERROR = 6000
+#: In bytes. gRPC refuses a status of more than 8 KiB, after writing some bytes as three.
+_LONGEST_ERROR = 2600
 
 #: The log has at most one line in this many seconds for refusals of the same key and kind.
 QUIET_S = 60.0
@@ -117,7 +117,9 @@ class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
         if isinstance(error, NotAllowed):
             self._log_refusal(error)
         if isinstance(error, ParamserverError):
-            await self._context.abort(status_code(error), str(error)[:_LONGEST_ERROR])
+            # The text may quote a peer, and gRPC hangs if it is not UTF-8.
+            text = str(error).encode(errors="backslashreplace")[:_LONGEST_ERROR].decode(errors="ignore")
+            await self._context.abort(status_code(error), text)
 
     def _log_refusal(self, error: NotAllowed) -> None:
         key, now, where = "", time.monotonic(), caller(self._context)

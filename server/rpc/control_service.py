@@ -6,6 +6,7 @@ import asyncio
 import shlex
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable
+from contextlib import AsyncExitStack
 from typing import Any
 
 import numpy as np
@@ -81,7 +82,7 @@ class ControlService(rpc.ControlServiceServicer):
 
     async def Resume(self, requests: AsyncIterator[pb.ResumeRequest], context: Context) -> pb.ResumeResponse:
         """Continue a job, from the server's own state or from the client's snapshot."""
-        async with AbortOnError(context):
+        async with AbortOnError(context), AsyncExitStack() as held:
             messages, meter = aiter(requests), meter_of(context)
             first = await next_message(messages, meter) or pb.ResumeRequest()
             request, who = first.job, _caller(context, first.job.user)
@@ -91,9 +92,9 @@ class ControlService(rpc.ControlServiceServicer):
             job = _job_of(request)
             steps, sent = first.finished_steps if first.HasField("finished_steps") else -1, []
             if (second := await next_message(messages, meter)) is not None:
-                async with self._uploading[who.key.name]:
-                    sent = await self._receive(second, messages, meter, who.key.name)
-                    steps = sent[0].finished_steps
+                await held.enter_async_context(self._uploading[who.key.name])
+                sent = await self._receive(second, messages, meter, who.key.name)
+                steps = sent[0].finished_steps
             # As in `Submit`.
             resumed = await completed(self._jobs.queue.resume(job_id, job, who, steps, sent, request.name))
         return pb.ResumeResponse(resumed=resumed)
@@ -120,10 +121,9 @@ class ControlService(rpc.ControlServiceServicer):
     ) -> list[JobSnapshot]:
         receiver = SnapshotReceiver(self._jobs.place.partitions)
         receiver.take(first.chunk)
-        room = self._jobs.quotas.room(key)
         while (message := await next_message(others, meter)) is not None:
             receiver.take(message.chunk)
-            self._jobs.quotas.check_room(key, receiver.nbytes, "the snapshot", room)
+            self._jobs.quotas.check_state(key, receiver.nbytes)
         return await completed(asyncio.get_running_loop().run_in_executor(None, receiver.snapshots))
 
     async def ReadSnapshot(

@@ -12,7 +12,6 @@ from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.script_controller import ScriptController
 from paramserver.server.engine import events as ev
 from paramserver.server.rpc.caller import AbortOnError, Context, identity_of
-from paramserver.server.storage.snapshot_transfer import max_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import Busy, NotReady, Unreachable
@@ -97,10 +96,7 @@ class ScriptService(rpc.ScriptServiceServicer):
                 chunks.append(message.payload)
                 hasher.update(chunks[-1])
                 size, run.received_at = size + sys.getsizeof(chunks[-1]), time.monotonic()
-                if size > max_bytes():
-                    raise Busy(
-                        f"the state of the script has more than {max_bytes():,} bytes, half of the server's memory"
-                    )
+                self._jobs.quotas.check_state(run.owner, size)
                 self._jobs.quotas.check_room(run.owner, size, "the state of the script", room)
                 run.watch.note_waiting(offer.caller.process, run.received_at)
                 if message.last:

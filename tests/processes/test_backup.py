@@ -196,7 +196,7 @@ def test_a_backup_has_the_newest_key_and_never_replaces_another(
     with using(admin), pytest.raises(NotAllowed, match="needs the server's own key"):
         back_up(address, backup, DEADLINE_S)
     keys.change_key()
-    with using(old), pytest.raises(RequestError, match="has a newer key"):
+    with using(old), pytest.raises(RequestError, match="Backup needs the new key"):
         back_up(address, backup, DEADLINE_S)
     back_up(address, backup, DEADLINE_S)
     move_home(monkeypatch, cluster.folder / "other")

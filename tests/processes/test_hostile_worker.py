@@ -391,8 +391,8 @@ def first_message(control: Control, message: bytes) -> tuple[grpc.StatusCode, st
     [
         (pb.TrainRequest(pull=pb.PullWork()), "the first message must be join, not pull"),
         (pb.TrainRequest(), "the first message must be join, not empty"),
-        (pb.TrainRequest(join=pb.Join(protocol=PROTOCOL)), "1 to 256 characters, this one 0"),
-        (pb.TrainRequest(join=pb.Join(protocol=PROTOCOL, worker="x" * 257)), "this one 257"),
+        (pb.TrainRequest(join=pb.Join(protocol=PROTOCOL)), "a worker needs a name"),
+        (pb.TrainRequest(join=pb.Join(protocol=PROTOCOL, worker="x" * 257)), "Join.worker has 257 characters"),
         (b"\xff\xff\xff\xff", "is not a TrainRequest"),
         (b"\x0a\xff\x01", "is not a TrainRequest"),
     ],
@@ -473,10 +473,10 @@ def test_shard_statistics_whose_sum_overflows_do_not_hang_the_job(
     worker.pull()
     work, _ = worker.work()
     for a in work.assignments:
-        worker.send(shard_stats=pb.ShardStats(shard=a.shard, term=a.term, rows=2**64 - 1, features=3))
+        worker.send(shard_stats=pb.ShardStats(shard=a.shard, term=a.term, rows=2**53, features=3))
     refusal = worker.expect("refusal").refusal
     assert refusal.code == pb.Refusal.CODE_INVALID
-    assert str(2**64 - 1) in refusal.reason
+    assert str(2**53) in refusal.reason
     assert control.status().state == "statistics"
 
 
@@ -485,11 +485,11 @@ INVALID_LAYOUTS: dict[str, tuple[list[pb.Tensor], int, str]] = {
     "twice": ([pb.Tensor(name="w", shape=[1])] * 2, 2, "'w' is declared twice"),
     "no name": ([pb.Tensor(shape=[1])], 1, "0 characters"),
     "nine dimensions": ([pb.Tensor(name="w", shape=[1] * 9)], 1, "up to 8 dimensions"),
-    "larger than any memory": ([pb.Tensor(name="w", shape=[2**63, 2**63])], 1, "1099511627776"),
+    "larger than any memory": ([pb.Tensor(name="w", shape=[2**53, 2**53])], 1, "1099511627776"),
     "a shape that numpy cannot make": (
-        [pb.Tensor(name="w", shape=[1]), pb.Tensor(name="v", shape=[2**63, 0])],
+        [pb.Tensor(name="w", shape=[1]), pb.Tensor(name="v", shape=[2**53, 2**53, 0])],
         1,
-        "'v' has shape (9223372036854775808, 0)",
+        "'v' has shape (9007199254740992, 9007199254740992, 0)",
     ),
     "fewer elements than bytes": ([pb.Tensor(name="w", shape=[1])], 2, "2 values at offset 0 does not fit"),
     "not finite": ([pb.Tensor(name="w", shape=[1])], -1, "'w' holds nan"),

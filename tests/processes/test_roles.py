@@ -349,6 +349,7 @@ def test_named_keys_become_invalid_with_the_servers_old_key(cluster: Cluster, mo
     (control,) = start_servers(cluster, 1)
     old = add(control, "alice", "member")
     keys.change_key()
+    cluster.controls.append(control := Control(control.address, control.process))
     new = add(control, "bob", "member")
     listed = cluster.run("cli", "key", "list", "--server", control.address)[1]
     assert re.search(r"alice +member +outdated .*\nbob +member +valid", listed)

@@ -25,6 +25,7 @@ from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, status_code
 from paramserver.wire.job.schema import Job
+from paramserver.wire.security.ownership import ADMIN
 from paramserver.wire.tensors.embeddings import concatenate_table_rows
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.partitions import Place
@@ -90,7 +91,7 @@ class LocalStream:
 
     async def _send(self, message: pb.TrainRequest, view: memoryview) -> None:
         if message.WhichOneof("kind") == "join":
-            self._jobs.check(message.join)
+            self._jobs.check(message.join, ADMIN)
             self.session = WatchedSession(message.join)
             self.session.on_close = self.note_end
             welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)

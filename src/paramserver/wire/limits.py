@@ -83,3 +83,12 @@ UNCLAIMED_BYTES = 300 * 10**6
 #: What a server remembers during one job about the workers and processes of a named key, in bytes, and what each of
 #: their names counts.
 REMEMBERED_BYTES, NAME_BYTES = 64 << 20, 8 << 10
+
+#: Bytes of the header of a snapshot, the JSON values in it, and the levels of its nested records.
+SNAPSHOT_HEADER, SNAPSHOT_VALUES, SNAPSHOT_DEPTH = 32 << 20, 1 << 20, 8
+
+#: Bytes of each part of a snapshot that appears in every status.
+SNAPSHOT_SUMMARY = 1 << 20
+
+#: Points in the loss history of a job.
+HISTORY_POINTS = 100_000

@@ -646,14 +646,17 @@ class Job(Section):
         """Return the job from JSON, the form in messages and files."""
         try:
             sections = json.loads(text)
-            # JSON can escape half of a surrogate pair, which no message or file can hold.
-            json.dumps(sections, ensure_ascii=False).encode()
         except (ValueError, RecursionError) as error:
             raise JobError(f"job: not valid JSON: {error}") from None
         if not isinstance(sections, dict):
             raise JobError(f"job: a JSON object is expected, found {type(sections).__name__}")
         try:
-            return cls.from_dict(sections).with_all_set()
+            job = cls.from_dict(sections).with_all_set()
+            # JSON can escape half of a surrogate pair, which no message or file can hold.
+            json.dumps(sections, ensure_ascii=False).encode()
+            return job
+        except UnicodeError as error:
+            raise JobError(f"job: it has text that is not Unicode: {error}") from None
         except JobError as error:
             # The sender has checked the job, so its version of paramserver probably differs.
             here = f"job: this process has paramserver {version('paramserver')}; the job may need another version"
