@@ -165,6 +165,9 @@ def _decode(kind: type[Message], data: bytes) -> Message:
 
 async def _answer(handler: Any, request: Any, context: Context) -> Any:
     """Run a handler, which returns its response, yields its responses, or writes them itself."""
+    if handler.response_streaming:
+        # gRPC would send this with the first response, and could not abort the call while that is being written.
+        await context.send_initial_metadata(())
     behaviour = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     result = behaviour(request, context)
     if not inspect.isasyncgen(result):

@@ -1,0 +1,263 @@
+"""Every call of the .proto with extreme values in every field, during a job. New calls and fields are included by
+themselves. The fixture fails a test if the server logs a traceback.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from paramserver.client.script import job_of
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import SECTIONS
+from paramserver.wire.limits import MOST_COUNT
+from paramserver.wire.transport.features import FEATURES, PROTOCOL
+from paramserver.wire.transport.grpc_channels import open_channel
+from tests.processes.cluster import DEADLINE_S, Cluster, Control
+from tests.processes.extreme_values import variants
+from tests.processes.gate import slow_model
+from tests.processes.raw_worker import METHOD, RawWorker
+from tests.processes.test_roles import add, revoke, start_servers, using
+from tests.processes.test_training_processes import data, job
+
+pytestmark = pytest.mark.timeout(900)
+
+#: The server's peak memory may grow by this much, while gigabytes arrive.
+MOST_GROWTH = 500 << 20
+
+KINDS = [field.name for field in pb.TrainRequest.DESCRIPTOR.oneofs_by_name["kind"].fields]
+CALLS = {
+    f"/{service.full_name}/{method.name}": GetMessageClass(method.input_type)
+    for service in pb.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+LEAVE = pb.TrainRequest(leave=pb.Leave()).SerializeToString()
+
+
+def peak_bytes(control: Control) -> int:
+    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{control.process.pid}/status").read_text())[0]) << 10
+
+
+def send(channel: grpc.Channel, method: str, *requests: bytes) -> str:
+    """Make a call, and return its status. The server must answer, and not with an error of its own."""
+    replies: Any = channel.stream_stream(method)(iter(requests), timeout=DEADLINE_S)
+    with suppress(grpc.RpcError):
+        for _ in replies:
+            if method.endswith("/Watch"):
+                replies.cancel()
+    assert replies.code().name not in ("UNKNOWN", "INTERNAL", "DEADLINE_EXCEEDED"), (method, replies.details())
+    return str(replies.code().name)
+
+
+def check_answers(admin: Control, field: str) -> None:
+    """Ask what `paramserver jobs`, `status` and the dashboard ask."""
+    for name in ("ListJobs", "Status", "Timeline"):
+        assert send(admin.channel, f"/paramserver.v1.ControlService/{name}", b"") == "OK", (name, field)
+
+
+def usual_request(kind: type[Message], job_id: str) -> Message:
+    """Return a request that gets beyond the first checks."""
+    request: Any = kind()
+    values = {"job_id": job_id, "job_json": json.dumps(job()), "worker": "w", "role": "viewer", "last": True}
+    for each in (request, getattr(request, "job", None), getattr(request, "caller", None)):
+        for name in (name for name in values if hasattr(each, name)):
+            setattr(each, name, values[name])
+    return request  # type: ignore[no-any-return]
+
+
+def join(**fields: Any) -> pb.TrainRequest:
+    return pb.TrainRequest(join=pb.Join(**{"protocol": PROTOCOL, "worker": "raw", "features": FEATURES} | fields))
+
+
+def large_answers(control: Control) -> Control:
+    control.channel.close()
+    control.channel = open_channel(control.address, [("grpc.max_receive_message_length", 20 << 20)])
+    control.stub = type(control.stub)(control.channel)  # type: ignore[no-untyped-call]
+    return control
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("role", ["member", "viewer", "worker", "admin", "revoked"])
+def test_no_call_fills_the_memory_or_locks_out_the_admin_or_changes_the_job(cluster: Cluster, role: str) -> None:
+    data(cluster.folder)
+    (cluster.folder / "slow.py").write_text(slow_model(0))
+    admin = large_answers(*start_servers(cluster, 1))
+    cluster.workers(admin, "a", "b")
+    tables = job(task__use="slow.py:Slow", train__steps=400, server__stuck_s=900.0, server__lease_s=60.0)
+    admin.train(tables)
+    undisturbed, key = admin.bits(), add(admin, "mallory", role.replace("revoked", "admin"))
+    if role == "revoked":
+        revoke(admin, "mallory")
+    cluster.gate.hold(1)
+    admin.submit(tables, "honest")
+    admin.when(lambda status: status.version == 1)
+    before, outcomes = peak_bytes(admin), Counter[str]()
+
+    def calls() -> Iterator[tuple[str, str, list[bytes]]]:
+        for method, kind in CALLS.items():
+            # An admin may stop or change the honest job, and a member can do more with a job of their own.
+            for job_id in {"admin": ["own"], "member": ["honest", "own"]}.get(role, ["honest"]) * (method != METHOD):
+                yield method, "", [usual_request(kind, job_id).SerializeToString()]
+                yield from ((method, field, [each]) for field, each in variants(usual_request(kind, job_id)))
+        yield from ((METHOD, field, [each, LEAVE]) for field, each in variants(join(), ("join",)))
+        for field, each in variants(pb.TrainRequest(), (*KINDS[1:], "payload", "filler")):
+            yield METHOD, field, [join().SerializeToString(), each, LEAVE]
+
+    with using(key), open_channel(admin.address, [("grpc.max_receive_message_length", -1)]) as channel:
+        for number, (method, field, requests) in enumerate(calls()):
+            outcomes[send(channel, method, *requests)] += 1
+            check_answers(admin, field)
+            assert peak_bytes(admin) - before < MOST_GROWTH, (method, field)
+            # The job takes its steps between the calls.
+            cluster.gate.hold(min(1 + number // 5, 399))
+    print(outcomes, peak_bytes(admin) - before >> 20, "MB")
+    assert outcomes.total() > 1000
+    assert (outcomes["OK"] > 0) == (role != "revoked")
+    cluster.gate.open()
+    *_, last = admin.stub.Watch(pb.WatchRequest(job_id="honest"), timeout=DEADLINE_S)
+    assert last.status.state == pb.JOB_STATE_DONE, last.status.reason
+    assert b"".join(each.payload for each in admin.stub.Pull(pb.PullRequest(job_id="honest"))) == undisturbed
+
+
+@pytest.fixture
+def team(cluster: Cluster) -> Iterator[tuple[Control, Control]]:
+    """The clients of an admin and of a member. Afterwards the server must restart, list its jobs and train."""
+    admin = large_answers(*start_servers(cluster, 1))
+    before = peak_bytes(admin)
+    with using(add(admin, "mallory", "member")):
+        cluster.controls.append(member := Control(admin.address, admin.process))
+        yield admin, member
+    assert peak_bytes(admin) - before < MOST_GROWTH
+    admin.process.kill()
+    admin.process.wait()
+    (admin,) = start_servers(cluster, 1)
+    data(cluster.folder)
+    cluster.worker(admin, "honest")
+    admin.train(job())
+    check_answers(large_answers(admin), "after a restart")
+
+
+def stop(admin: Control, job_id: str, field: str) -> None:
+    check_answers(admin, field)
+    request = pb.StopRequest(job_id=job_id).SerializeToString()
+    assert send(admin.channel, "/paramserver.v1.ControlService/Stop", request) in ("OK", "NOT_FOUND"), field
+    check_answers(admin, field)
+
+
+def finish(worker: RawWorker) -> None:
+    worker.send_bytes(LEAVE)
+    code, details = worker.status_code()
+    worker.close()
+    assert code.name not in ("UNKNOWN", "INTERNAL", "DEADLINE_EXCEEDED"), details
+
+
+#: The messages of a worker that lead to the first validation.
+STEPS = {
+    "shard_stats": pb.TrainRequest(shard_stats=pb.ShardStats(rows=8, features=1)),
+    "initial": pb.TrainRequest(initial=pb.Initial(tensors=[pb.Tensor(name="w", shape=[1])]), payload=bytes(8)),
+    "push": pb.TrainRequest(push=pb.Push(samples=1, pull=True), payload=bytes(8)),
+    "scores": pb.TrainRequest(scores=pb.Scores(version=1, metrics=[pb.Metric(name="m")])),
+}
+
+
+def answer_until(worker: RawWorker, last: str, changed: bytes) -> None:
+    """Answer assignments with `STEPS`, and that for `last` with `changed`. All get the right term and step."""
+    for kind, message in STEPS.items():
+        if kind != "scores":
+            worker.pull()
+        work = next((each for each in worker.messages() if each.HasField("work") or each.HasField("ended")), None)
+        if work is None or work.HasField("ended"):
+            return
+        place = work.work.assignments[0]
+        lease = pb.TrainRequest(**{kind: {"term": place.term} | ({"step": place.step} if kind == "scores" else {})})
+        worker.send_bytes(lease.SerializeToString() + (changed if kind == last else message.SerializeToString()))
+        if kind == last:
+            return
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", STEPS)
+def test_a_member_who_holds_a_shard_of_their_own_job_harms_only_that_job(team: tuple[Control, ...], kind: str) -> None:
+    admin, member = team
+    for field, changed in variants(STEPS[kind], (kind, "payload")):
+        member.submit(job(data__shards=1, data__validation="other.npz"), job_id := uuid.uuid4().hex)
+        worker = RawWorker(member, "raw", join().join)
+        worker.send(join=join().join)
+        answer_until(worker, kind, changed)
+        worker.pull()
+        finish(worker)
+        stop(admin, job_id, field)
+
+
+@pytest.mark.long
+def test_no_setting_of_a_job_harms_the_server(team: tuple[Control, ...]) -> None:
+    admin, member = team
+    extremes = (
+        10**400,
+        MOST_COUNT,
+        65536,
+        1.7e308,
+        5e-324,
+        math.nan,
+        "x" * 900_000,
+        "\ud800",
+        ["\ud800"],
+        {"": [[]] * 200_000},
+    )
+    for key in (f"{name}__{key}" for name, section in SECTIONS.items() for key in section.model_fields):
+        for value in extremes:
+            text, job_id = json.dumps(job(**{"data__shards": 1, key: value})), uuid.uuid4().hex
+            request = pb.SubmitRequest(job_id=job_id, job_json=text).SerializeToString()
+            if send(member.channel, "/paramserver.v1.ControlService/Submit", request) == "OK":
+                (worker := RawWorker(member, "raw", join().join)).send(join=join().join)
+                if key != "data__shards":
+                    answer_until(worker, "push", STEPS["push"].SerializeToString())
+                finish(worker)
+                stop(admin, job_id, key)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["join", "progress", "connections", "peer", "Report", "SaveState", "RunBlock"])
+def test_the_main_process_of_a_members_script_harms_only_that_script(team: tuple[Control, ...], kind: str) -> None:
+    admin, member = team
+    caller, loop = (
+        pb.Caller(job_id="s", process="raw"),
+        pb.Loop(job_id="s", shards=1, codec="full", save_every_s=1, round=0),
+    )
+    usual: dict[str, Message] = {
+        "Report": pb.ReportRequest(worker="w", job_id="s", planned=1, processes=[{"name": "raw", "is_main": True}]),
+        "join": join(loop=loop),
+        "progress": pb.TrainRequest(progress=pb.Progress(parts=[pb.Part(weight=1, rows=1)], has_sum=True)),
+        "connections": pb.TrainRequest(connections=pb.Connections()),
+        "peer": pb.TrainRequest(peer=pb.Peer(process="raw")),
+        "SaveState": pb.SaveStateRequest(caller=caller),
+        "RunBlock": pb.RunBlockRequest(caller=caller, is_done=True),
+    }
+    methods, script = {name.rpartition("/")[2]: name for name in CALLS}, json.loads(job_of("train.py").to_json())
+    for field, changed in variants(usual[kind], (kind,) if kind in KINDS else ()):
+        member.submit(script, "s")
+        attempt = pb.ReportRequest(attempt=admin.stub.ListJobs(pb.ListJobsRequest()).jobs[-1].submitted_at)
+        send(member.channel, methods["Report"], attempt.SerializeToString() + usual["Report"].SerializeToString())
+        worker = RawWorker(member, "raw", pb.Join())
+        worker.send_bytes(changed if kind == "join" else usual["join"].SerializeToString())
+        if kind != "join":
+            plan = pb.TrainRequest(progress=pb.Progress(plan=worker.until("round").round.plan.number))
+            if kind in KINDS:
+                worker.send_bytes(plan.SerializeToString() + changed)
+            else:
+                changed = attempt.SerializeToString() + changed if kind == "Report" else changed
+                send(member.channel, methods[kind], changed, pb.SaveStateRequest(last=True).SerializeToString())
+        finish(worker)
+        stop(admin, "s", field)
