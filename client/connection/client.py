@@ -633,6 +633,11 @@ class Client(AbstractContextManager["Client"]):
         # The next job may have started between the two calls.
         return Status(status), timeline if timeline.job_id == status.job_id else pb.TimelineResponse()
 
+    def curve(self, job: str, max_points: int) -> pb.TimelineResponse:
+        """Return the loss curve of a job, which may be an earlier one. It is empty if the server no longer has it."""
+        request = pb.TimelineRequest(job_id=job, max_spans=1, max_points=max_points)
+        return cast(pb.TimelineResponse, self._ask("Timeline", request))
+
     def stop(self, reason: str = "", *, interrupt: bool = False) -> int:
         """Stop the job, whether it is running or waiting, and return the version of its parameters.
 

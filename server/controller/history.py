@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import bisect
 from array import array
-from collections.abc import Iterable, Mapping
-from typing import Any, Self
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Self, TypeVar
 
 import numpy as np
 
@@ -18,6 +18,8 @@ from paramserver.server.engine.events import Progress, Validated
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.limits import HISTORY_POINTS
 from paramserver.wire.tensors.layout import Array
+
+T = TypeVar("T")
 
 #: Maximum number of points per reply, so that no message grows with the length of a run.
 POINTS_PER_REPLY = 10_000
@@ -110,20 +112,19 @@ class History:
         start = bisect.bisect_right(self.validations, version, key=lambda each: each.version)
         return self.validations[start : start + POINTS_PER_REPLY]
 
-    def curve(self, most: int) -> tuple[list[int], list[float]]:
-        """Return at most `most` steps, each with the mean loss since the one before."""
+    def curve(self, most: int) -> pb.TimelineResponse:
+        """Return at most `most` steps, each with the mean loss since the one before, and as many validations."""
         count = len(self._steps)
         width = _stride(count, most)
         starts = np.arange(0, count, width)
         ends = np.minimum(starts + width, count)
         with np.errstate(all="ignore"):
             means = np.add.reduceat(np.array(self._columns["loss"]), starts) / (ends - starts)
-        return [self._steps[end - 1] for end in ends.tolist()], means.tolist()
-
-    def some_validations(self, most: int) -> list[pb.Validation]:
-        """Return at most `most` evenly spaced validations, including the last one."""
-        width = _stride(len(self.validations), most)
-        return self.validations[width - 1 : -1 : width] + self.validations[-1:]
+        return pb.TimelineResponse(
+            steps=[self._steps[end - 1] for end in ends.tolist()],
+            losses=means.tolist(),
+            validations=[pb.Validation(step=each.step, loss=each.loss) for each in thinned(self.validations, most)],
+        )
 
     def after(self, step: int) -> list[pb.Point]:
         """Return the points of the steps after `step`, at most `POINTS_PER_REPLY`."""
@@ -133,6 +134,12 @@ class History:
             pb.Point(step=step, version=version, loss=loss, samples=samples, seconds=seconds)
             for step, version, loss, samples, seconds in points
         ]
+
+
+def thinned(values: Sequence[T], most: int) -> list[T]:
+    """Return at most `most` evenly spaced values, including the last one."""
+    width = _stride(len(values), most)
+    return [*values[width - 1 : -1 : width], *values[-1:]]
 
 
 def _stride(count: int, most: int) -> int:

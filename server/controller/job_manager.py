@@ -29,7 +29,7 @@ from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_files import JobFiles
-from paramserver.server.storage.job_output import Outputs
+from paramserver.server.storage.job_output import KEPT_POINTS, Outputs
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
@@ -749,6 +749,7 @@ class JobManager(WorkerHost):
         if run is not None and run.engine.ended and not self._is_end_logged:
             self._is_end_logged = True
             self.job_list.note_end(run)
+            self.outputs.keep_curve(run.job_id, run.history.curve(KEPT_POINTS))
         if self._checkpointer is not None:
             self._checkpointer.save_if_due()
         self.changed.set()

@@ -280,8 +280,7 @@ class ControlService(rpc.ControlServiceServicer):
     async def Timeline(self, request: pb.TimelineRequest, context: Context) -> pb.TimelineResponse:
         """Return which worker computed which step, and when."""
         async with AbortOnError(context):
-            run = await self._jobs.find(self._id_of(request.job_id))
-        return describe_timeline(run, request)
+            return await describe_timeline(self._jobs, request)
 
     async def ReadOutput(self, request: pb.ReadOutputRequest, context: Context) -> pb.ReadOutputResponse:
         """Return what the processes of a job have printed, and the state of the job."""

@@ -5,13 +5,32 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.history import POINTS_PER_REPLY
+from paramserver.server.controller.history import POINTS_PER_REPLY, thinned
+from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.timeline import KEPT, Span
 from paramserver.v1 import paramserver_pb2 as pb
 
 
-def describe_timeline(run: Controller, request: pb.TimelineRequest) -> pb.TimelineResponse:
-    """Return as much of a job's timeline and loss curve as the request asks for."""
+async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb.TimelineResponse:
+    """Return as much of a job's timeline and loss curve as the request asks for. This reads no snapshot.
+
+    Raises:
+        JobLost, NotReady: if the job is unknown, or is waiting.
+    """
+    job_id, most = jobs.job_list.id_of(request.job_id), min(request.max_points, POINTS_PER_REPLY)
+    reply, has_ended = pb.TimelineResponse(job_id=job_id), True
+    if jobs.job_list.end_of(job_id) is None or jobs.job_list.is_waiting(job_id):
+        run = await jobs.find(job_id)
+        reply, has_ended = _of_current_job(run, request.max_spans, most), run.engine.ended
+    if most and has_ended and not reply.steps:
+        kept = jobs.outputs.curve(reply.job_id)
+        # A full disk may have cut the file short.
+        reply.steps[:], reply.losses[:] = thinned(kept.steps[: len(kept.losses)], most), thinned(kept.losses, most)
+        reply.validations.extend(thinned(kept.validations, most))
+    return reply
+
+
+def _of_current_job(run: Controller, max_spans: int, max_points: int) -> pb.TimelineResponse:
     numbers: dict[str, int] = {}
 
     def messages(spans: Iterable[Span]) -> list[pb.Span]:
@@ -23,12 +42,11 @@ def describe_timeline(run: Controller, request: pb.TimelineRequest) -> pb.Timeli
         ]
 
     began = run.engine.train_started
-    reply = pb.TimelineResponse(job_id=run.job_id, spans=messages(run.timeline.since(began, request.max_spans or KEPT)))
+    reply = pb.TimelineResponse(job_id=run.job_id, spans=messages(run.timeline.since(began, max_spans or KEPT)))
     if not run.engine.ended:
         reply.unfinished.extend(messages(run.timeline.unfinished(began, run.clock())))
     reply.workers.extend(numbers)
     reply.deaths.extend(pb.Death(worker=name, start=start, end=end) for name, start, end in run.timeline.deaths(began))
-    if most := min(request.max_points, POINTS_PER_REPLY):
-        reply.steps[:], reply.losses[:] = run.history.curve(most)
-        reply.validations.extend(run.history.some_validations(most))
+    if max_points:
+        reply.MergeFrom(run.history.curve(max_points))
     return reply

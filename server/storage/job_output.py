@@ -1,7 +1,8 @@
-"""What the processes of jobs have printed.
+"""What the processes of jobs have printed, and the loss curves of jobs that have ended.
 
 The newest output of each job is in memory, and as far as the disk allows in `output/DIGEST.jsonl` of the state
-directory, with one line for each piece. Nothing here fails if the disk does.
+directory, with one line for each piece. The curve is a `TimelineResponse` in `output/DIGEST.curve`, because no snapshot
+has the curve of a script or the last steps of a failed job. Nothing here fails if the disk does.
 """
 
 from __future__ import annotations
@@ -17,10 +18,15 @@ from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
+from google.protobuf.message import DecodeError
+
 from paramserver.v1 import paramserver_pb2 as pb
 
 #: Limit for the output of a job that is shown, and again for the rest.
 KEPT_BYTES = 1 << 21
+
+#: Maximum number of losses, and of validations, in the curve of a job that has ended.
+KEPT_POINTS = 300
 
 #: An answer ends with the piece that reaches this size.
 _ANSWER_BYTES = 1 << 19
@@ -136,10 +142,11 @@ class Outputs:
         self._kept: set[str] = set()
         #: The output that is in memory, the one that was used last at the end.
         self._jobs: dict[str, JobOutput] = {}
+        self._curves: dict[str, pb.TimelineResponse] = {}
 
-    def file(self, job_id: str) -> Path | None:
+    def file(self, job_id: str, suffix: str = "jsonl") -> Path | None:
         """Return the file for the output of a job, whose id can be any text."""
-        return self._folder and self._folder / f"{hashlib.sha256(job_id.encode()).hexdigest()[:32]}.jsonl"
+        return self._folder and self._folder / f"{hashlib.sha256(job_id.encode()).hexdigest()[:32]}.{suffix}"
 
     def of(self, job_id: str) -> JobOutput:
         """Return the output of a job. For a job that is unknown or too old, it is empty and forgets what it gets."""
@@ -154,9 +161,30 @@ class Outputs:
         """Add a message for the owner of a job."""
         self.of(job_id).add([pb.Output(stream=pb.Output.STREAM_NOTICE, data=text.encode(errors="replace"))])
 
+    def keep_curve(self, job_id: str, curve: pb.TimelineResponse) -> None:
+        """Replace a job's curve, unless the new one is empty: a finished script has no history after a restart."""
+        if not curve.steps:
+            return
+        self._curves[job_id] = curve
+        if (file := self.file(job_id, "curve")) is not None:
+            with suppress(OSError):
+                file.parent.mkdir(mode=0o700, exist_ok=True)
+                # A backup may be reading the old file.
+                file.unlink(missing_ok=True)
+                file.write_bytes(curve.SerializeToString())
+
+    def curve(self, job_id: str) -> pb.TimelineResponse:
+        """Return the curve with which a job has ended; empty if it had no step, or is too old."""
+        if job_id not in self._curves and (file := self.file(job_id, "curve")) is not None:
+            with suppress(OSError, DecodeError):
+                return pb.TimelineResponse.FromString(file.read_bytes())
+        return self._curves.get(job_id, pb.TimelineResponse())
+
     def keep_only(self, job_ids: set[str]) -> None:
         """Remove the output of all other jobs."""
         self._kept, self._jobs = job_ids, {name: output for name, output in self._jobs.items() if name in job_ids}
+        self._curves = {name: curve for name, curve in self._curves.items() if name in job_ids}
+        kept = {self.file(job_id, suffix) for job_id in job_ids for suffix in ("jsonl", "curve")}
         with suppress(OSError):
-            for file in () if self._folder is None else {*self._folder.iterdir()}.difference(map(self.file, job_ids)):
+            for file in () if self._folder is None else {*self._folder.iterdir()} - kept:
                 file.unlink()

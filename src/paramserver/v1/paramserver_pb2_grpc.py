@@ -326,7 +326,8 @@ class ControlServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Timeline(self, request, context):
-        """Returns which worker computed which step, and when. NOT_FOUND: there is no job.
+        """Returns which worker computed which step, and when. NOT_FOUND: there is no job. An earlier job has only its loss
+        curve, with at most 300 points, which the server keeps as long as the job's output.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -57,6 +57,7 @@ def test_only_the_output_of_kept_jobs_stays(tmp_path: Path) -> None:
     for before, name in ("-a", "ab", "bc"):
         outputs.keep_only({before, name})
         outputs.notify(name, name)
+        outputs.keep_curve(name, pb.TimelineResponse(steps=[1], losses=[0.5]))
     outputs.notify("unknown", "text")
     assert [read(outputs.of(name)) for name in ("a", "b", "c", "unknown")] == [[], [b"b"], [b"c"], []]
-    assert len([*(tmp_path / "output").iterdir()]) == 2
+    assert sorted(file.suffix for file in (tmp_path / "output").iterdir()) == [".curve"] * 2 + [".jsonl"] * 2
