@@ -93,7 +93,7 @@ services:
       server: { condition: service_healthy }
     volumes: [*owner, "key:/job/key:ro", *folder, "./runs:/job/runs"]
 
-  # docker compose up --detach dashboard, then open http://127.0.0.1:8050/
+  # docker compose up --detach dashboard, then open the link that `docker compose logs dashboard` shows.
   dashboard:
     <<: *paramserver
     profiles: [dashboard]

@@ -18,7 +18,8 @@ def find_chromium() -> str | None:
 def chromium() -> Iterator[Browser]:
     """Run a browser without a window."""
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=find_chromium(), args=["--disable-gpu", "--disable-quic"])
+        options = ["--disable-gpu", "--disable-quic", "--no-proxy-server"]
+        browser = playwright.chromium.launch(executable_path=find_chromium(), args=options)
         try:
             yield browser
         finally:

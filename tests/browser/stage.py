@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import resource
 import shutil
@@ -11,14 +12,15 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import split_address
-from tests.processes.cluster import Cluster, Control, subprocess_env, until
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
 from tests.processes.forked import Process
 
 FAULTS = ("slow-worker", "slow-link", "no-workers", "full-disk", "diverging-loss")
@@ -43,6 +45,12 @@ def job(fault: str = "none", shards: int = 4) -> dict[str, Any]:
     }
 
 
+def submit(control: Control, settings: dict[str, Any], name: str, user: str = "alice@laptop") -> None:
+    """Submit a job under a name. Its id has characters that a link must quote."""
+    request = pb.SubmitRequest(job_id=f"{name} &#ü", job_json=json.dumps(settings), name=name, user=user)
+    control.stub.Submit(request, timeout=DEADLINE_S)
+
+
 def start_worker(cluster: Cluster, server: str, name: str, gradient_s: float, *options: str) -> Process:
     """Start a worker that needs `gradient_s` for a gradient of `job`."""
     if not (cluster.folder / "staged_model.py").exists():
@@ -51,14 +59,14 @@ def start_worker(cluster: Cluster, server: str, name: str, gradient_s: float, *o
         return cluster.start("worker", "--server", server, "--name", name, "--base", str(cluster.folder), *options)
 
 
-def start_dashboard(cluster: Cluster, server: str, listen: str = "127.0.0.1:0") -> tuple[str, Process]:
+def start_dashboard(cluster: Cluster, server: str, *further: str) -> tuple[str, Process]:
     """Return the link and the process of a new dashboard."""
     file = cluster.folder / f"dashboard-{len(cluster.processes)}"
-    options = "--server", server, "--listen", listen, "--address-file", str(file)
-    process = cluster.start("cli", "dashboard", *options)
+    options = "--server", server, "--listen", "127.0.0.1:0", "--address-file", str(file)
+    process = cluster.start("cli", "dashboard", *options, *further)
     until(lambda: file.exists() or process.poll() is not None, "the dashboard's address")
     assert process.poll() is None, cluster.logs()
-    return f"http://{file.read_text(encoding='utf-8')}/", process
+    return file.read_text(encoding="utf-8"), process
 
 
 def has_namespaces() -> bool:
@@ -104,16 +112,20 @@ def _full_disk(server: Process, state: Path) -> Iterator[None]:
         thread.join()
 
 
+def _slowly(data: bytes) -> bytes:
+    time.sleep(len(data) / LINK_BYTES_PER_S)
+    return data
+
+
 @contextmanager
-def _slow_link(server: str) -> Iterator[str]:
-    """Yield the address of a proxy that forwards `LINK_BYTES_PER_S`."""
+def proxy_to(server: str, change: Callable[[bytes], bytes]) -> Iterator[str]:
+    """Yield the address of a TCP proxy, which passes the bytes of both directions through `change`."""
     ends = [socket.create_server(("127.0.0.1", 0))]
 
     def forward(source: socket.socket, target: socket.socket) -> None:
         with suppress(OSError):
             while data := source.recv(1 << 14):
-                time.sleep(len(data) / LINK_BYTES_PER_S)
-                target.sendall(data)
+                target.sendall(change(data))
             target.shutdown(socket.SHUT_WR)
 
     def accept() -> None:
@@ -137,26 +149,27 @@ def _slow_link(server: str) -> Iterator[str]:
 
 
 @contextmanager
-def staged(cluster: Cluster, fault: str, workers: int = 4) -> Iterator[tuple[str, Control]]:
-    """Run a job with a fault, which hits `node-3` if it hits one worker. Yield the dashboard's link and the server."""
+def staged(cluster: Cluster, fault: str) -> Iterator[tuple[str, Control]]:
+    """Run a job with a fault, which hits `gpu-server-3` if it hits one worker. Yield the link and the server."""
     state = cluster.folder / "state"
     on_small_disk = fault == "full-disk" and has_namespaces()
     control = (
         _server_on_small_disk(cluster, state) if on_small_disk else cluster.server("127.0.0.1:0", "--state", str(state))
     )
     link, _ = start_dashboard(cluster, control.address)
-    # Many workers must sleep longer, because they share the cores of this machine.
-    gradient_s = 0.01 * workers
-    names = [f"node-{number + 1}" for number in range(0 if fault == "no-workers" else workers)]
-    with _slow_link(control.address) as proxy:
+    workers, gradient_s = 4, 0.04
+    names = [f"gpu-server-{number + 1}" for number in range(0 if fault == "no-workers" else workers)]
+    with proxy_to(control.address, _slowly) as proxy:
         for name in names:
-            if (name, fault) == ("node-3", "slow-link"):
+            if (name, fault) == ("gpu-server-3", "slow-link"):
                 start_worker(cluster, proxy, name, gradient_s, "--transport", "grpc")
             else:
-                factor = 8 if (name, fault) == ("node-3", "slow-worker") else 1
+                factor = 8 if (name, fault) == ("gpu-server-3", "slow-worker") else 1
                 start_worker(cluster, control.address, name, factor * gradient_s)
         control.joined(*names)
-        control.submit(job(fault, workers))
+        submit(control, job(fault, workers), "digits-mlp")
+        if fault == "slow-worker":
+            submit(control, job(), "digits-mlp-wider-layers", "bob@desk")
         if fault != "full-disk":
             yield link, control
             return

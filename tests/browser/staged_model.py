@@ -16,3 +16,18 @@ class Digits(Mlp):
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         time.sleep(float(os.environ["GRADIENT_S"]))
         return super().loss_and_grad(params, batch)
+
+
+class Failing(Digits):
+    """Prints hostile text, and fails after 40 gradients."""
+
+    count = 0
+
+    def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
+        self.count += 1
+        if self.count == 1:
+            print("long" * 200_000)
+        if self.count > 40:
+            raise ValueError("<i>planted</i> in batch 41")
+        print(f"10%\r\x1b[31mbatch {self.count}\x1b[0m </pre><img src=x onerror=hacked=1>", flush=True)
+        return super().loss_and_grad(params, batch)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from paramserver.dashboard.origins import refusal
+from paramserver.dashboard.access import Access
 
 
 @pytest.mark.parametrize(
@@ -19,9 +19,11 @@ from paramserver.dashboard.origins import refusal
         ("127.0.0.1:8050", "http://evil.example", False),
         ("127.0.0.1:8050", "http://127.0.0.1:3000", False),
         ("127.0.0.1:8050", "null", False),
+        ("127.0.0.1:8050", "https://hub.example", True),
+        ("localhost:8050", "http://localhost:3000", False),
         ("[", None, False),
         ("", None, False),
     ],
 )
-def test_only_same_origin_requests_are_answered(host: str, origin: str | None, is_allowed: bool) -> None:
-    assert (not refusal(host, origin, {"localhost"})) == is_allowed
+def test_only_the_page_and_its_proxy_are_answered(host: str, origin: str | None, is_allowed: bool) -> None:
+    assert (not Access("s", {"localhost"}, {"hub.example"}).refusal(host, origin, "s")) == is_allowed

@@ -48,7 +48,7 @@ SCENES = {
     "all have died": (status(left=died(1)), "No workers: the job cannot train"),
     "a shard without a worker": (status(*BUSY, **unheld(5)), "No worker takes shard 3"),
     "a shard that moves": (status(*BUSY, **unheld(0.1)), NORMAL),
-    "a recent death": (status(*BUSY, left=died(5)), "Died: d"),
+    "a recent death": (status(*BUSY, left=died(5)), "Worker d has died"),
     "an old death": (status(*BUSY, left=died(500)), NORMAL),
     "the dead one is back": (status(*BUSY, left=died(5, "a")), NORMAL),
     "a silent worker": (status(*BUSY, worker("d", state=pb.WORKER_STATE_SILENT)), "No result from d"),

@@ -11,6 +11,7 @@ import pytest
 from paramserver.dashboard import panels
 from paramserver.dashboard.curve import curve
 from paramserver.dashboard.diagnosis import diagnose
+from paramserver.dashboard.overview import OpenedJob
 from paramserver.dashboard.workers_panel import Turn, turns, workers
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.dashboard.scenes import seen, status, worker
@@ -19,14 +20,15 @@ HOSTILE = "\"'><script>alert(1)</script>"
 
 
 def test_text_from_the_server_is_escaped() -> None:
-    texts = dict.fromkeys(("name", "submitted_by", "reason", "key"), HOSTILE)
+    texts = dict.fromkeys(("job_id", "name", "submitted_by", "reason", "key"), HOSTILE)
     scores = pb.Validation(metrics=[pb.Metric(name=HOSTILE)])
     faults: dict[str, Any] = {"disk_error": HOSTILE, "fallbacks": [HOSTILE], "bottleneck": HOSTILE}
     answer = status(worker("a", 1, 0, 9), worker(HOSTILE), validation=scores, **faults, **texts)
     view = seen(answer, jobs=[pb.JobSummary(state=pb.JOB_STATE_FAILED, **texts)])
     findings = diagnose(view)
     banners = [panels.banner(findings[start:]) for start in range(2)]
-    for html in (panels.heading(view), panels.jobs(view), workers(view, ()), *banners):
+    outputs = [panels.output(OpenedJob(view.jobs[0], output=HOSTILE.encode(), is_refused=no)) for no in (False, True)]
+    for html in (*outputs, panels.heading(view), panels.jobs(view), workers(view, ()), *banners):
         assert "&lt;script&gt;" in html
         assert "<script" not in html
         assert "\"'" not in html
@@ -50,13 +52,23 @@ def test_the_shards_of_one_step_are_merged_and_the_current_step_is_drawn() -> No
     assert turns(timeline) == ({"a": [Turn(0, 0.5, False), Turn(0.5, 0.75, True)], "b": [Turn(0.25, 1, False)]}, 4)
 
 
-def test_the_running_job_is_shown_between_the_last_and_the_next_ones() -> None:
+def test_all_jobs_are_listed_and_the_running_one_is_first() -> None:
     states = [pb.JOB_STATE_DONE] * 5 + [pb.JOB_STATE_TRAIN] + [pb.JOB_STATE_WAITING] * 5
     jobs = [pb.JobSummary(name=str(number), state=state) for number, state in enumerate(states)]
     html = panels.jobs(seen(status(), jobs=jobs))
-    assert re.findall("<b>(.*?)</b>", html) == ["4", "5", "6", "7"]
+    assert re.findall("<b>(.*?)</b>", html) == ["5", "6", "7", "8", "9", "10", "4", "3", "2", "1", "0"]
     assert "5 finished · 5 waiting" in html
-    assert re.findall("<b>(.*?)</b>", panels.jobs(seen(status(), jobs=jobs[:5]))) == ["1", "2", "3", "4"]
+
+
+def test_output_has_no_control_characters() -> None:
+    job = seen(status(), jobs=[pb.JobSummary()]).jobs[0]
+    printed = b"1%\r\x1b[1;31m99%\x1b[0m\r\n\xff\x07" + "\u202e".encode()
+    assert "<pre>99%\n\ufffd\\x07\\u202e</pre>" in panels.output(OpenedJob(job, output=printed))
+
+
+def test_a_worker_that_is_left_out_has_no_share_of_computing() -> None:
+    assert "90%" in workers(seen(status(worker("a"))), ())
+    assert "90%" not in workers(seen(status(worker("a", state=pb.WORKER_STATE_SLOW))), ())
 
 
 @pytest.mark.parametrize(

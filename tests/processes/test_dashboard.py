@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import http.client
 import re
+import shutil
+import socket
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
+from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 import numpy as np
 import pytest
@@ -16,7 +19,9 @@ import paramserver as ps
 from paramserver.client.connection.client import Client, Update
 from paramserver.dashboard.diagnosis import diagnose
 from paramserver.dashboard.poller import Poller
+from paramserver.dashboard.web import MOST_UNAUTHENTICATED
 from paramserver.wire.errors import RequestError
+from paramserver.wire.transport.address import split_address
 from tests.browser.stage import start_dashboard
 from tests.processes.cluster import Cluster, listens, until
 from tests.processes.test_roles import add, revoke, using
@@ -30,10 +35,10 @@ JOB = {
 WEBSOCKET = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": "a"}
 
 
-def get(link: str, path: str = "/", **headers: str) -> tuple[int, str]:
+def get(link: str, path: str = "", **headers: str) -> tuple[int, str]:
     connection = http.client.HTTPConnection(urlsplit(link).netloc, timeout=40)
     try:
-        connection.request("GET", path, headers=headers)
+        connection.request("GET", urlsplit(urljoin(link, path)).path, headers=headers)
         reply = connection.getresponse()
         return reply.status, reply.read().decode()
     finally:
@@ -95,15 +100,89 @@ def test_a_viewers_key_is_enough_until_it_is_revoked(cluster: Cluster) -> None:
         assert "revoked" in diagnose(poller.view)[0].evidence
 
 
+def test_a_failed_job_keeps_its_curve_without_a_state_directory(cluster: Cluster) -> None:
+    control = cluster.server()
+    cluster.workers(control, "a")
+    control.submit(JOB | {"task": {"use": "linear_regression"}, "optimizer": {"name": "sgd", "learning_rate": 9}}, "x")
+    assert control.finish().state == "failed"
+    with Client(control.address, 40) as client:
+        losses = [point.loss for update in client.watch() for point in update.points]
+        control.train(JOB)
+        assert client.curve("x", 300).losses == losses
+        assert client.curve("x", 1).losses == [losses[-1]]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(("fault", "state", "steps"), [("", "done", 12), ("raise@validation 0 1", "failed", 8)])
+def test_a_script_keeps_its_curve_and_its_output(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, fault: str, state: str, steps: int
+) -> None:
+    pytest.importorskip("torch", reason="needs PyTorch: make test-all")
+    monkeypatch.setenv("DISTURB", fault)
+    shutil.copy(Path(__file__).parents[1] / "torch/loop/folds.py", cluster.folder)
+    (cluster.folder / "settings.json").write_text('{"folds": 1, "scale": 1}', encoding="utf-8")
+    control = cluster.server("127.0.0.1:0", "--state", "state")
+    cluster.start("cli", "launch", "--server", control.address, "--processes", "1", "folds.py").wait(300)
+    # The log has the script's traceback, which the cluster would take for a fault.
+    next(cluster.folder.glob("*-cli.log")).unlink()
+    job_id = control.status().job_id
+
+    def start_next_job() -> None:
+        control.submit(JOB, "next")
+        until(lambda: control.status().job_id == "next", "the next job")
+
+    if fault:
+        # A restarted server tries its last job again if that has failed.
+        start_next_job()
+    control.process.terminate()
+    control.process.wait(40)
+    control = cluster.server("127.0.0.1:0", "--state", "state")
+    with closing(Poller(control.address, timeout_s=40)) as poller:
+        for is_earlier in (False, True):
+            if is_earlier:
+                start_next_job()
+            poller.view_of(job_id)
+            poller.poll()
+            view = poller.view_of(job_id)
+            assert (view.status.state, len(view.timeline.losses)) == (state, steps)
+            assert ("exit status 1" in diagnose(view)[0].evidence) == bool(fault)
+            assert view.opened is not None
+            assert b"step 0 7\n" in view.opened.output
+            assert (b"ValueError: planted" in view.opened.output) == bool(fault)
+
+
+def test_nothing_is_served_or_logged_without_the_secret(cluster: Cluster) -> None:
+    link, _ = start_dashboard(cluster, cluster.server().address)
+    secret, address = urlsplit(link).path.strip("/"), split_address(urlsplit(link).netloc)
+    assert [file.stat().st_mode & 0o077 for file in cluster.folder.glob("dashboard-*")] == [0]
+    logged = cluster.logs()
+    for start in ("/", f"/{secret[:-1]}/", f"/{secret}0/", f"/proxy/{secret}/"):
+        for route in ("", "ws", "metadata", "autoload.js", "favicon.ico", "static/js/bokeh.min.js"):
+            code, text = get(link, start + route, **(WEBSOCKET if route == "ws" else {}))
+            assert (code, "Open the whole link" in text, secret in text) == (403, True, False)
+    for headers in (b"Content-Length: 50000000", b"Content-Type: multipart/form-data"):
+        with socket.create_connection(address, 40) as connection:
+            connection.sendall(b"POST / HTTP/1.1\r\nHost: localhost\r\n" + headers + b"\r\n\r\n")
+            assert connection.recv(11) == b"HTTP/1.1 40"
+    with ExitStack() as stack:
+        idle = [stack.enter_context(socket.create_connection(address, 40)) for _ in range(MOST_UNAUTHENTICATED + 1)]
+        assert idle[0].recv(1) == b""
+        assert get(link)[0] == 200
+    assert cluster.logs() == logged
+
+
 @pytest.mark.long
 def test_other_sites_cannot_read_the_page(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BOKEH_RESOURCES", "cdn")
-    link, _ = start_dashboard(cluster, cluster.server().address)
-    code, html = get(link)
+    link, _ = start_dashboard(cluster, cluster.server().address, "--allow-host", "hub.example")
+    code, html = get(link, Host="hub.example")
     assert code == 200
-    assert {source.lstrip("/").partition("/")[0] for source in re.findall(r'src="(.*?)"', html)} == {"static"}
+    page = f"https://hub.example/proxy/8050{urlsplit(link).path}"
+    assert {urljoin(page, each).rpartition("/")[0] for each in re.findall(r'src="(.*?)"', html)} == {f"{page}static/js"}
+    assert all("--allow-host evil.example" in get(link, path, Host="evil.example")[1] for path in ("", "/"))
     assert get(link, Host="evil.example")[0] == 403
-    assert get(link, "/ws", Origin="http://evil.example", **WEBSOCKET)[0] == 403
+    assert get(link, "ws", Origin="http://evil.example", **WEBSOCKET)[0] == 403
     code, output = cluster.run("cli", "dashboard", "--listen", urlsplit(link).netloc)
     assert code == 2
     assert "choose another address with --listen" in output

@@ -14,7 +14,7 @@ from paramserver.cli.output import print_answer, print_json, print_result, print
 from paramserver.cli.server_commands import AsJson, Server
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.dashboard.process import check_installed
-from paramserver.system.new_files import write_text
+from paramserver.system.new_files import PRIVATE, write_text
 from paramserver.system.signals import exit_now
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import JobFailed, RequestError, Unreachable
@@ -232,12 +232,13 @@ def dashboard(
         typer.Option(metavar="NAME", help="A further host name by which browsers reach the page. Can be repeated."),
     ] = None,
     address_file: Annotated[
-        Path | None, typer.Option(metavar="PATH", help="Write the address of the page to this file when it is ready.")
+        Path | None, typer.Option(metavar="PATH", help="Also write the link to this file, which only you can read.")
     ] = None,
 ) -> None:
     """Show a server in the browser.
 
-    The page shows the loss, the workers, the jobs, and what is wrong. It only reads.
+    The page shows the loss, the workers, the jobs, and what is wrong. It only reads. The link that this command
+    prints contains a secret, and everyone who has the link can read the page.
     """
     check_installed()
     from paramserver.dashboard.web import serve as serve_page
@@ -246,13 +247,14 @@ def dashboard(
     with suppress(Unreachable):
         own_certificate(addresses_of(server)[0])
 
-    def announce(address: str) -> None:
-        print(f"http://{address_for_clients(address)}/", flush=True)
-        if not is_loopback(address):
-            print(f"warning: the page has no password: everyone who reaches {address} can read it", file=sys.stderr)
+    def announce(link: str) -> None:
+        print(link, flush=True)
+        if not is_loopback(listen):
+            host = address_for_clients(listen).rpartition(":")[0]
+            print(f"warning: other machines reach the page at {host}, without encryption", file=sys.stderr)
         if address_file is not None:
             try:
-                write_text(address_file, address)
+                write_text(address_file, link, PRIVATE)
             except OSError as error:
                 raise RequestError(f"--address-file {address_file}: {error.strerror}") from None
 

@@ -1,31 +1,52 @@
-"""Keeps other web sites from reading the page through the user's browser.
+"""Decides which requests the dashboard answers.
 
-A site can open a websocket to any address, but the browser then names that site in the header `Origin`. A site can
-also point its own name at this machine (DNS rebinding), but the browser then has that name in the header `Host`.
+Every path begins with a random secret, which keeps other accounts out. A cookie would not, because browsers send
+cookies to every port of a host.
+
+Other web sites are refused even if they know the secret. If a site opens a websocket, the browser names it in
+`Origin`. If it points its own name at this machine (DNS rebinding), the browser has that name in `Host`.
 """
 
 from __future__ import annotations
 
+import hmac
 import ipaddress
 from collections.abc import Collection
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 
-def refusal(host: str, origin: str | None, names: Collection[str]) -> str:
-    """Return why a request with these headers is refused; empty if it is not.
+class Access(NamedTuple):
+    """What a request must match. Host names are in lower case."""
 
-    Args:
-        names: the host names of the page, in lower case. IP addresses are always allowed, since they cannot be rebound.
-    """
-    try:
-        name, caller = urlsplit(f"//{host}").hostname or "", None if origin is None else urlsplit(origin).netloc
-    except ValueError:
-        return "the request has a malformed Host or Origin"
-    if name not in names and not _is_address(name):
-        return f"the dashboard does not answer to the name {name!r}: use its IP address, or start it with --allow-host"
-    if caller is not None and caller.lower() != host.lower():
-        return f"a page from {origin!r} may not read the dashboard"
-    return ""
+    secret: str
+    #: The names of this machine. IP addresses are always allowed, since they cannot be rebound.
+    own_names: Collection[str]
+    #: The names from `--allow-host`. They also count as origins, because a proxy may replace `Host`.
+    allowed_names: Collection[str]
+
+    def refusal(self, host: str, origin: str | None, secret: str) -> str:
+        """Return why a request is refused, and what helps; empty if it is not refused."""
+        try:
+            name, caller = urlsplit(f"//{host}").hostname or "", urlsplit(f"//{host}" if origin is None else origin)
+        except ValueError:
+            return "The request has a malformed Host or Origin. Check the settings of your proxy."
+        if name not in (*self.own_names, *self.allowed_names) and not _is_address(name):
+            return (
+                f"The dashboard does not answer to the name {name!r}. Use its IP address, or start it with "
+                f"--allow-host {name}"
+            )
+        if caller.netloc.lower() != host.lower() and caller.hostname not in self.allowed_names:
+            return f"A page from {origin!r} may not read the dashboard. If this is your proxy, name it in --allow-host."
+        if not hmac.compare_digest(secret.encode(), self.secret.encode()):
+            return (
+                f"The secret in this link is {'wrong' if secret else 'missing'}. Open the whole link that the "
+                "dashboard printed when it started. The link changes with every start.\n"
+                "With Docker Compose, `docker compose logs dashboard` shows the link.\n"
+                "Behind a proxy, add the secret to the proxy's path, as in /proxy/8050/SECRET/. The proxy must remove "
+                "its own path from each request."
+            )
+        return ""
 
 
 def _is_address(name: str) -> bool:

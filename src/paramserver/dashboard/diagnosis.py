@@ -52,6 +52,10 @@ def diagnose(view: Overview) -> list[Finding]:
         return [_away(view)]
     if view.answered_at is None:
         return [Finding("note", f"Connecting to the server at {view.server}")]
+    if view.opened is not None and not view.status.job_id:
+        return [Finding("note", "The server does not know this job", remedy="Choose one from the list of jobs.")]
+    if view.status.state == "waiting":
+        return [Finding("note", "The job is waiting for its turn", _sentence(view.status.reason))]
     findings = [*_failure(view), *_disk(view), *_servers(view)]
     if view.status.job_id and view.status.state not in ENDED:
         findings += [
@@ -220,8 +224,9 @@ def _waiting(rows: Sequence[Row]) -> float:
 def _deaths(view: Overview) -> Iterator[Finding]:
     if view.rows and (dead := [each for each in view.dead if each.activity_s < DIED_S]):
         names = [each.name for each in reversed(dead)]
-        evidence = f"The last one was lost {time_span(dead[-1].activity_s)} ago."
-        yield Finding("warning", f"Died: {listed(names)}", evidence, "Read the worker's log, and start it again.")
+        evidence = f"The server lost contact with {names[0]} {time_span(dead[-1].activity_s)} ago."
+        headline = f"Workers {listed(names)} have died" if names[1:] else f"Worker {names[0]} has died"
+        yield Finding("warning", headline, evidence, "Read the worker's log, and start it again.")
 
 
 def _normal(view: Overview) -> Finding:
@@ -231,8 +236,6 @@ def _normal(view: Overview) -> Finding:
             evidence = ""
             if rate := view.steps_per_s:
                 evidence = f"{rounded(rate, 3)} steps per second on {counted(len(status.workers), 'worker')}."
-            if view.left_s:
-                evidence += f" The last step is due in about {time_span(view.left_s)}."
             return Finding("good", "Training runs normally", evidence)
         case "statistics":
             return Finding("note", "The workers are reading the data")

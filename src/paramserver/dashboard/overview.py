@@ -12,9 +12,25 @@ from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.progress.view import View
 from paramserver.client.progress.words import time_span
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.states import to_enum
 
 #: How long the page mentions a restart of the server or a change of the job.
 NEWS_S = 30.0
+
+
+@dataclass(frozen=True)
+class OpenedJob:
+    """The details of a job that somebody has clicked on."""
+
+    #: Its entry in the list of jobs when the details were read; None if it is not listed.
+    summary: JobSummary | None = None
+    curve: pb.TimelineResponse = field(default_factory=pb.TimelineResponse)
+    #: The end of its output, and the number of the last piece in it.
+    output: bytes = b""
+    last_piece: int = 0
+    is_cut: bool = False
+    #: The dashboard's key may not read the output.
+    is_refused: bool = False
 
 
 @dataclass(frozen=True)
@@ -31,6 +47,8 @@ class Overview(View):
     #: The last restart or change of the job in a sentence, and when the page stops showing it.
     news: str = ""
     news_until: float = 0.0
+    #: Set on the page of one job, which shows the output in place of the workers.
+    opened: OpenedJob | None = None
 
     @property
     def job_name(self) -> str:
@@ -54,6 +72,23 @@ def with_answer(
         news, until = latest, now + NEWS_S
     news = news if now < until else ""
     return replace(newer, timeline=timeline, jobs=jobs, now=now, answered_at=now, news=news, news_until=until)
+
+
+def with_job(view: Overview, job_id: str, opened: OpenedJob) -> Overview:
+    """Return the overview for the page of one job. Its status is empty if the server does not list the job."""
+    if job_id == view.status.job_id:
+        return replace(view, opened=opened)
+    # The list has enough. To answer `Status` for an earlier job, the server would load its parameters.
+    status = pb.StatusResponse()
+    if (job := opened.summary) is not None:
+        status = pb.StatusResponse(
+            **{name: getattr(job, name) for name in ("job_id", "name", "submitted_by", "reason", "total_steps")},
+            state=to_enum(pb.JobState, job.state),
+            clock=[job.steps],
+            loss=job.loss if job.HasField("loss") else None,
+            seconds=max(0.0, job.ended_at - job.started_at),
+        )
+    return replace(view, status=Status(status), timeline=opened.curve, marks=(), news="", opened=opened)
 
 
 def _news(before: Overview, view: Overview, now: float) -> str:

@@ -37,9 +37,11 @@ class Page:
         self._panels = {
             # Bokeh would otherwise read dollar signs in a name as a formula.
             name: Div(name=name, disable_math=True, margin=0, stylesheets=[style], sizing_mode="stretch_width")
-            for name in ("heading", "banner", "legend", "jobs", "workers")
+            for name in ("heading", "banner", "legend", "jobs", "details")
         }
-        self._panels["workers"].sizing_mode = "stretch_both"
+        is_job = newest().opened is not None
+        self._panels["details"].sizing_mode = "stretch_width" if is_job else "stretch_both"
+        document.template_variables["kind"] = "job" if is_job else "overview"
         self._training, self._validation = (ColumnDataSource({"step": [], "loss": []}) for _ in range(2))
         # A plot cannot change the kind of its axis, so there is one of each kind.
         self._linear, self._log = self._plot("linear"), self._plot("log")
@@ -49,7 +51,7 @@ class Page:
         document.template = cast(Any, _TEMPLATE)
         document.config.reconnect_session = document.config.notify_connection_status = False
         document.js_on_event("connection_lost", CustomJS(code="window.dashboardHasEnded()"))
-        document.js_on_event("document_ready", CustomJS(code="window.fitPlots()"))
+        document.js_on_event("document_ready", CustomJS(code="window.dashboardIsReady()"))
         for root in (*self._panels.values(), self._linear, self._log):
             document.add_root(root)
         document.add_periodic_callback(self._refresh, REFRESH_MS)
@@ -75,15 +77,16 @@ class Page:
         if (view := self._newest()) is self._shown:
             return
         self._shown, findings, losses = view, diagnose(view), curve(view.timeline)
+        blamed = {name for each in findings for name in each.workers}
         texts = {
             "heading": panels.heading(view),
             "banner": panels.banner(findings),
             "legend": panels.loss_legend(view),
             "jobs": panels.jobs(view),
-            "workers": workers(view, {name for each in findings for name in each.workers}),
+            "details": workers(view, blamed) if view.opened is None else panels.output(view.opened),
         }
         for name, text in texts.items():
             self._panels[name].text = text
-        self._panels["workers"].styles = {"opacity": "0.4" if view.error else "1"}
+        self._panels["details"].styles = {"opacity": "0.4" if view.error else "1"}
         self._linear.visible, self._log.visible = not losses.is_logarithmic, losses.is_logarithmic
         self._training.data, self._validation.data = dict(losses.training), dict(losses.validation)

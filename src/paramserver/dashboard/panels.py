@@ -1,22 +1,29 @@
-"""The heading, the diagnosis and the jobs as HTML. Every text from the server passes through `escape`.
+"""The heading, the diagnosis, the jobs and their output as HTML. Every text from the server passes through `escape`.
 
 This module reads no clock and calls no server.
 """
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Sequence
 from html import escape
+from urllib.parse import urlencode
 
 from paramserver.client.connection.client import ENDED
 from paramserver.client.connection.status import JobSummary
 from paramserver.client.progress.view import phase
 from paramserver.client.progress.words import rounded, time_span
 from paramserver.dashboard.diagnosis import Finding
-from paramserver.dashboard.overview import Overview
+from paramserver.dashboard.overview import OpenedJob, Overview
+from paramserver.wire.security.printable import printable
 
-#: The page shows this many findings below the first one, and this many jobs.
-MOST_OTHERS, MOST_JOBS = 2, 4
+#: The page shows this many findings below the first one.
+MOST_OTHERS = 2
+
+#: Commands for a terminal, such as colours.
+_ESCAPE_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 #: Each level has a sign, so that nothing depends on colour alone.
 _SIGNS = {"fault": "✕", "warning": "!", "note": "i", "good": "✓"}
@@ -31,19 +38,23 @@ def heading(view: Overview) -> str:
         total = f"<small> / {status.total_steps:,}</small>" if status.total_steps else ""
         is_live = status.state == "train" and not view.error
         numbers["step"] = f"{view.step:,}{total}"
-        numbers["steps per second"] = rounded(view.steps_per_s, 3) if is_live else "–"
+        if is_live:
+            numbers["steps per second"] = rounded(view.steps_per_s, 3)
         numbers["loss"] = "–" if view.loss is None else rounded(view.loss, 3)
         for metric in status.validation.metrics[:1]:
             numbers[f"validation {escape(metric.name)}"] = rounded(metric.value, 3)
+        if is_live and view.left_s:
+            numbers["time left"] = time_span(view.left_s)
         if status.HasField("snapshot_age_s") and status.state not in ENDED:
             numbers["last snapshot"] = f"{time_span(max(1, round(status.snapshot_age_s)))}<small> ago</small>"
-    if view.answered_at is not None:
+    if view.answered_at is not None and view.opened is None:
         numbers["workers"] = f"{len(status.workers):,}"
     tiles = "".join(f"<div><dt>{name}</dt><dd>{value}</dd></div>" for name, value in numbers.items())
+    back = "" if view.opened is None else '<a class="back" href="./">← Overview</a>'
+    bar = "" if view.share_done is None else f'<div class="progress"><i style="width:{view.share_done:.1%}"></i></div>'
     return (
-        f'<header><div class="title"><h1>{escape(view.job_name or "paramserver")}</h1>'
-        f"<p>{escape(' · '.join(filter(None, facts)))}</p></div><dl>{tiles}</dl></header>"
-        f'<div class="progress"><i style="width:{view.share_done or 0:.1%}"></i></div>'
+        f'<header>{back}<div class="title"><h1>{escape(view.job_name or "paramserver")}</h1>'
+        f"<p>{escape(' · '.join(filter(None, facts)))}</p></div><dl>{tiles}</dl></header>{bar}"
     )
 
 
@@ -62,18 +73,19 @@ def banner(findings: Sequence[Finding]) -> str:
 def loss_legend(view: Overview) -> str:
     """Return the heading of the loss curve."""
     legend = '<span><i class="line"></i>training</span>'
-    if view.status.HasField("validation"):
+    if not view.timeline.steps:
+        legend = "the server no longer has this curve" if view.step and view.status.state in ENDED else "no steps"
+    elif view.timeline.validations:
         legend += '<span><i class="dot"></i>validation</span>'
     return f'<div class="caption"><h3>Loss by step</h3><div class="legend">{legend}</div></div>'
 
 
 def jobs(view: Overview) -> str:
-    """Return the current job, the next ones and the last ones, in the order in which they run."""
+    """Return a link for each job: the running one, the waiting ones in order, and the others, newest first."""
     waiting = [each for each in view.jobs if each.state == "waiting"]
     ended = [each for each in view.jobs if each.state in ENDED]
     running = [each for each in view.jobs if phase(each.state) == "running"]
-    next_ones = waiting[: MOST_JOBS - len(running) - bool(ended)]
-    shown = [*ended[::-1][: MOST_JOBS - len(running) - len(next_ones)][::-1], *running, *next_ones]
+    shown = [*running, *waiting, *reversed(ended)]
     rows = "".join(_job(each, view) for each in shown) or '<p class="empty">No job was submitted.</p>'
     counts = f"{len(ended):,} finished · {len(waiting):,} waiting"
     return f'<div class="caption"><h3>Jobs</h3><div class="legend">{counts}</div></div><div class="jobs">{rows}</div>'
@@ -82,11 +94,34 @@ def jobs(view: Overview) -> str:
 def _job(job: JobSummary, view: Overview) -> str:
     state = phase(job.state)
     # The list is read less often than the status.
-    share = view.share_done if job.job_id == view.status.job_id else job.total_steps and job.steps / job.total_steps
+    is_shown = job.job_id == view.status.job_id
+    share = view.share_done if is_shown else job.total_steps and job.steps / job.total_steps
     result = f"{share:.0%}" if share else ""
     if state == "done" and job.HasField("loss"):
         result = f"loss {rounded(job.loss, 3)}"
+    kind = f"{state} opened" if is_shown and view.opened is not None else state
     return (
-        f'<div class="job {state}" title="{escape(job.reason)}"><span class="state">{state}</span>'
-        f"<b>{escape(job.name)}</b><span>{escape(job.submitted_by or job.key)}</span><span>{result}</span></div>"
+        f'<a class="job {kind}" href="?{urlencode({"job": job.job_id})}"><span class="state">{state}</span>'
+        f"<p><b>{escape(job.name)}</b> {escape(job.submitted_by or job.key)}</p><span>{result}</span></a>"
     )
+
+
+def output(opened: OpenedJob) -> str:
+    """Return the end of what a job has printed, or why the page does not have it."""
+    if (job := opened.summary) is None:
+        return ""
+    command = f"<code>paramserver logs {escape(shlex.quote(job.name))}</code>"
+    if opened.is_refused:
+        body = (
+            f'<p class="empty">The dashboard&#39;s key may not read this output. Only admins and the job&#39;s owner '
+            f"(key <b>{escape(job.key)}</b>) may. Start the dashboard with such a key, or use it to run {command}.</p>"
+        )
+    elif opened.output:
+        lines = _ESCAPE_CODES.sub("", opened.output.decode(errors="replace")).split("\n")
+        # A progress bar overwrites its line.
+        text = "\n".join(printable(line.rstrip("\r").rpartition("\r")[2].expandtabs()) for line in lines)
+        body = f"<pre>{escape(text)}</pre>"
+    else:
+        body = '<p class="empty">The job has printed nothing, or the server no longer has its output.</p>'
+    note = f"only the end; {command} has more" if opened.is_cut else ""
+    return f'<div class="caption"><h3>Output</h3><div class="legend">{note}</div></div>{body}'

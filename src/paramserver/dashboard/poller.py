@@ -5,11 +5,14 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
 
 from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import JobSummary, Status
-from paramserver.dashboard.overview import Overview, with_answer, with_error
-from paramserver.wire.errors import ParamserverError
+from paramserver.dashboard.overview import OpenedJob, Overview, with_answer, with_error, with_job
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobFailed, NotAllowed, NotReady, ParamserverError
 
 #: The server counts as away if it does not answer within this time.
 TIMEOUT_S = 5.0
@@ -26,9 +29,18 @@ POINTS = 300
 #: The list of jobs can be long. It is read when the status says that it has changed, and after this time.
 JOBS_EVERY_S = 15.0
 
+#: The page shows this much of the end of a job's output.
+OUTPUT_BYTES = 50_000
+
+#: This many answers hold all the output that a server keeps. A job may print faster than the dashboard reads.
+_MOST_ANSWERS = 5
+
+#: The details of a job are dropped when no page has shown them for this time.
+_OPEN_S = 10.0
+
 
 class Poller:
-    """Asks a server for its state. It calls only `Status`, `Timeline` and `ListJobs`."""
+    """Asks a server for its state, one call at a time: `Status`, `Timeline`, `ListJobs` and `ReadOutput`."""
 
     def __init__(self, server: str, timeout_s: float = TIMEOUT_S) -> None:
         self._timeout_s = timeout_s
@@ -36,26 +48,45 @@ class Poller:
         self.view = Overview(server=server)
         self._client: Client | None = None
         self._jobs_at = -math.inf
+        #: When a page last asked for each job. The thread of the web server writes to it.
+        self._asked_at: dict[str, float] = {}
+        self._opened: dict[str, OpenedJob] = {}
+        self._job_views: dict[str, Overview] = {}
+        self._connecting = replace(self.view, opened=OpenedJob())
+
+    def view_of(self, job_id: str) -> Overview:
+        """Return the newest view of a job, or `view` for an empty id. The next polls read the details of that job."""
+        if not job_id:
+            return self.view
+        self._asked_at[job_id] = time.monotonic()
+        return self._job_views.get(job_id, self._connecting)
 
     def poll(self) -> None:
-        """Replace `view`. This blocks for some seconds if the server is away."""
+        """Replace the views. This blocks for some seconds if the server is away."""
         shards = max(1, self.view.shards)
+        for job_id, asked_at in self._asked_at.copy().items():
+            if time.monotonic() > asked_at + _OPEN_S:
+                del self._asked_at[job_id]
+        self._opened = {job_id: self._opened.get(job_id, OpenedJob()) for job_id in self._asked_at.copy()}
         try:
             self._client = client = self._client or Client(self.view.server, self._timeout_s)
+            client.absent_s = self._timeout_s
             status, timeline = client.overview(max(LEAST_ROUNDS * shards, min(ROUNDS * shards, MOST_SPANS)), POINTS)
             self.view = with_answer(self.view, status, timeline, self._jobs(client, status), time.monotonic())
+            self._opened = {job_id: self._details(client, job_id) for job_id in self._opened}
         except ParamserverError as error:
             self.view = with_error(self.view, str(error), time.monotonic())
             # A new channel looks the name of the server up again.
             self.close()
+        self._job_views = {job_id: with_job(self.view, job_id, each) for job_id, each in self._opened.items()}
 
     def poll_once_more(self) -> None:
         """Fetch the last state before the dashboard ends. If the server has ended too, keep the view."""
-        before, self._timeout_s = self.view, _LAST_TIMEOUT_S
+        before, self._timeout_s = (self.view, self._job_views), _LAST_TIMEOUT_S
         self.close()
         self.poll()
         if self.view.error:
-            self.view = before
+            self.view, self._job_views = before
 
     def close(self) -> None:
         """Close the connection. The next poll opens a new one."""
@@ -70,3 +101,31 @@ class Poller:
             return self.view.jobs
         self._jobs_at = now
         return client.jobs()
+
+    def _details(self, client: Client, job_id: str) -> OpenedJob:
+        opened, is_current = self._opened[job_id], job_id == self.view.status.job_id
+        if (summary := next((each for each in self.view.jobs if each.job_id == job_id), None)) is None:
+            return OpenedJob()
+        # Other jobs are read again only together with the list.
+        if summary is opened.summary and not is_current:
+            return opened
+        opened = replace(opened, summary=summary)
+        # The job may be waiting, or the server may have forgotten it since the list was read.
+        with suppress(NotReady, JobFailed):
+            opened = opened if opened.is_refused else _with_new_output(opened, client, job_id)
+            opened = replace(opened, curve=self.view.timeline if is_current else client.curve(job_id, POINTS))
+        return opened
+
+
+def _with_new_output(opened: OpenedJob, client: Client, job_id: str) -> OpenedJob:
+    for _ in range(_MOST_ANSWERS):
+        try:
+            pieces = client.output(job_id, opened.last_piece).output
+        except NotAllowed:
+            return replace(opened, is_refused=True)
+        if not pieces:
+            break
+        text = opened.output + b"".join(each.data + b"\n" * (each.stream == pb.Output.STREAM_NOTICE) for each in pieces)
+        is_cut = opened.is_cut or len(text) > OUTPUT_BYTES
+        opened = replace(opened, output=text[-OUTPUT_BYTES:], last_piece=pieces[-1].number, is_cut=is_cut)
+    return opened

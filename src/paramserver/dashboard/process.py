@@ -66,7 +66,7 @@ def dashboard_of(server: Server) -> Iterator[str]:
             if time.monotonic() > deadline:
                 raise RequestError(f"the dashboard has not started within {START_S:g} s; train without it")
             time.sleep(_POLL_S)
-        link = f"http://{file.read_text(encoding='utf-8')}/"
+        link = file.read_text(encoding="utf-8")
         log.warning("the dashboard is at %s until the run ends", link)
         yield link
     finally:

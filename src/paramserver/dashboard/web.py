@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
+import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 from bokeh.document import Document
+from bokeh.resources import Resources
 from bokeh.server.server import BaseServer
 from bokeh.server.tornado import BokehTornado
-from bokeh.settings import settings
+from bokeh.server.views.static_handler import StaticHandler
 from tornado.httpserver import HTTPServer
 from tornado.httputil import HTTPServerRequest
 from tornado.ioloop import IOLoop
+from tornado.iostream import IOStream
 from tornado.netutil import bind_sockets
-from tornado.web import OutputTransform, RequestHandler
+from tornado.web import OutputTransform, RedirectHandler, RequestHandler
 
-from paramserver.dashboard.origins import refusal
+from paramserver.dashboard.access import Access
 from paramserver.dashboard.page import REFRESH_MS, Page
 from paramserver.dashboard.poller import Poller
 from paramserver.system.sockets import new_event_loop
@@ -29,42 +32,78 @@ from paramserver.wire.transport.address import address_fault, join_address, spli
 #: Pause between two polls.
 POLL_EVERY_S = 1.0
 
+#: Maximum number of connections that have not sent the secret. A further one closes the oldest.
+MOST_UNAUTHENTICATED = 100
+
 #: Even if a name from the server became HTML, it could reach no other host. Bokeh needs inline and generated scripts.
 _POLICY = "default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:; frame-ancestors 'none'; form-action 'none'"
 
 
 class _Refusal(RequestHandler):
     def initialize(self, reason: str) -> None:
-        self._reason = reason
+        # `_reason` belongs to Tornado.
+        self._advice = reason
+
+    def log_exception(self, *_: Any) -> None:
+        """Log nothing about a malformed request without the secret."""
 
     def prepare(self) -> None:
         self.set_status(403)
         self.set_header("Content-Type", "text/plain; charset=utf-8")
-        self.finish(f"{self._reason}\n")
+        self.finish(f"{self._advice}\n")
 
 
 class _Headers(OutputTransform):
     def transform_first_chunk(self, status_code: int, headers: Any, chunk: bytes, finishing: bool) -> Any:
         headers["Content-Security-Policy"], headers["X-Content-Type-Options"] = _POLICY, "nosniff"
+        # The address of the page contains the secret.
+        headers["Referrer-Policy"] = "no-referrer"
         return super().transform_first_chunk(status_code, headers, chunk, finishing)
 
 
 class _Application(BokehTornado):
-    """Serves the page to browsers that have asked for it by one of its `names`."""
+    """Serves the page below its secret. All its links are relative, so a proxy can serve it under any path."""
 
-    def __init__(self, poller: Poller, names: Collection[str]) -> None:
+    def __init__(self, poller: Poller, access: Access) -> None:
         def fill(document: Document) -> None:
-            Page(document, lambda: poller.view)
+            job_id = cast(Any, document.session_context).request.arguments.get("job", [b""])[0].decode(errors="replace")
+            Page(document, lambda: poller.view_of(job_id))
 
         # `find_handler` checks the origin. Bokeh's own list would have to know every forwarded port.
         super().__init__(fill, extra_websocket_origins=["*"], include_headers=[], include_cookies=[])
         self.add_transform(_Headers)
-        self._names = names
+        self._access = access
+        #: The connections that have not sent the secret, oldest first.
+        self.unauthenticated: list[IOStream] = []
 
     def find_handler(self, request: HTTPServerRequest, **options: Any) -> Any:
-        if reason := refusal(request.host, request.headers.get("Origin"), self._names):
+        secret, slash, path = request.path.removeprefix("/").partition("/")
+        if reason := self._access.refusal(request.host, request.headers.get("Origin"), secret):
             return self.get_handler_delegate(request, _Refusal, {"reason": reason})
+        # Tornado logs `uri` if a request fails.
+        request.uri = request.path = f"/{path}"
+        with suppress(ValueError):
+            self.unauthenticated.remove(cast(Any, request.connection).stream)
+        if not slash:
+            return self.get_handler_delegate(request, RedirectHandler, {"url": f"{secret}/", "permanent": False})
         return super().find_handler(request, **options)
+
+    def resources(self, absolute_url: str | bool | None = None) -> Resources:  # noqa: ARG002
+        return Resources(mode="server", root_url="./", path_versioner=StaticHandler.append_version)
+
+    def log_request(self, handler: RequestHandler) -> None:
+        """Log nothing, so that refused requests cannot fill the disk."""
+
+
+class _Server(HTTPServer):
+    """Keeps idle connections without the secret from using up the file descriptors."""
+
+    def handle_stream(self, stream: IOStream, address: Any) -> None:
+        streams = cast(_Application, self.request_callback).unauthenticated
+        streams[:] = [each for each in (*streams, stream) if not each.closed()]
+        if len(streams) > MOST_UNAUTHENTICATED:
+            streams.pop(0).close()
+        super().handle_stream(stream, address)
 
 
 def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[str], None]) -> None:
@@ -72,7 +111,7 @@ def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[st
 
     Args:
         names: further host names by which browsers may ask for the page.
-        on_ready: called with the `host:port` of the page as soon as it can be opened.
+        on_ready: called with the link of the page as soon as it can be opened.
 
     Raises:
         RequestError: if `listen` is malformed or in use.
@@ -86,14 +125,14 @@ def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[st
         raise RequestError(
             f"the dashboard cannot listen on {listen}: {error.strerror}; choose another address with --listen"
         ) from None
-    # The environment could otherwise tell Bokeh to load its scripts from the internet.
-    settings.resources.set_value("server")
-    poller, known = Poller(server), {name.lower() for name in ("localhost", socket.gethostname(), host, *names)}
+    own_names = {"localhost", socket.gethostname().lower(), host.lower()}
+    poller, access = Poller(server), Access(secrets.token_hex(16), own_names, {name.lower() for name in names})
     loop = new_event_loop()
 
     async def start() -> None:
-        application = _Application(poller, known)
-        http = HTTPServer(application)
+        application = _Application(poller, access)
+        # Tornado would read 100 MB of a request before it is refused. The page sends no bodies.
+        http = _Server(application, max_body_size=1, max_buffer_size=1 << 20)
         http.add_sockets(sockets)
         BaseServer(IOLoop.current(), application, http).start()
 
@@ -102,7 +141,9 @@ def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[st
     thread = threading.Thread(target=loop.run_forever, name="web")
     thread.start()
     try:
-        on_ready(join_address(host, sockets[0].getsockname()[1]))
+        # In a container, the machine's own address would be useless to the browser.
+        local = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+        on_ready(f"http://{join_address(local, sockets[0].getsockname()[1])}/{access.secret}/")
         _poll_until_interrupted(poller)
     finally:
         poller.close()

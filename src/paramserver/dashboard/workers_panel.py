@@ -69,9 +69,10 @@ def workers(view: Overview, blamed: Collection[str]) -> str:
         lines.append(_row(rows[count:], by_name, is_blamed=False))
     window = f"the last {time_span(length_s)}" if length_s else "no steps yet"
     titles = f"<span></span><span>timeline: {window}</span><span>share of time</span><span>per gradient</span>"
+    table = f'<div class="rows"><div class="row titles">{titles}</div>{"".join(lines)}</div>'
     if view.bottleneck and view.status.state not in ENDED:
-        lines.append(f'<p class="bottleneck"><b>The bottleneck is</b> {escape(view.bottleneck)}.</p>')
-    return f'<div class="workers">{caption}<div class="row titles">{titles}</div>{"".join(lines)}</div>'
+        table += f'<p class="bottleneck"><b>The bottleneck is</b> {escape(view.bottleneck)}.</p>'
+    return f'<div class="workers">{caption}{table}</div>'
 
 
 def _row(rows: Sequence[Row], by_name: Mapping[str, Sequence[Turn]], is_blamed: bool) -> str:
@@ -83,6 +84,9 @@ def _row(rows: Sequence[Row], by_name: Mapping[str, Sequence[Turn]], is_blamed: 
     note = {"ready": counted(len(worker.shards), "shard"), "slow": "left out"}.get(worker.state, worker.state)
     if len(rows) > 1:
         name, note, kind = f"{len(rows):,} others", "one line each", "several"
+    elif worker.state != "ready":
+        # Its averages are from the time when it still got work.
+        seconds = Seconds()
     gradient_s = median(each.gradient_s for each in rows)
     return (
         f'<div class="row {kind}"><div class="name" title="{escape(name)}"><b>{escape(name)}</b><small>{note}</small>'

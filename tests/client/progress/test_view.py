@@ -97,7 +97,7 @@ def test_the_terminal_the_plain_lines_and_the_dashboard_show_the_same_numbers() 
     for text in (terminal, " · ".join(phrases(view))):
         assert "9250/10000" in text
         assert "loss 0.125 · 25 steps/s · 30 s left" in text
-    assert re.findall("<dd>([^<]*)", panels.heading(page))[:3] == ["9,250", "25", "0.125"]
+    assert re.findall("<dd>([^<]*)", panels.heading(page))[:4] == ["9,250", "25", "0.125", "30 s"]
     assert re.findall(r"^(\w) .* (\S+) %", terminal, re.MULTILINE) == [("b", "100/0/0/0"), ("a", "40/0/0/60")]
     assert re.findall(r'title="(\w)"|width:(\d+)', html) == [("b", ""), ("", "100"), ("a", ""), ("", "40"), ("", "60")]
     assert "The others wait for 60% of their time" in diagnose(page)[0].evidence
