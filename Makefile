@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest compose kubernetes windows bench proto clean
+.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows bench proto clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -85,6 +85,13 @@ oldest: ## the main tests with the oldest libraries that pyproject.toml allows
 	    $$uv pip freeze --exclude-editable > .venv-oldest/oldest.txt; \
 	    $$uv pip install --quiet --constraint .venv-oldest/oldest.txt --group dev
 	.venv-oldest/bin/python -m pytest -n 2 --dist worksteal -W ignore::DeprecationWarning
+
+browser: $(READY) ## test the dashboard in Chromium, and save pictures of it in build/browser (some minutes)
+	@$(BIN)/python -c 'from benchmarks.browser import find_chromium; exit(not find_chromium())' \
+	    || { echo "make browser needs Chromium or Chrome; on Debian: apt-get install chromium" >&2; exit 1; }
+	rm -rf build/browser
+	PICTURES=$$PWD/build/browser $(BIN)/python -m pytest -m long tests/browser
+	@echo "Look at the pictures in build/browser."
 
 compose: $(READY) ## interrupt and continue jobs in Docker Compose; needs a Docker engine (some minutes)
 	$(BIN)/python -m pytest -m compose tests/containers
