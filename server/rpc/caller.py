@@ -107,8 +107,15 @@ async def completed(change: Awaitable[T]) -> T:
         raise
 
 
+async def abort(context: Context, error: ParamserverError) -> None:
+    """End an RPC with the status code and the message of an error."""
+    # The text may quote a peer, and gRPC hangs if it is not UTF-8.
+    text = str(error).encode(errors="backslashreplace")[:_LONGEST_ERROR].decode(errors="ignore")
+    await context.abort(status_code(error), text)
+
+
 class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
-    """Ends an RPC with the status code and the message of a `ParamserverError`, and logs refusals of each `kind`."""
+    """Ends an RPC that raises a `ParamserverError`, and logs refusals of each `kind`."""
 
     def __init__(self, context: Context, kind: str = "owner") -> None:
         self._context, self._kind = context, kind
@@ -117,9 +124,7 @@ class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
         if isinstance(error, NotAllowed):
             self._log_refusal(error)
         if isinstance(error, ParamserverError):
-            # The text may quote a peer, and gRPC hangs if it is not UTF-8.
-            text = str(error).encode(errors="backslashreplace")[:_LONGEST_ERROR].decode(errors="ignore")
-            await self._context.abort(status_code(error), text)
+            await abort(self._context, error)
 
     def _log_refusal(self, error: NotAllowed) -> None:
         key, now, where = "", time.monotonic(), caller(self._context)

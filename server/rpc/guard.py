@@ -1,6 +1,6 @@
 """Checks every RPC: its key and that key's open calls before a request is read, and then the fields of each request.
 
-It also ends the open calls of a key that is no longer valid. The messages of workers are checked in `framing` instead.
+It also ends the open calls of a key that is no longer valid. `TrainingService` decodes and checks its own messages.
 """
 
 from __future__ import annotations

@@ -14,11 +14,12 @@ from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.rpc.caller import Context, caller, meter_of
+from paramserver.server.rpc.caller import Context, abort, caller, meter_of
 from paramserver.server.rpc.caller import identity_of as key_of
 from paramserver.system.linux.progress import silence_limit
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable, status_code
+from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable
+from paramserver.wire.transport.bounds import check_fields
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.features import PROTOCOL
@@ -31,6 +32,9 @@ FIRST_MESSAGE_S = 10.0
 
 #: Seconds for a worker that has left to read the message that is being written.
 WRITE_S = 1.0
+
+#: These messages come with every step and hold only numbers, which the engine compares with its leases and the layout.
+_CHECKED_BY_ENGINE = {"push", "pushes", "push_rows", "pull_rows"}
 
 SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
 
@@ -60,7 +64,7 @@ class TrainingService:
         except ParamserverError as error:
             # If the server is stopping, the writer has aborted the stream already.
             with contextlib.suppress(grpc.aio.UsageError):
-                await context.abort(status_code(error), str(error))
+                await abort(context, error)
         finally:
             if self._data_port is not None:
                 self._data_port.revoke(token)
@@ -75,7 +79,7 @@ class TrainingService:
             raise Unreachable(f"no message came within {FIRST_MESSAGE_S:g} s") from None
         if data is grpc.aio.EOF:
             return None
-        message, _ = decode_worker_message(data)
+        message, _ = _decode(data)
         if message.WhichOneof("kind") != "join":
             raise ProtocolError(f"the first message must be join, not {message.WhichOneof('kind') or 'empty'}")
         # A copy, because a message keeps the memory of all that was removed from it.
@@ -107,7 +111,7 @@ class TrainingService:
             self._jobs.join(session)
             session.presence.joined()
             while (data := await context.read()) is not grpc.aio.EOF:
-                message, payload = decode_worker_message(data)
+                message, payload = _decode(data)
                 kind = message.WhichOneof("kind")
                 if kind == "leave":
                     reason = _note_leave(session, message.leave)
@@ -163,7 +167,7 @@ class TrainingService:
             if left.done():
                 return
             try:
-                message, payload = decode_worker_message(data)
+                message, payload = _decode(data)
                 if message.HasField("leave"):
                     left.set_result(_note_leave(session, message.leave))
                 else:
@@ -177,6 +181,16 @@ class TrainingService:
 
         session.move(connection, take, fail)
         return left
+
+
+def _decode(data: Data) -> tuple[pb.TrainRequest, memoryview]:
+    message, payload = decode_worker_message(data)
+    if message.WhichOneof("kind") not in _CHECKED_BY_ENGINE:
+        try:
+            check_fields(message)
+        except RequestError as error:
+            raise ProtocolError(str(error)) from None
+    return message, payload
 
 
 async def _probe(_request: bytes, _context: Context) -> bytes:

@@ -423,7 +423,7 @@ class Process:
         yield from self.until_connected()
         if server is None or server is not self.world.server:
             raise NotReady("the server has gone")
-        server.check_caller(self.name, "")
+        server.check_caller(self.name, "admin")
         return server
 
     def until_connected(self) -> Code[None]:

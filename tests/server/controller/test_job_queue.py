@@ -65,7 +65,7 @@ def test_a_name_leads_to_the_newest_job_of_its_owner(tmp_path: Path) -> None:
             with pytest.raises(RequestError, match="'wider' is taken by a job of yours that has not ended"):
                 await jobs.queue.submit("second", job(), alice, "wider")
             await jobs.queue.stop("")
-            for other in (bob, alice._replace(key="another")):
+            for other in (bob, alice._replace(key=Identity("another", "member"))):
                 with pytest.raises(RequestError, match="'wider' is taken by a job of alice@laptop"):
                     await jobs.queue.submit("second", job(), other, "wider")
             await jobs.queue.submit("second", job(), alice, "wider")
@@ -107,7 +107,7 @@ def test_a_job_that_could_never_start_is_refused_before_it_waits(monkeypatch: py
             with pytest.raises(JobError, match=r"policy\.py"):
                 await jobs.queue.submit("b", make_job(train={"mode": "policy.py:Mine"}))
             await jobs.queue.submit("b", job())
-            with pytest.raises(Busy, match="1 jobs are waiting, which is the limit"):
+            with pytest.raises(Busy, match="1 jobs of the key admin are waiting, which is the limit"):
                 await jobs.queue.submit("c", job())
             assert states(jobs) == {"a": "running", "b": "waiting"}
 
@@ -312,14 +312,37 @@ def test_the_queue_checks_the_owner_of_an_id_that_was_free_when_the_request_arri
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("error", [OSError(errno.EIO, "Input/output error"), MemoryError()])
+@pytest.mark.parametrize("step", ["controller", "_move_followers"])
+@pytest.mark.parametrize("error", [MemoryError(), OverflowError()])
+def test_a_job_that_cannot_start_for_an_unexpected_reason_fails_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, error: Exception
+) -> None:
+    usual = getattr(JobManager, step)
+
+    def fail_for_b(*arguments: Any) -> Any:
+        if any(getattr(each, "job_id", "") == "b" for each in arguments):
+            raise error
+        return usual(*arguments)
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            for job_id, each in {"a": ENDLESS, "b": job(), "c": job()}.items():
+                await jobs.queue.submit(job_id, each)
+            await jobs.queue.stop("")
+            await until(lambda: states(jobs)["c"] == "done")
+            assert list_jobs(jobs).jobs[1].reason == f"the job could not start: {error!r}"
+
+    monkeypatch.setattr(JobManager, step, fail_for_b)
+    asyncio.run(scenario())
+
+
 def test_a_temporary_error_delays_the_next_job_and_does_not_end_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(job_queue, "RETRY_S", 0.01)
 
     def fail(_path: Path) -> bytes:
-        raise error
+        raise OSError(errno.EIO, "Input/output error")
 
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:

@@ -38,7 +38,7 @@ def test_later_changes_do_not_reach_the_backup(tmp_path: Path, monkeypatch: pyte
         # This appends to the file at first, and then rewrites it.
         output = job_output.JobOutput(tmp_path / "output")
         for _ in range(10):
-            output.add(pb.Output(data=b"new"))
+            output.add([pb.Output(data=b"new")])
 
     assert read(tmp_path, change) == files
 

@@ -100,7 +100,7 @@ def test_messages_keep_their_order_from_before_the_move_to_the_end_of_the_stream
             await stream.send(pb.TrainRequest(failure=pb.Failure(reason="x" * count)))
         while len(server.came) < 2:
             await asyncio.sleep(0)
-        assert [len(pb.TrainRequest.FromString(bytes(data)).failure.reason) for data in server.came] == [1, 3_000_000]
+        assert [len(decode_worker_message(data)[0].failure.reason) for data in server.came] == [1, 3_000_000]
         assert [message.WhichOneof("kind") for message in server.on_stream] == ["move"]
         # The stream ends while there is still something in the socket.
         server.say(refusal(5), refusal(6))

@@ -15,8 +15,8 @@ import numpy as np
 from google.protobuf.message import DecodeError
 
 from paramserver.v1.paramserver_pb2 import TrainRequest, TrainResponse
-from paramserver.wire.errors import ProtocolError, RequestError
-from paramserver.wire.transport.bounds import SMALL_BYTES, check_encoding, check_fields, read_varint
+from paramserver.wire.errors import ProtocolError
+from paramserver.wire.transport.bounds import SMALL_BYTES, check_encoding, read_varint
 
 #: Tag byte of `payload`: field 15, wire type 2 (length-delimited).
 _PAYLOAD_TAG = 0x7A
@@ -31,9 +31,6 @@ _ALIGNED_FROM = 1024
 _SPLIT_FROM = 1 << 16
 #: The `filler` field (14, wire type 2) for each gap of 0, 1, 2, … bytes. Some are `_ALIGNMENT` bytes longer.
 _FILLERS = [b"", *(bytes([0x72, n]) + bytes(n) for n in (7, 8, 1, 2, 3, 4, 5))]
-
-#: These messages come with every step and hold only numbers, which the engine compares with its leases and the layout.
-_CHECKED_BY_ENGINE = {"push", "pushes", "push_rows", "pull_rows"}
 
 M = TypeVar("M", TrainRequest, TrainResponse)
 
@@ -104,18 +101,8 @@ def encode(header: TrainRequest | TrainResponse, payload: np.ndarray | None = No
 
 
 def decode_worker_message(data: Data) -> tuple[TrainRequest, memoryview]:
-    """Decode a message from a worker; the payload is a view of `data`.
-
-    Raises:
-        ProtocolError: if it is malformed, or exceeds a limit of `wire.limits`.
-    """
-    message, payload = _decode(data, TrainRequest)
-    if message.WhichOneof("kind") not in _CHECKED_BY_ENGINE:
-        try:
-            check_fields(message)
-        except RequestError as error:
-            raise ProtocolError(str(error)) from None
-    return message, payload
+    """Decode a message from a worker; the payload is a view of `data`."""
+    return _decode(data, TrainRequest)
 
 
 def decode_server_message(data: Data) -> tuple[TrainResponse, memoryview]:

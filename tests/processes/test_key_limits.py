@@ -1,0 +1,262 @@
+"""Each named key has its own limits, a member's workers get only that member's jobs, and an old server key ends."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import grpc
+import pytest
+
+from paramserver import Client
+from paramserver.client.script import job_of
+from paramserver.torch.loop.replica.replica import Replica
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire import limits
+from paramserver.wire.errors import ParamserverError
+from paramserver.wire.security import certificates, keys
+from paramserver.wire.transport.features import PROTOCOL
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.processes.gate import slow_model
+from tests.processes.raw_worker import RawWorker
+from tests.processes.test_roles import STATUS, _State, add, call, revoke, start_servers, using
+from tests.processes.test_training_processes import data, job
+
+
+def connect(cluster: Cluster, server: Control, key: str) -> Control:
+    with using(key):
+        cluster.controls.append(Control(server.address, server.process))
+    return cluster.controls[-1]
+
+
+def members(cluster: Cluster, admin: Control) -> list[Control]:
+    return [connect(cluster, admin, add(admin, name, "member")) for name in ("alice", "bob")]
+
+
+def files(control: Control) -> Any:
+    return rpc.FileServiceStub(control.channel)  # type: ignore[no-untyped-call]
+
+
+def upload(control: Control, job_id: str, size: int) -> None:
+    request = pb.WriteProjectRequest(job_id=job_id, payload=bytes(size), last=True)
+    files(control).WriteProject(iter([request]), timeout=DEADLINE_S)
+
+
+def has_result(control: Control, job_id: str) -> bool:
+    try:
+        return any(each.payload for each in [*control.stub.Pull(pb.PullRequest(job_id=job_id), timeout=DEADLINE_S)])
+    except grpc.RpcError as error:
+        assert "no longer has its parameters" in str(error)  # noqa: PT017
+        return False
+
+
+@pytest.fixture
+def silence() -> Iterator[Any]:
+    """Makes streams of requests that send nothing until the test has ended."""
+    ended = threading.Event()
+    yield lambda: iter(ended.wait, True)
+    ended.set()
+
+
+def test_calls_without_a_request_count_against_their_key_and_end_with_it(cluster: Cluster, silence: Any) -> None:
+    (admin,) = start_servers(cluster, 1)
+    greedy, other = (connect(cluster, admin, add(admin, name, "viewer")) for name in ("greedy", "other"))
+    calls: list[Any] = [greedy.channel.stream_unary(STATUS).future(silence()) for _ in range(40)]
+    until(lambda: sum(not each.done() for each in calls) == limits.OPEN_CALLS["viewer"], "the refusals")
+    assert "the key greedy has 32 calls open" in call(greedy.channel, STATUS)[1]
+    assert other.status().state == "idle"
+    held = [each for each in calls if not each.done()]
+    revoke(admin, "greedy")
+    held.append(greedy.channel.stream_unary(STATUS).future(silence()))
+    assert all("was revoked" in each.exception(DEADLINE_S).details() for each in held)
+
+
+def test_stalled_uploads_hold_up_only_their_own_key(cluster: Cluster, silence: Any) -> None:
+    alice, bob = members(cluster, *start_servers(cluster, 1))
+    stalled = [files(alice).WriteProject.future(silence()) for _ in range(limits.OPEN_LARGE_CALLS + 1)]
+    (refused,) = until(lambda: [each for each in stalled if each.done()], "the refusal")
+    assert "has 4 transfers open" in refused.details()
+    upload(bob, "b", 10)
+    assert alice.status().state == "idle"
+
+
+def test_a_key_with_a_full_quota_or_queue_is_refused_and_others_are_not(cluster: Cluster) -> None:
+    alice, bob = members(cluster, admin := cluster.server("127.0.0.1:0", "--state", "state", "--quota", "0.001"))
+    admin.submit(job())
+    upload(alice, "a", 600_000)
+    for _ in ("before the submission", "after it"):
+        with pytest.raises(grpc.RpcError, match=r"the key alice has only 0\.4 MB left of its 0\.001 GB"):
+            upload(alice, "second", 600_000)
+        alice.submit(job(), "a")
+    upload(bob, "b", 600_000)
+    upload(admin, "large", 2_000_000)
+    alice.stub.Stop(pb.StopRequest(job_id="a"))
+    upload(alice, "second", 600_000)
+
+    for _ in range(limits.WAITING_JOBS):
+        alice.submit(job())
+    with pytest.raises(grpc.RpcError, match="100 jobs of the key alice are waiting"):
+        alice.submit(job())
+    bob.submit(job(), "b")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("count", "limit"), [(1, "--quota=0.001"), (1, "--keep-jobs=1"), (2, "--keep-jobs=1")])
+def test_new_results_push_out_only_those_of_the_same_key(cluster: Cluster, count: int, limit: str) -> None:
+    data(cluster.folder)
+    others = [cluster.server("127.0.0.1:0", "--state", "other", "--partition", "1/2", limit) for _ in range(count - 1)]
+    peers = ("--partition", "0/2", "--peers", others[0].address) if others else ()
+    (admin := cluster.server("127.0.0.1:0", "--state", "state", limit, *peers)).when_open()
+    cluster.start("worker", "--server", ",".join(each.address for each in (admin, *others)))
+    alice, bob = members(cluster, admin)
+    jobs = {"a": alice, "b1": bob, "b2": bob, "b3": bob, "b4": bob}
+    for job_id, owner in jobs.items():
+        upload(owner, job_id, 510_000 if job_id != "b4" else 0)
+        owner.submit(job(train__steps=2, server__partitions=count), job_id)
+        assert owner.finish().state == "done"
+        owner.bits()
+    assert [job_id for job_id, owner in jobs.items() if has_result(owner, job_id)] == ["a", "b3", "b4"]
+
+
+def test_a_model_or_a_state_beyond_the_quota_fails_its_job_with_the_reason(cluster: Cluster) -> None:
+    data(cluster.folder)
+    admin = cluster.server("127.0.0.1:0", "--state", "state", "--quota", "0.001")
+    worker, alice = cluster.worker(admin, "w"), connect(cluster, admin, key := add(admin, "alice", "member"))
+    alice.submit(large := job(task__use="mlp", task__options={"hidden": [400, 400]}, train__steps=2))
+    assert "the key alice may have 0.5 MB, half of `serve --quota`" in alice.finish().reason
+    assert sum(file.stat().st_size for file in (cluster.folder / "state").rglob("*")) < 10**6
+    admin.train(large)
+    worker.terminate()
+
+    class Large(_State):
+        def save(self) -> tuple[int, Iterator[bytes]]:
+            return 600_000, iter([bytes(600_000)])
+
+    with using(key):
+        own = Replica(
+            admin.address, pb.Loop(shards=1, codec="full", save_every_s=60), None, job_of("a", is_running=True)
+        )
+        try:
+            own.enter()
+            with pytest.raises(ParamserverError, match=r"the key alice may have 0\.5 MB"):
+                own.finish(Large())
+        finally:
+            own.leave()
+    assert admin.status().state == "failed"
+
+
+def test_a_key_cannot_make_the_server_remember_any_number_of_processes(cluster: Cluster) -> None:
+    alice, bob = members(cluster, *start_servers(cluster, 1))
+
+    def report(control: Control, worker: int) -> None:
+        request = pb.ReportRequest(worker=str(worker), processes=[{"name": str(each)} for each in range(1000)])
+        rpc.WorkerServiceStub(control.channel).Report(request)  # type: ignore[no-untyped-call]
+
+    for worker in [*range(8)] * 2:
+        report(alice, worker)
+    with pytest.raises(grpc.RpcError, match="the key alice has named 8,192 workers and processes"):
+        report(alice, 8)
+    report(bob, 8)
+
+
+def test_a_members_worker_gets_nothing_of_another_members_job_on_any_server(cluster: Cluster) -> None:
+    data(cluster.folder)
+    (cluster.folder / "slow.py").write_text(slow_model(0))
+    servers = start_servers(cluster, 2)
+    all_keys = {name: add(servers[0], name, "member") for name in ("alice", "bob")}
+    alice, bob = (connect(cluster, servers[0], key) for key in all_keys.values())
+    for name, key in all_keys.items():
+        with using(key):
+            cluster.start("worker", "--server", ",".join(each.address for each in servers), "--name", name)
+    alice.joined(*all_keys)
+    cluster.gate.hold(2)
+    upload(alice, "a", 10)
+    alice.submit(tables := job(task__use="slow.py:Slow", train__steps=5, server__partitions=2), "a")
+    assert [each.name for each in alice.when(lambda status: status.version == 2).workers] == ["alice"]
+    for partition, server in enumerate(servers):
+        with using(all_keys["bob"]):
+            spy, impostor = (RawWorker(server, "", pb.Join()) for _ in range(2))
+        for worker, name in ((spy, "spy"), (impostor, "alice")):
+            worker.send(join=pb.Join(protocol=PROTOCOL, worker=name, partition=partition, partitions=2))
+        assert "is taken by the key alice" in impostor.status_code()[1]
+        spy.send(pull=pb.PullWork(job_id="a", version=2))
+        # The answer to this comes after any answer to the pull.
+        spy.send(move=pb.Move())
+        while not (message := spy.receive()).HasField("moved"):
+            assert message.WhichOneof("kind") not in ("job", "stats", "layout")
+            assert not message.payload
+        spy.close()
+        impostor.close()
+    with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
+        next(files(bob).ReadFiles(pb.ReadFilesRequest(job_id="a")))
+    with pytest.raises(grpc.RpcError, match="belongs to the key alice"):
+        files(bob).WriteResults(iter([pb.WriteResultsRequest(job_id="a", last=True)]))
+    cluster.gate.open()
+    assert alice.finish().state == "done"
+    bits = alice.bits()
+    for owner in (bob, alice):
+        owner.train(tables)
+        assert owner.bits() == bits
+
+
+def test_an_admin_moves_a_job_to_the_front_and_a_restart_keeps_the_order(cluster: Cluster) -> None:
+    (admin,) = start_servers(cluster, 1)
+    for job_id in "abcd":
+        admin.submit(job(), job_id)
+    for job_id, status, said in (("d", 0, "it is next"), ("a", 2, "is not waiting"), ("x", 1, "does not know job x")):
+        result = cluster.run("cli", "prioritize", job_id, "--server", admin.address)
+        assert (result[0], said in result[1]) == (status, True), result
+    admin.process.kill()
+    admin.process.wait()
+    (admin,) = start_servers(cluster, 1)
+    assert [each.job_id for each in admin.stub.ListJobs(pb.ListJobsRequest()).jobs] == [*"adbc"]
+    admin.stub.Stop(pb.StopRequest(job_id="a"))
+    until(lambda: admin.status().job_id == "d", "the start of the job")
+
+
+def test_an_old_server_key_adds_no_key_and_its_open_calls_end_when_it_is_deleted(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(keys.KEY_VARIABLE)
+    monkeypatch.setenv(keys.FILE_VARIABLE, str(cluster.folder / "key"))
+    data(cluster.folder)
+    (thief,) = start_servers(cluster, 1)
+    deputy, late = connect(cluster, thief, add(thief, "deputy", "admin")), queue.SimpleQueue[Any]()
+    begun: Any = thief.channel.stream_unary("/paramserver.v1.KeyService/AddKey").future(iter(late.get, None))
+    (cluster.folder / "slow.py").write_text(slow_model(0))
+    cluster.gate.hold(2)
+    cluster.workers(thief, "here")
+    thief.submit(job(task__use="slow.py:Slow", train__steps=5))
+    watching = [each.stub.Watch(pb.WatchRequest(), timeout=DEADLINE_S) for each in (thief, deputy)]
+    with Client(thief.address, DEADLINE_S) as owner:
+        owner.status()
+        keys.change_key()
+        late.put(pb.AddKeyRequest(name="late", role="admin").SerializeToString())
+        late.put(None)
+        assert "needs the new key" in begun.exception(DEADLINE_S).details()
+        for each in (thief, deputy):
+            assert each.running()
+            with pytest.raises(grpc.RpcError, match="needs the new key"):
+                add(each, "again", "admin")
+        keys.old_key_file().unlink()
+        for stream in watching:
+            with pytest.raises(grpc.RpcError, match="made with the old one"):
+                list(stream)
+        assert "made with the old one" in call(thief.channel, STATUS)[1]
+        # A client and a worker on the server's machine find the new key by themselves.
+        cluster.gate.open()
+        until(lambda: owner.status().state == "done", "the end of the job")
+
+
+def test_only_signatures_decide_which_key_a_certificate_stems_from() -> None:
+    new, old = bytes(range(32)), bytes(range(1, 33))
+    of_new = certificates.certificate_for(new, (certificates.Key(old, certificates.FOREVER),))
+    assert certificates.signing_key(of_new.certificate, (new, old)) == new
+    assert certificates.signing_key(of_new.certificate, (old,)) == old
+    # The holder of the old key can show the certificates of the new one, which are public.
+    mixed = certificates.certificate_for(old).certificate + of_new.certificate + of_new.authority
+    assert certificates.signing_key(mixed, (new, old)) == old
+    assert certificates.signing_key(mixed, (new,)) is None
