@@ -11,7 +11,6 @@ from typing import Any, Self
 from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition.store import Store
-from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.snapshot import Snapshot, theta_by_name
 from paramserver.server.storage.state_directory import _read, _snapshots
 from paramserver.training.in_process import client as in_process
@@ -50,14 +49,10 @@ class Training(in_process.Training):
             job = Snapshot.first("job", job if isinstance(job, Job) else Job.from_dict(job))
         super().__init__(job, access)
         self.on_message, self._executor = on_message, executor or self._executor
-        welcome = self.run.welcome
+        self._shares_memory = shares_memory
 
-        def welcome_sharing(session: Session) -> None:
-            session.shares_memory = True
-            welcome(session)
-
-        if shares_memory:
-            self.run.welcome = welcome_sharing  # type: ignore[method-assign]
+    def _offers_memory(self) -> bool:
+        return self._shares_memory or super()._offers_memory()
 
     @property
     def theta(self) -> dict[str, Array]:

@@ -42,8 +42,6 @@ ESTIMATORS = "paramserver.tabular.estimators"
 UPWARD = {
     # `train` hands a PyTorch module over to the folder that knows PyTorch.
     ("paramserver.training.train_call", "paramserver.torch.on_server"),
-    # All errors are defined in one module.
-    ("paramserver.system.linux.memory_files", "paramserver.wire.errors"),
 }
 
 #: The subpackages of the server from top to bottom. Each imports only from those below it.

@@ -306,7 +306,7 @@ class WorkerSession:
                     await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=named)))
 
     async def _take_layout(self, layout: pb.Layout) -> None:
-        if self._transport == "shm" and not layout.HasField("theta"):
+        if self._transport == "shm" and not layout.theta:
             raise ProtocolError(
                 f"transport shm is impossible: the server at {self.servers.first.stream.address} cannot read this "
                 "process's memory; use auto"

@@ -900,7 +900,7 @@ class Controller:
             is_best = best and self.engine.validation.state.best_version > 0
             for remote in self.remotes:
                 remote.send(pb.FollowRequest(capture=pb.Capture(number=number, best=is_best)))
-            return self.store.describe(shared=False), self.store.frozen(is_best, is_final=self.engine.ended)
+            return self.store.describe(memory=None), self.store.frozen(is_best, is_final=self.engine.ended)
 
         layout, own = await self.between_events(copy)
         # All parts are requested at once, since followers keep copies only for a while.

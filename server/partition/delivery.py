@@ -50,8 +50,11 @@ def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -
     """Send θ and then a work message. θ is skipped if the worker has that version or reads it from shared memory."""
     if not session.knows_layout:
         session.knows_layout = True
-        session.send(encode(pb.TrainResponse(layout=store.describe(session.shares_memory))))
-    is_shared = session.shares_memory and store.shares_theta
+        layout = store.describe(session.memory if session.accept_memory() else None)
+        if not layout.theta:
+            session.memory = None
+        session.send(encode(pb.TrainResponse(layout=layout)))
+    is_shared = session.memory is not None
     if is_shared:
         # The worker reads θ and writes at least one gradient.
         nbytes = 2 * store.layout.whole.size * store.theta.itemsize

@@ -21,7 +21,9 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, TensorError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, Layout, is_finite, read_values
-from paramserver.wire.transport.shared_memory import SharedVector
+
+#: A worker may have this many slots for partial sums, besides two for each shard.
+_SPARE_SLOTS = 32
 
 
 class Received(NamedTuple):
@@ -243,13 +245,15 @@ def receive_rows(
     return ev.Heartbeat(session.name)
 
 
-def open_slot(session: Session, slot: pb.Slot, store: Store | None) -> None:
+def open_slot(session: Session, slot: pb.Slot, store: Store | None, shards: int) -> None:
     """Map the shared memory in which a worker writes gradients.
 
     Raises:
-        ProtocolError: if the worker does not share memory with this server.
+        ProtocolError: if the worker does not share memory with this server, or the slot cannot be used.
     """
-    if not session.shares_memory or store is None:
+    if session.memory is None or store is None:
         raise ProtocolError(f"worker {session.name} offers a slot without sharing memory with this server")
-    layout, memory = store.layout.whole, slot.memory
-    session.slots[slot.number] = SharedVector.open(memory.pid, memory.descriptor, layout.size, layout.dtype)
+    if slot.number not in session.slots and len(session.slots) >= (most := 2 * shards + _SPARE_SLOTS):
+        raise ProtocolError(f"worker {session.name} offers more than {most} slots, the limit for {shards} shards")
+    session.slots[slot.number] = session.memory.receive(slot.memory, store.layout.whole.size, store.layout.dtype)
+    session.slots[slot.number].close()

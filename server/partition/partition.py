@@ -89,9 +89,8 @@ class Partition:
                 if event := receive_rows(session, message.push_rows, payload, owner.engine, self.store):
                     owner.feed(event)
             case "slot":
-                # A worker frees its memory when it hears that the job is over.
                 if not owner.engine.ended:
-                    open_slot(session, message.slot, self.store)
+                    open_slot(session, message.slot, self.store, self.job.data.shards)
             case "initial":
                 self._take_initial(session, message.initial, payload, owner)
             case other:
@@ -164,7 +163,7 @@ class Partition:
         self.store.switch_policy(self.job, keeps_gradients)
         for session in self._sessions.values():
             # The layout tells a worker how to read θ in shared memory.
-            if session.shares_memory and self.store.is_volatile != was_volatile:
+            if session.memory is not None and self.store.is_volatile != was_volatile:
                 session.knows_layout, session.held = False, None
 
     def why_unusable(self) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -27,7 +26,7 @@ from paramserver.wire.tensors.embeddings import tables_to_proto
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.sum_tree import Node
 from paramserver.wire.transport.framing import Message, SplitMessage, frame
-from paramserver.wire.transport.shared_memory import SharedVectorWriter
+from paramserver.wire.transport.shared_memory import MemorySocket, SharedVectorWriter
 
 
 class Frozen(NamedTuple):
@@ -185,11 +184,6 @@ class Store:
         if self.tables is not None:
             self.tables.switch_policy(job, keeps_gradients)
 
-    @property
-    def shares_theta(self) -> bool:
-        """Whether workers on this machine can read θ in shared memory."""
-        return self._shared.descriptor >= 0
-
     def measure(self, headers: Sequence[GradientHeader]) -> tuple[Array, list[float]]:
         """Return this server's share of the squared norm of the next update's gradient.
 
@@ -266,12 +260,11 @@ class Store:
             return f"table {name!r} holds values that are not finite"
         return reason
 
-    def describe(self, shared: bool) -> pb.Layout:
-        """Return the layout for a worker that does or does not share memory with this process."""
+    def describe(self, memory: MemorySocket | None) -> pb.Layout:
+        """Return the layout for a worker, and send θ on its memory socket if it has one."""
         layout = pb.Layout(tensors=self.layout.whole.to_proto(), chunk_bytes=self._times * CHUNK_BYTES)
-        if shared and self.shares_theta:
-            layout.theta.pid, layout.theta.descriptor = os.getpid(), self._shared.descriptor
-            layout.moves = self.is_volatile
+        if memory is not None:
+            layout.theta, layout.moves = memory.send(self._shared), self.is_volatile
         if self.tables is not None:
             layout.tables.extend(tables_to_proto(self.tables.tables))
         return layout

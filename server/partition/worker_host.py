@@ -13,7 +13,6 @@ from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import Identity
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.features import PROTOCOL
-from paramserver.wire.transport.shared_memory import is_copied, make_probe
 
 log = logging.getLogger(__name__)
 
@@ -35,8 +34,6 @@ class WorkerHost(ABC):
         self.totals = Totals()
         #: The key to which the current job belongs.
         self.owner = ROOT
-        #: Random bytes in shared memory. A worker proves that it can map this memory by sending them back.
-        self.probe = make_probe()
         #: Why the last workers of another protocol version were refused, by name.
         self.refusals: dict[str, str] = {}
 
@@ -70,9 +67,7 @@ class WorkerHost(ABC):
     def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Handle a message of a worker, unless a newer stream has its name."""
         kind = message.WhichOneof("kind")
-        if kind == "share":
-            session.shares_memory = is_copied(self.probe, message.share.copy.pid, message.share.copy.descriptor)
-        elif kind == "heartbeat" and message.heartbeat.fallback:
+        if kind == "heartbeat" and message.heartbeat.fallback:
             session.fallback = message.heartbeat.fallback
         elif self.sessions.get(session.name) is session:
             if session.presence is not None and session.presence.is_silent:

@@ -22,7 +22,7 @@ from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.framing import Data, Message
-from paramserver.wire.transport.shared_memory import SharedVector, SharedVectorWriter
+from paramserver.wire.transport.shared_memory import MemoryOffer, MemorySocket, SharedVector, SharedVectorWriter
 
 #: Number of answers that may be queued for a worker, whatever their size.
 MAX_WAITING = 64
@@ -118,8 +118,10 @@ class Session:
     #: The seconds of computing that the worker reported with its last pull, and when it last said that θ had arrived.
     computing_s: float = 0.0
     began_at: float = -math.inf
-    #: The worker has proved that it can map this process's memory.
-    shares_memory: bool = False
+    #: Set from the welcome until `accept_memory`.
+    memory_offer: MemoryOffer | None = None
+    #: None unless the worker is a process of this user on this machine.
+    memory: MemorySocket | None = None
     #: Shared memory with the worker's gradients, by the number of the slot.
     slots: dict[int, SharedVector] = field(default_factory=dict)
     #: Its messages are about the current job: this is the stream's first job, or the worker has pulled with its id.
@@ -174,6 +176,17 @@ class Session:
         """Return whether another stream belongs to the same worker process, which has reconnected."""
         mine, others = self.join, other.join
         return (mine.host, mine.pid, mine.instance) == (others.host, others.pid, others.instance)
+
+    def offer_memory(self) -> bytes:
+        """Return `Welcome.memory_secret`."""
+        self.memory_offer = MemoryOffer()
+        return self.memory_offer.secret
+
+    def accept_memory(self) -> bool:
+        """End the offer, and return whether the worker shares memory."""
+        if self.memory_offer is not None:
+            self.memory, self.memory_offer = self.memory_offer.accept(), None
+        return self.memory is not None
 
     @property
     def has_answers(self) -> bool:
@@ -254,7 +267,7 @@ class Session:
 
     def end(self) -> None:
         """Release shared memory and the stream now. A reference cycle would keep them until garbage collection."""
-        self.meter = None
+        self.meter = self.memory = self.memory_offer = None
         self.slots, self.initial = {}, None
         if self._channel is not None:
             self._channel.close()

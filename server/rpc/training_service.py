@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
-import os
 from typing import Any
 
 import grpc
@@ -90,9 +88,7 @@ class TrainingService:
         self._jobs.check(join, key)
         session = Session(join, meter=meter, key=key, totals=self._jobs.totals)
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
-        if self._jobs.probe is not None:
-            welcome.probe.pid, welcome.probe.descriptor = os.getpid(), self._jobs.probe.descriptor
-            welcome.probe_sha256 = hashlib.sha256(self._jobs.probe.values.data).digest()
+        welcome.memory_secret = session.offer_memory()
         if self._data_port is not None:
             welcome.port, welcome.token = self._data_port.port, token
         session.send(encode(pb.TrainResponse(welcome=welcome)))
@@ -151,7 +147,7 @@ class TrainingService:
         """
         connection = None if self._data_port is None else await self._data_port.admit(token)
         is_local = False
-        if connection is not None and session.shares_memory:
+        if session.accept_memory() and connection is not None:
             # Both processes are on this machine, but the connection may still pass through a proxy elsewhere.
             is_local = identity != "" and identity == identity_of(connection.socket, is_server=True)
             if is_local:

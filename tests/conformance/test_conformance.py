@@ -32,15 +32,13 @@ from paramserver.server.storage.repartition import repartition
 from paramserver.server.storage.snapshot import theta_by_name
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.training.in_process.client import LocalStream
-from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobError, ProtocolError
+from paramserver.wire.errors import JobError
 from paramserver.wire.tensors.codecs import codec_named
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 from paramserver.wire.tensors.partitions import divide
 from paramserver.worker import reconnect
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.exchange import servers
-from paramserver.worker.exchange.stream import read_server_probe
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
 from tests.conformance.models import ACCESS, SITES, Odd
@@ -219,12 +217,15 @@ def test_a_worker_that_shares_memory_with_one_of_three_servers_gives_the_same_bi
     feature = FEATURES[number]
     loop = OneLoop(tmp_path, "shm", 3, Faults(feature, "worker", 0))
 
-    def prove_if_near(welcome: pb.Welcome, address: str) -> object:
-        if address != loop.servers[near].address:
-            raise ProtocolError(f"{address} is on another machine")
-        return read_server_probe(welcome, address)
+    connect = servers.Servers.connect
 
-    monkeypatch.setattr(servers, "read_server_probe", prove_if_near)
+    async def connect_if_near(self: servers.Servers, transport: str) -> None:
+        for server in self:
+            if server.stream.address != loop.servers[near].address:
+                server.welcome.memory_secret = b"of another machine"
+        await connect(self, transport)
+
+    monkeypatch.setattr(servers.Servers, "connect", connect_if_near)
     workers = workers_of(feature)
     assert asyncio.run(loop.train(make_job(feature, 3), workers)) == reference(number)
     assert loop.sharing == {tuple(server == near for server in range(3))}

@@ -138,7 +138,6 @@ def test_a_message_on_the_stream_after_the_move_to_the_data_channel_ends_the_str
 def test_a_server_that_cannot_access_the_memory_of_a_worker_uses_no_shared_memory(control: Control) -> None:
     worker = RawWorker(control, "raw", pb.Join())
     worker.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
-    worker.send(share=pb.Share(copy=pb.SharedMemory(pid=os.getpid(), descriptor=0xFFFF)))
     control.submit({"task": {"use": "somebody:Elses"}, "data": {"source": "nowhere"}})
     worker.send(pull=pb.PullWork(job_id=control.status().job_id))
     worker.send(slot=pb.Slot(number=0))
@@ -149,21 +148,20 @@ def test_a_server_that_cannot_access_the_memory_of_a_worker_uses_no_shared_memor
     worker.close()
 
 
-@pytest.mark.parametrize("is_honest", [True, False])
-def test_only_a_local_connection_is_unencrypted(control: Control, is_honest: bool) -> None:
+@pytest.mark.parametrize(("is_near", "is_honest"), [(True, True), (True, False), (False, True)])
+def test_only_a_local_connection_is_unencrypted(control: Control, is_near: bool, is_honest: bool) -> None:
     """A proxy would make the worker see another address than the server."""
     worker = RawWorker(control, "raw", pb.Join())
     worker.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
     welcome = worker.expect("welcome").welcome
-    copy = sharing.make_probe(sharing.read_probe(welcome.probe.pid, welcome.probe.descriptor))
-    assert copy is not None
-    worker.send(share=pb.Share(copy=pb.SharedMemory(pid=os.getpid(), descriptor=copy.descriptor)))
+    memory = sharing.MemorySocket.connect(welcome.memory_secret) if is_near else None
+    assert (memory is not None) == is_near
     with socket.create_connection(("127.0.0.1", welcome.port), timeout=10) as connected:
         connected.sendall(welcome.token[:TOKEN_BYTES])
         identity = identity_of(connected, is_server=False)
         worker.send(move=pb.Move(connection=identity if is_honest else identity.replace("127.0.0.1", "127.0.0.2")))
         moved = worker.until("moved").moved
-        assert (moved.done, moved.plain) == (True, is_honest)
+        assert (moved.done, moved.plain) == (True, is_near and is_honest)
     worker.close()
     until(lambda: not control.status().workers, "the worker to be gone")
 

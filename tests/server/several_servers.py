@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
-import os
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -38,7 +36,6 @@ from paramserver.wire.transport.framing import (
     frame,
     whole,
 )
-from paramserver.wire.transport.shared_memory import make_probe
 from paramserver.worker.identity import Identity
 from paramserver.worker.runner import Compute
 from paramserver.worker.session import WorkerSession
@@ -95,9 +92,8 @@ class LocalStream:
             self.session = WatchedSession(message.join)
             self.session.on_close = self.note_end
             welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
-            if self._shares and self._jobs.probe is not None:
-                welcome.probe.pid, welcome.probe.descriptor = os.getpid(), self._jobs.probe.descriptor
-                welcome.probe_sha256 = hashlib.sha256(self._jobs.probe.values.data).digest()
+            if self._shares:
+                welcome.memory_secret = self.session.offer_memory()
             self.session.send(encode(pb.TrainResponse(welcome=welcome)))
             self._jobs.join(self.session)
         else:
@@ -106,12 +102,6 @@ class LocalStream:
                 raise gone()
             self._jobs.take(self.session, message, view)
         await asyncio.sleep(0)
-
-    async def share(self, proof: bytes) -> None:
-        copy = make_probe(proof)
-        assert copy is not None
-        memory = pb.SharedMemory(pid=os.getpid(), descriptor=copy.descriptor)
-        await self.send(pb.TrainRequest(share=pb.Share(copy=memory)))
 
     async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
         if self._reading is not None:

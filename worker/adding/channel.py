@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from typing import Generic, TypeVar
 
 import numpy as np
 
@@ -18,7 +17,8 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.framing import Data, decode_server_message, frame
-from paramserver.wire.transport.shared_memory import SharedVector, make_probe, read_probe
+from paramserver.wire.transport.shared_memory import MemoryOffer, MemorySocket, SharedVector
+from paramserver.wire.transport.tcp import identity_of
 from paramserver.worker.adding.vectors import Vector
 
 #: More than any piece has. A whole sum is cut into messages of this length.
@@ -30,6 +30,11 @@ _MEASURABLE_BYTES = 1 << 18
 #: The number of rounds for which unused memory of the other process stays mapped.
 _MAPPED_ROUNDS = 3
 
+#: Maximum number of its vectors that stay mapped.
+_MOST_MAPPED = 64
+
+T = TypeVar("T")
+
 
 def split(message: pb.Peer, data: Array | None) -> Iterator[tuple[pb.Peer, Array | None]]:
     """Yield a message in parts that a channel or a stream accepts."""
@@ -40,6 +45,26 @@ def split(message: pb.Peer, data: Array | None) -> Iterator[tuple[pb.Peer, Array
         part = pb.Peer(piece=message.piece)
         part.piece.start, part.piece.stop = start, min(start + _MESSAGE_BYTES, data.size)
         yield part, data[start : start + _MESSAGE_BYTES]
+
+
+class _Recent(Generic[T]):
+    """The vectors that the last pieces have named. Both ends keep the same list, so the sender knows what is mapped."""
+
+    def __init__(self) -> None:
+        #: Each with the last round that has used it, the least recently used first.
+        self._entries: dict[int, tuple[T, int]] = {}
+        self._rounds = deque[int](maxlen=_MAPPED_ROUNDS)
+
+    def pop(self, key: int) -> T | None:
+        return self._entries.pop(key, (None, 0))[0]
+
+    def put(self, key: int, value: T, round: int) -> None:
+        if round not in self._rounds:
+            self._rounds.append(round)
+            self._entries = {key: each for key, each in self._entries.items() if each[1] in self._rounds}
+        if len(self._entries) == _MOST_MAPPED:
+            del self._entries[next(iter(self._entries))]
+        self._entries[key] = value, round
 
 
 class PeerChannel:
@@ -63,24 +88,29 @@ class PeerChannel:
         self._channel = DataChannel(connection, self._on_message, lambda: None, lambda _error: on_failure(self))
         self._channel.expect_answers()
         self.greeted = asyncio.Event()
-        #: The other process, if it has shown that this one can read its memory; otherwise 0.
-        self._pid = 0
-        #: Whether it can read the memory of this one.
-        self.shares = False
-        #: Its vectors by their descriptors, each with the last round that has used it.
-        self._mapped: dict[int, tuple[SharedVector, int]] = {}
-        self._rounds = deque[int](maxlen=_MAPPED_ROUNDS)
         self._measured = 0, 0.0
-        self._probe, hello = make_probe() if is_local else None, pb.Hello()
-        if self._probe is not None:
-            hello.probe.pid, hello.probe.descriptor = os.getpid(), self._probe.descriptor
-            hello.content = self._probe.values.tobytes()
-        self.send(pb.Peer(hello=hello), None, None)
+        #: The sockets for the vectors of this process and of the other one; None if they travel as payloads.
+        self._outgoing: MemorySocket | None = None
+        self._incoming: MemorySocket | None = None
+        #: The numbers of this process's vectors by their serials, and the other's vectors by their numbers.
+        self._sent, self._mapped = _Recent[int](), _Recent[SharedVector]()
+        #: The scope of the other's offer; None once its `Hello` has arrived.
+        self._scope: str | None = identity_of(connection.socket, is_server=False)
+        self._offer = MemoryOffer(identity_of(connection.socket, is_server=True)) if is_local else None
+        self.send(pb.Peer(hello=pb.Hello(memory_secret=self._offer.secret if self._offer else b"")), None, None)
+
+    @property
+    def shares(self) -> bool:
+        """Whether the other process can read the memory of this one."""
+        return self._outgoing is not None
 
     def send(self, message: pb.Peer, data: Array | None, whole: Vector | None) -> int:
         """Send a message without waiting, and return the bytes of its payload."""
-        if self.shares and whole is not None and whole.memory is not None and whole.memory.descriptor >= 0:
-            message.piece.memory.descriptor, message.piece.stamp, data = whole.memory.descriptor, whole.stamp, None
+        if self._outgoing is not None and whole is not None and whole.memory is not None:
+            serial, piece = whole.memory.location.serial, message.piece
+            if number := self._sent.pop(serial) or self._outgoing.send(whole.memory):
+                self._sent.put(serial, number, piece.round)
+                piece.memory, piece.stamp, data = number, whole.stamp, None
         for part, payload in split(message, data):
             self._channel.send(frame(pb.TrainResponse(peer=part), payload))
         return 0 if data is None else data.size
@@ -96,7 +126,8 @@ class PeerChannel:
     def close(self) -> None:
         """Close the socket, and release the shared memory now rather than at garbage collection."""
         self._channel.close()
-        self._mapped, self._probe = {}, None
+        self._mapped = _Recent()
+        self._offer = self._outgoing = self._incoming = None
 
     def _on_message(self, data: Data) -> None:
         try:
@@ -105,27 +136,27 @@ class PeerChannel:
             if message.HasField("hello"):
                 self._take_hello(message.hello)
             elif message.HasField("reads"):
-                self.shares = message.reads
+                self._outgoing, self._offer = self._offer.accept() if self._offer else None, None
                 self.greeted.set()
             else:
-                self._take(message, payload, self._map(message.piece) if message.piece.HasField("memory") else None)
+                self._take(message, payload, self._map(message.piece) if message.piece.memory else None)
         except ProtocolError as error:
             self._channel.fail(error)
 
     def _take_hello(self, hello: pb.Hello) -> None:
-        with suppress(ProtocolError):
-            if self._probe is not None and read_probe(hello.probe.pid, hello.probe.descriptor) == hello.content:
-                self._pid = hello.probe.pid
-        self.send(pb.Peer(reads=bool(self._pid)), None, None)
+        if self._scope is None:
+            raise ProtocolError("a process has sent a second greeting")
+        self._incoming = MemorySocket.connect(hello.memory_secret, self._scope) if self.is_local else None
+        self._scope = None
+        self.send(pb.Peer(reads=self._incoming is not None), None, None)
 
     def _map(self, piece: pb.Piece) -> Vector:
         """Return the vector of a piece. It is not intact if its owner has given up the attempt."""
-        memory, _ = self._mapped.get(descriptor := piece.memory.descriptor, (None, -1))
-        if memory is None or int(memory.sequence[0]) != piece.stamp:
+        if self._incoming is None:
+            raise ProtocolError("a process names shared memory, but shares none")
+        if (memory := self._mapped.pop(piece.memory)) is None or memory.values.size != piece.vector_bytes:
             # Nothing is written, but PyTorch has no read-only tensors.
-            memory = SharedVector.open(self._pid, descriptor, piece.vector_bytes, np.dtype(np.uint8), writes=True)
-        if piece.round not in self._rounds:
-            self._rounds.append(piece.round)
-            self._mapped = {key: each for key, each in self._mapped.items() if each[1] in self._rounds}
-        self._mapped[descriptor] = memory, piece.round
+            memory = self._incoming.receive(piece.memory, piece.vector_bytes, np.dtype(np.uint8), writes=True)
+            memory.close()
+        self._mapped.put(piece.memory, memory, piece.round)
         return Vector(memory.values, memory, piece.stamp)

@@ -69,8 +69,6 @@ class Participant:
         self.role: Role | None = None
         self._attempt: Attempt | None = None
         self._adder: Adder | None = None
-        #: Another process may have yet to open the memory of the attempt before.
-        self._abandoned: Adder | None = None
         #: What the server has heard of the attempt; None until the loop has computed all its shards.
         self._reported: pb.Progress | None = None
         #: Pieces that have arrived before this process has begun their attempt.
@@ -143,7 +141,7 @@ class Participant:
                 self._forget(attempt, reuses=False)
         if message.follows and self.role is not None:
             self._attempt, self._reported = (message.number, message.follows), None
-            self._abandoned, self._adder = self._adder if self.role.others else None, None
+            self._adder = None
             self._early = {attempt: each for attempt, each in self._early.items() if attempt[0] >= message.number}
             self.pool.shares = len(self._kept) < _MOST_SHARED
             self._outputs.to_loop(Assigned(message.number, self.role, message.is_main))
@@ -208,7 +206,7 @@ class Participant:
 
     def close(self) -> None:
         """Free all vectors now. A reference cycle would keep them until garbage collection."""
-        self._attempt = self._adder = self._abandoned = self._fetching = None
+        self._attempt = self._adder = self._fetching = None
         self._early, self._kept, self.pool = {}, {}, Pool()
 
     def _send(

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -25,6 +25,9 @@ log = logging.getLogger(__name__)
 
 #: Maximum number of unanswered pulls of rows, well below the number of answers that the server queues.
 MAX_ASKED = 16
+
+#: Seconds to wait after each failed attempt to send a buffer. A memory socket is full after some hundred.
+_OFFER_PAUSES_S = 0.01, 0.1, 0.4, 1.5, 8.0
 
 #: Acts on a message of a server and its payload.
 OnMessage = Callable[[pb.TrainResponse, memoryview], Awaitable[None]]
@@ -69,8 +72,8 @@ class Server:
         self._job_id = job_id
         #: False until the job's layout arrives. Messages before it belong to the previous job.
         self._has_layout = False
-        #: Where the server keeps its range, if it shares memory, and the mapping once it is needed.
-        self._memory: pb.SharedMemory | None = None
+        #: `Layout.theta` if the server shares memory, and the mapping once it is needed.
+        self._memory: int | None = None
         self._mapped: SharedVector | None = None
         #: The version that the last push asked for, see `push`.
         self._prefetched: int | None = None
@@ -95,16 +98,25 @@ class Server:
         return self._memory is not None
 
     async def offer(self, buffer: Buffer) -> None:
-        """Let a server that shares memory map a buffer, unless it already has."""
+        """Let a server that shares memory map a buffer, unless it already has.
+
+        Raises:
+            PeerGone: if the server does not take it.
+        """
+        if buffer.number in self._slots:
+            return
         assert buffer.shared is not None
-        if buffer.number not in self._slots:
-            self._slots.add(buffer.number)
-            memory = pb.SharedMemory(pid=os.getpid(), descriptor=buffer.shared.descriptor)
-            await self.stream.send(pb.TrainRequest(slot=pb.Slot(number=buffer.number, memory=memory)))
+        for pause_s in _OFFER_PAUSES_S:
+            if self.stream.memory is not None and (memory := self.stream.memory.send(buffer.shared)):
+                self._slots.add(buffer.number)
+                await self.stream.send(pb.TrainRequest(slot=pb.Slot(number=buffer.number, memory=memory)))
+                return
+            await asyncio.wait([self.stream.ended], timeout=pause_s)
+        raise PeerGone(f"the server at {self.stream.address} takes no more shared memory")
 
     def take_layout(self, layout: pb.Layout) -> None:
         """Note whether the server shares its range in memory."""
-        self._memory = layout.theta if layout.HasField("theta") else None
+        self._memory = layout.theta or None
         self._mapped, self._has_layout = None, True
 
     def map(self, part: Layout) -> SharedVector:
@@ -115,7 +127,9 @@ class Server:
         """
         assert self._memory is not None
         if self._mapped is None:
-            self._mapped = SharedVector.open(self._memory.pid, self._memory.descriptor, part.size, part.dtype)
+            if self.stream.memory is None:
+                raise ProtocolError(f"the server at {self.stream.address} names shared memory, but shares none")
+            self._mapped = self.stream.memory.receive(self._memory, part.size, part.dtype)
         return self._mapped
 
     def take(self, work: pb.Work, payload: memoryview) -> None:

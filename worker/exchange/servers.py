@@ -9,8 +9,9 @@ from typing import TypeVar
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import PeerGone, ProtocolError
 from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport.shared_memory import MemorySocket
 from paramserver.worker.exchange.server import OnMessage, Server
-from paramserver.worker.exchange.stream import Stream, read_server_probe
+from paramserver.worker.exchange.stream import Stream
 
 T = TypeVar("T")
 
@@ -99,13 +100,13 @@ class Servers:
         if transport == "grpc":
             return
         for server in reversed(self._all) if transport != "stream" else ():
-            try:
-                proof = read_server_probe(server.welcome, server.stream.address)
-            except ProtocolError as reason:
-                if transport == "shm":
-                    raise ProtocolError(f"transport shm is impossible: {reason}; use auto") from None
-            else:
-                await server.stream.share(proof)
+            server.stream.memory = MemorySocket.connect(server.welcome.memory_secret)
+            if server.stream.memory is None and transport == "shm":
+                why = "runs on another machine, in another container or as another user"
+                why = why if server.welcome.memory_secret else "offers no shared memory"
+                raise ProtocolError(
+                    f"transport shm is impossible: the server at {server.stream.address} {why}; use auto"
+                )
         offering = [server for server in self if server.welcome.port]
         await gather_all([each.stream.connect(each.welcome.port, each.welcome.token) for each in offering])
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import logging
 import os
 import time
@@ -17,11 +16,10 @@ import grpc
 from paramserver.system.cores import give_way
 from paramserver.system.linux.progress import limit_unsent
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ParamserverError, ProtocolError
+from paramserver.wire.errors import ParamserverError
 from paramserver.wire.logs import warn_once
 from paramserver.wire.statistics.message_size import check_size
 from paramserver.wire.tensors.layout import Array
-from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.address import port_of
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import MAX_BYTES, DataChannel
@@ -36,7 +34,7 @@ from paramserver.wire.transport.framing import (
     whole,
 )
 from paramserver.wire.transport.grpc_channels import PINGS, open_async_channel
-from paramserver.wire.transport.shared_memory import SharedVector, make_probe
+from paramserver.wire.transport.shared_memory import MemorySocket
 from paramserver.wire.transport.tcp import connect, explain_fallback, identity_of
 
 log = logging.getLogger(__name__)
@@ -101,13 +99,14 @@ class Stream:
         self._drained = asyncio.Event()
         #: When polling may resume, on the monotonic clock.
         self._polls_from = 0.0
-        #: A copy of the server's probe, see `share`.
-        self._probe: SharedVector | None = None
+        #: None unless the server is a process of this user on this machine.
+        self.memory: MemorySocket | None = None
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_exception: object) -> None:
+        self.memory = None
         if self._data_channel is not None:
             self._data_channel.close()
         for reading in (self._ending, self._reading):
@@ -222,17 +221,6 @@ class Stream:
         request = pb.ProbeRequest(payload=os.urandom(size)).SerializeToString()
         method: Any = self._grpc_channel.unary_unary(f"/{_SERVICE}/Probe")
         await method(request, timeout=timeout_s)
-
-    async def share(self, proof: bytes) -> None:
-        """Offer the server shared memory; `proof` is the content of its probe.
-
-        Raises:
-            grpc.RpcError: if the stream has ended or broken.
-        """
-        self._probe = make_probe(proof)
-        assert self._probe is not None
-        copy = pb.SharedMemory(pid=os.getpid(), descriptor=self._probe.descriptor)
-        await self.send(pb.TrainRequest(share=pb.Share(copy=copy)))
 
     async def connect(self, port: int, token: bytes) -> None:
         """Move messages to a data channel on this port of the server's host; if that is impossible, they stay on gRPC.
@@ -365,25 +353,3 @@ class Stream:
         if code is grpc.StatusCode.OK:
             code, details = grpc.StatusCode.UNAVAILABLE, "the server ended the stream"
         return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details=details)
-
-
-def read_server_probe(welcome: pb.Welcome, address: str) -> bytes:
-    """Return the content of a server's probe, which proves that this process can read its memory.
-
-    Raises:
-        ProtocolError: if it cannot, with the reason.
-    """
-    if not sharing.AVAILABLE:
-        raise ProtocolError("this system has no anonymous shared memory (memfd_create)")
-    if not welcome.HasField("probe"):
-        raise ProtocolError(f"the server at {address} offers no shared memory")
-    probe = welcome.probe
-    try:
-        content = sharing.read_probe(probe.pid, probe.descriptor)
-        if hashlib.sha256(content).digest() != welcome.probe_sha256:
-            raise ProtocolError(f"process {probe.pid} on this machine is not that server")
-        return content
-    except ProtocolError as error:
-        raise ProtocolError(
-            f"the server at {address} runs on another machine, in another container or as another user ({error})"
-        ) from None

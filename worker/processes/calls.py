@@ -104,7 +104,6 @@ class Loader:
         if key not in self._views:
             where, start, shape, is_writeable = key
             if where not in self._vectors:
-                dtype = np.dtype(where.dtype)
-                self._vectors[where] = SharedVector.open(where.pid, where.descriptor, where.size, dtype, is_writeable)
+                self._vectors[where] = SharedVector.of_parent(where, is_writeable)
             self._views[key] = self._vectors[where].values[start : start + int(np.prod(shape))].reshape(shape)
         return self._views[key]

@@ -96,7 +96,7 @@ WORKER_ACTIVITY_WAITS: WorkerActivity
 WORKER_ACTIVITY_FINISHED: WorkerActivity
 
 class TrainRequest(_message.Message):
-    __slots__ = ("join", "pull", "shard_stats", "initial", "push", "heartbeat", "leave", "failure", "share", "slot", "pushes", "pull_rows", "push_rows", "move", "scores", "progress", "connections", "peer", "filler", "payload")
+    __slots__ = ("join", "pull", "shard_stats", "initial", "push", "heartbeat", "leave", "failure", "slot", "pushes", "pull_rows", "push_rows", "move", "scores", "progress", "connections", "peer", "filler", "payload")
     JOIN_FIELD_NUMBER: _ClassVar[int]
     PULL_FIELD_NUMBER: _ClassVar[int]
     SHARD_STATS_FIELD_NUMBER: _ClassVar[int]
@@ -105,7 +105,6 @@ class TrainRequest(_message.Message):
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
-    SHARE_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
     PUSHES_FIELD_NUMBER: _ClassVar[int]
     PULL_ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -125,7 +124,6 @@ class TrainRequest(_message.Message):
     heartbeat: Heartbeat
     leave: Leave
     failure: Failure
-    share: Share
     slot: Slot
     pushes: Pushes
     pull_rows: PullRows
@@ -137,7 +135,7 @@ class TrainRequest(_message.Message):
     peer: Peer
     filler: bytes
     payload: bytes
-    def __init__(self, join: _Optional[_Union[Join, _Mapping]] = ..., pull: _Optional[_Union[PullWork, _Mapping]] = ..., shard_stats: _Optional[_Union[ShardStats, _Mapping]] = ..., initial: _Optional[_Union[Initial, _Mapping]] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., share: _Optional[_Union[Share, _Mapping]] = ..., slot: _Optional[_Union[Slot, _Mapping]] = ..., pushes: _Optional[_Union[Pushes, _Mapping]] = ..., pull_rows: _Optional[_Union[PullRows, _Mapping]] = ..., push_rows: _Optional[_Union[PushRows, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., scores: _Optional[_Union[Scores, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., connections: _Optional[_Union[Connections, _Mapping]] = ..., peer: _Optional[_Union[Peer, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, join: _Optional[_Union[Join, _Mapping]] = ..., pull: _Optional[_Union[PullWork, _Mapping]] = ..., shard_stats: _Optional[_Union[ShardStats, _Mapping]] = ..., initial: _Optional[_Union[Initial, _Mapping]] = ..., push: _Optional[_Union[Push, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., slot: _Optional[_Union[Slot, _Mapping]] = ..., pushes: _Optional[_Union[Pushes, _Mapping]] = ..., pull_rows: _Optional[_Union[PullRows, _Mapping]] = ..., push_rows: _Optional[_Union[PushRows, _Mapping]] = ..., move: _Optional[_Union[Move, _Mapping]] = ..., scores: _Optional[_Union[Scores, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., connections: _Optional[_Union[Connections, _Mapping]] = ..., peer: _Optional[_Union[Peer, _Mapping]] = ..., filler: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class TrainResponse(_message.Message):
     __slots__ = ("welcome", "job", "stats", "layout", "work", "refusal", "ended", "rows", "round", "moved", "acknowledged", "peer", "filler", "payload")
@@ -228,36 +226,20 @@ class Platform(_message.Message):
     def __init__(self, system: _Optional[str] = ..., versions: _Optional[str] = ..., arithmetic: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("protocol", "chunk_bytes", "probe", "probe_sha256", "port", "token", "cluster")
+    __slots__ = ("protocol", "chunk_bytes", "memory_secret", "port", "token", "cluster")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
-    PROBE_FIELD_NUMBER: _ClassVar[int]
-    PROBE_SHA256_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_SECRET_FIELD_NUMBER: _ClassVar[int]
     PORT_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     chunk_bytes: int
-    probe: SharedMemory
-    probe_sha256: bytes
+    memory_secret: bytes
     port: int
     token: bytes
     cluster: bytes
-    def __init__(self, protocol: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., probe: _Optional[_Union[SharedMemory, _Mapping]] = ..., probe_sha256: _Optional[bytes] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., cluster: _Optional[bytes] = ...) -> None: ...
-
-class SharedMemory(_message.Message):
-    __slots__ = ("pid", "descriptor")
-    PID_FIELD_NUMBER: _ClassVar[int]
-    DESCRIPTOR_FIELD_NUMBER: _ClassVar[int]
-    pid: int
-    descriptor: int
-    def __init__(self, pid: _Optional[int] = ..., descriptor: _Optional[int] = ...) -> None: ...
-
-class Share(_message.Message):
-    __slots__ = ("copy",)
-    COPY_FIELD_NUMBER: _ClassVar[int]
-    copy: SharedMemory
-    def __init__(self, copy: _Optional[_Union[SharedMemory, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., memory_secret: _Optional[bytes] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., cluster: _Optional[bytes] = ...) -> None: ...
 
 class Move(_message.Message):
     __slots__ = ("connection",)
@@ -280,8 +262,8 @@ class Slot(_message.Message):
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     MEMORY_FIELD_NUMBER: _ClassVar[int]
     number: int
-    memory: SharedMemory
-    def __init__(self, number: _Optional[int] = ..., memory: _Optional[_Union[SharedMemory, _Mapping]] = ...) -> None: ...
+    memory: int
+    def __init__(self, number: _Optional[int] = ..., memory: _Optional[int] = ...) -> None: ...
 
 class JobStarted(_message.Message):
     __slots__ = ("job_id", "job_json", "heartbeat_s", "sampling_key", "admission")
@@ -515,12 +497,10 @@ class Invitation(_message.Message):
     def __init__(self, hosts: _Optional[_Iterable[str]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("probe", "content")
-    PROBE_FIELD_NUMBER: _ClassVar[int]
-    CONTENT_FIELD_NUMBER: _ClassVar[int]
-    probe: SharedMemory
-    content: bytes
-    def __init__(self, probe: _Optional[_Union[SharedMemory, _Mapping]] = ..., content: _Optional[bytes] = ...) -> None: ...
+    __slots__ = ("memory_secret",)
+    MEMORY_SECRET_FIELD_NUMBER: _ClassVar[int]
+    memory_secret: bytes
+    def __init__(self, memory_secret: _Optional[bytes] = ...) -> None: ...
 
 class Piece(_message.Message):
     __slots__ = ("round", "plan", "vector_bytes", "start", "stop", "shard", "shards", "memory", "stamp")
@@ -540,9 +520,9 @@ class Piece(_message.Message):
     stop: int
     shard: int
     shards: int
-    memory: SharedMemory
+    memory: int
     stamp: int
-    def __init__(self, round: _Optional[int] = ..., plan: _Optional[int] = ..., vector_bytes: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., memory: _Optional[_Union[SharedMemory, _Mapping]] = ..., stamp: _Optional[int] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., plan: _Optional[int] = ..., vector_bytes: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., shard: _Optional[int] = ..., shards: _Optional[int] = ..., memory: _Optional[int] = ..., stamp: _Optional[int] = ...) -> None: ...
 
 class Caller(_message.Message):
     __slots__ = ("job_id", "process", "loop")
@@ -794,11 +774,11 @@ class Layout(_message.Message):
     TABLES_FIELD_NUMBER: _ClassVar[int]
     CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
     tensors: _containers.RepeatedCompositeFieldContainer[Tensor]
-    theta: SharedMemory
+    theta: int
     moves: bool
     tables: _containers.RepeatedCompositeFieldContainer[Table]
     chunk_bytes: int
-    def __init__(self, tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., theta: _Optional[_Union[SharedMemory, _Mapping]] = ..., moves: bool = ..., tables: _Optional[_Iterable[_Union[Table, _Mapping]]] = ..., chunk_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., theta: _Optional[int] = ..., moves: bool = ..., tables: _Optional[_Iterable[_Union[Table, _Mapping]]] = ..., chunk_bytes: _Optional[int] = ...) -> None: ...
 
 class Table(_message.Message):
     __slots__ = ("name", "dim", "scale", "memory")

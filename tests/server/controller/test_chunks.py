@@ -41,7 +41,7 @@ def make_store(size: int, shards: int, wire: str = "full") -> Store:
 def test_chunk_size_grows_only_while_a_round_has_enough_chunks(size: int, shards: int, times: int) -> None:
     store = make_store(size, shards)
     assert (store.chunk_for(False), store.chunk_for(True)) == (CHUNK, times * CHUNK)
-    assert store.describe(shared=False).chunk_bytes == times * CHUNK_BYTES
+    assert store.describe(memory=None).chunk_bytes == times * CHUNK_BYTES
 
 
 @pytest.mark.parametrize("wire", ["full", "bf16"])

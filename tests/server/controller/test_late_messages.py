@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from paramserver.server.controller.controller import Controller
@@ -73,6 +71,5 @@ def test_shared_memory_that_is_offered_too_late_is_not_opened() -> None:
     run.welcome(session)
     run.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
     run.feed(ev.StopRequested("enough"))
-    memory = pb.SharedMemory(pid=os.getpid(), descriptor=2**20)
-    run.take(session, pb.TrainRequest(slot=pb.Slot(number=0, memory=memory)), memoryview(b""))
+    run.take(session, pb.TrainRequest(slot=pb.Slot(number=0, memory=1)), memoryview(b""))
     assert not session.slots

@@ -35,7 +35,7 @@ def test_a_segment_holds_what_was_written_to_its_draft() -> None:
     assert segment.sequence[0] == 0
     segment.values[:] = 1.0
     if segment.descriptor >= 0:
-        other = SharedVector.open(os.getpid(), segment.descriptor, SIZE, dtype)
+        other = SharedVector.of_parent(segment.location, writes=False)
         assert (other.values == 1.0).all()
         with pytest.raises(ValueError, match="read-only"):
             other.values[0] = 2.0

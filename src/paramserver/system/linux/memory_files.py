@@ -1,12 +1,12 @@
-"""Anonymous memory files, which another process opens through the owner's descriptors in /proc."""
+"""Anonymous memory files, and the Unix sockets over which processes pass them. No socket here ever blocks."""
 
 from __future__ import annotations
 
 import mmap
 import os
+import socket
+import struct
 import sys
-
-from paramserver.wire.errors import PeerGone, ProtocolError
 
 if sys.platform == "linux":
     import fcntl
@@ -20,6 +20,11 @@ _SEAL_SEAL = 0x0001
 #: Linux 5.1; the constant is missing in older Pythons.
 _SEAL_FUTURE_WRITE = 0x0010
 _ADD_SEALS, _GET_SEALS = 1033, 1034
+
+#: Maximum number of connections that wait at a listener. They take no descriptors of this process.
+BACKLOG = 64
+
+_DESCRIPTOR, _CREDENTIALS = struct.Struct("i"), struct.Struct("iII")
 
 
 def create() -> int:
@@ -45,25 +50,49 @@ def seal(descriptor: int, length: int, owner_writes_only: bool) -> mmap.mmap:
     return memory
 
 
-def map_sealed(pid: int, descriptor: int, length: int, writes: bool) -> mmap.mmap:
-    """Map another process's file, provided that it always has at least `length` bytes.
+def map_sealed(descriptor: int, length: int, writes: bool) -> mmap.mmap:
+    """Map a file of another process.
 
     Raises:
-        ProtocolError: if it does not exist, is too short, or could shrink.
+        OSError: unless it is a memory file that will always have `length` bytes.
     """
-    if not AVAILABLE:
-        raise ProtocolError(f"shared memory {descriptor} of process {pid}: only Linux can open it")
-    mode = os.O_RDWR if writes else os.O_RDONLY
-    try:
-        own = os.open(f"/proc/{pid}/fd/{descriptor}", mode | os.O_CLOEXEC | os.O_NONBLOCK)
-    except OSError as error:
-        raise PeerGone(f"process {pid} has no shared memory {descriptor}: {error.strerror}") from None
-    try:
-        if fcntl.fcntl(own, _GET_SEALS) & _SEAL_SHRINK and os.fstat(own).st_size >= length:
-            return mmap.mmap(own, length, prot=mmap.PROT_READ | mmap.PROT_WRITE * writes)
-        reason = "is short or not sealed"
-    except OSError as error:
-        reason = f"cannot be used: {error.strerror}"
-    finally:
-        os.close(own)
-    raise ProtocolError(f"shared memory {descriptor} of process {pid} {reason}")
+    fixed = _SEAL_SHRINK | _SEAL_GROW
+    if fcntl.fcntl(descriptor, _GET_SEALS) & fixed != fixed:
+        raise OSError("its length is not sealed")
+    if (size := os.fstat(descriptor).st_size) != length:
+        raise OSError(f"it has {size} bytes instead of {length}")
+    return mmap.mmap(descriptor, length, prot=mmap.PROT_READ | mmap.PROT_WRITE * writes)
+
+
+def reopen(pid: int, descriptor: int) -> int:
+    """Open a file of another process. This reaches all files of the user, so a peer must never choose the numbers."""
+    return os.open(f"/proc/{pid}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)
+
+
+def new_socket() -> socket.socket:
+    """Return a socket that can pass descriptors."""
+    return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+
+
+def is_same_user(connected: socket.socket) -> bool:
+    """Return whether the other end is a process of this user that is visible in this process's container."""
+    pid, user, _ = _CREDENTIALS.unpack(connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    return bool(pid and user == os.geteuid())
+
+
+def send(connected: socket.socket, number: int, descriptor: int) -> None:
+    """Send a number and a descriptor."""
+    rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, _DESCRIPTOR.pack(descriptor)
+    connected.sendmsg([number.to_bytes(8, "little")], [rights], socket.MSG_NOSIGNAL)
+
+
+def receive(connected: socket.socket) -> tuple[int, int]:
+    """Return the next number and descriptor. The kernel closes any further descriptors of that packet.
+
+    Raises:
+        OSError: if none has arrived.
+    """
+    data, rights, _, _ = connected.recvmsg(8, socket.CMSG_LEN(_DESCRIPTOR.size), socket.MSG_CMSG_CLOEXEC)
+    if not rights or not rights[0][2]:
+        raise OSError("no descriptor came with it, or this process has too many open files")
+    return int.from_bytes(data, "little"), _DESCRIPTOR.unpack(rights[0][2])[0]

@@ -115,16 +115,24 @@ class Training:
         session = WorkerSession(Identity(name, accepts=shards), self._access, compute, runner=Runner(self._executor))
         session.runner.clock = self.run.clock
         session.logs_failures = False
-        return asyncio.create_task(session.follow(own))
+        task = asyncio.create_task(session.follow(own))
+        # The stream is in a reference cycle, so its socket would wait for the garbage collector.
+        task.add_done_callback(lambda _: setattr(own, "memory", None))
+        return task
 
     def join(self, join: pb.Join) -> Session:
         """Return the server's side of a new stream."""
         session = self.sessions[join.worker] = Session(join)
         session.takes_directly = None if self.direct is None else self.direct.take
-        session.send(encode(pb.TrainResponse(welcome=pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES))))
+        secret = session.offer_memory() if self._offers_memory() else b""
+        welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, memory_secret=secret)
+        session.send(encode(pb.TrainResponse(welcome=welcome)))
         with self.guard:
             self.run.welcome(session)
         return session
+
+    def _offers_memory(self) -> bool:
+        return self.direct is not None
 
     def leave(self, name: str) -> None:
         """Tell the server that a worker has died."""
@@ -233,7 +241,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
             # The controller is in reference cycles, so its memory would wait for the garbage collector.
             self._training.run.partition.store = None
             for session in self._training.sessions.values():
-                session.slots.clear()
+                session.end()
 
     def submit(self, _job: Job, _job_id: str) -> None:
         """Do nothing: the job is there from the start."""

@@ -16,7 +16,6 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.system.signals import SignalGuard
 from paramserver.wire.tensors.layout import Array, is_finite, pack
 from paramserver.wire.tensors.sum_tree import PartialSums, sum_tree
-from paramserver.wire.transport.shared_memory import can_be_opened
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 from paramserver.worker.exchange.exchange import LARGE_BYTES
@@ -59,8 +58,9 @@ class DirectSteps:
     def take(self, grant: ev.Grant) -> bool:
         """Take over a worker's assignments if they need no messages, see `Session.takes_directly`."""
         if self._shares_memory is None and (store := self._run.store) is not None:
-            self._shares_memory = store.theta.nbytes >= LARGE_BYTES and can_be_opened()
-            self._run.sessions[grant.worker].shares_memory = self._shares_memory
+            session = self._run.sessions[grant.worker]
+            self._shares_memory = store.theta.nbytes >= LARGE_BYTES and session.accept_memory()
+            session.memory_offer = None
         if self._shares_memory or self._computation is None:
             return False
         if any(each.kind is not ev.Kind.GRADIENT for each in grant.assignments):

@@ -1,19 +1,22 @@
 """Memory that processes of the same user on the same machine share.
 
-A shared vector is an anonymous memory file. Another process opens it through the owner's file descriptors. The
-kernel frees it once no process maps it, even after a crash. It is sealed, so that it cannot shrink while
+A shared vector is an anonymous memory file. Its owner passes it to another process over a `MemorySocket`. The
+kernel frees it once no process has it, even after a crash. It is sealed, so that it cannot shrink while
 another process reads it, and with `owner_writes_only` only its creator can write to it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import hmac
 import itertools
 import mmap
 import os
+import socket
 import time
 from typing import Any, NamedTuple
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 import numpy as np
 
@@ -27,8 +30,8 @@ PAGE_BYTES = 4096
 #: The first page holds the sequence number. The vector starts on the second.
 HEADER_BYTES = PAGE_BYTES
 
-#: Size of a probe: random bytes with which two processes test whether they can share memory.
-PROBE_BYTES = 32
+#: More packets than a socket holds. The limit keeps a peer that sends without end from occupying the event loop.
+_MOST_SKIPPED = 1024
 
 #: Changing a vector takes up to a second. If a change is unfinished after this time, the owner must have died.
 STUCK_S = 2.0
@@ -38,7 +41,7 @@ AVAILABLE = memory_files.AVAILABLE
 
 
 class Location(NamedTuple):
-    """Where another process finds a shared vector."""
+    """Where the computing processes of a worker find its shared vector."""
 
     #: Unique in the process that has mapped the vector. Descriptors are reused.
     serial: int
@@ -60,14 +63,14 @@ def mapped_vectors() -> list[SharedVector]:
 class SharedVector:
     """A vector of `size` elements in shared memory, preceded by a sequence number.
 
-    `SharedVector.create` maps it for writing, `SharedVector.open` maps another process's vector for reading.
+    `SharedVector.create` makes a new one, and `MemorySocket.receive` maps that of another process.
     """
 
-    def __init__(self, pid: int, descriptor: int, memory: mmap.mmap, size: int, dtype: np.dtype[Any], is_own: bool):
+    def __init__(self, descriptor: int, memory: mmap.mmap, size: int, dtype: np.dtype[Any]) -> None:
         self._memory = memory
-        self.location = Location(next(_serials), pid, descriptor, size, dtype.str)
-        #: The descriptor that other processes open; -1 if the vector belongs to another process or cannot be shared.
-        self.descriptor = descriptor if is_own else -1
+        self.location = Location(next(_serials), os.getpid(), descriptor, size, dtype.str)
+        #: -1 if it was closed, or if the vector cannot be shared.
+        self.descriptor = descriptor
         #: The shared vector.
         self.values: Array = np.frombuffer(memory, dtype=dtype, count=size, offset=HEADER_BYTES)
         #: Odd while the vector is changing; see `copy_whole`.
@@ -84,15 +87,18 @@ class SharedVector:
         return SharedVectorWriter(size, dtype).finish()
 
     @classmethod
-    def open(cls, pid: int, descriptor: int, size: int, dtype: np.dtype[Any], writes: bool = False) -> SharedVector:
-        """Map another process's vector for reading, or also for writing.
+    def of_parent(cls, where: Location, writes: bool) -> SharedVector:
+        """Map a vector of the process that has started this one.
 
         Raises:
-            ProtocolError: if it does not exist, is too short, or could shrink.
+            PeerGone: if it no longer exists.
         """
-        length = HEADER_BYTES + size * dtype.itemsize
-        memory = memory_files.map_sealed(pid, descriptor, length, writes)
-        return cls(pid, descriptor, memory, size, dtype, is_own=False)
+        try:
+            vector = _map(memory_files.reopen(where.pid, where.descriptor), where.size, np.dtype(where.dtype), writes)
+        except OSError as error:
+            raise PeerGone(f"process {where.pid} has no shared memory {where.descriptor}: {error}") from None
+        vector.close()
+        return vector
 
     def close(self) -> None:
         """Close the descriptor. The memory is freed when nothing maps it any more."""
@@ -164,39 +170,100 @@ class SharedVectorWriter:
         if memory is None:
             memory = memory_files.seal(self._descriptor, self._length, owner_writes_only)
         descriptor, self._descriptor = self._descriptor, -1
-        return SharedVector(os.getpid(), descriptor, memory, self._size, self._dtype, is_own=True)
+        return SharedVector(descriptor, memory, self._size, self._dtype)
 
     def __del__(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)
 
 
-def make_probe(content: bytes = b"") -> SharedVector | None:
-    """Return a probe that holds `content` from another probe, or random bytes; None if memory cannot be shared."""
-    if not AVAILABLE:
-        return None
-    probe = SharedVector.create(PROBE_BYTES, np.dtype(np.uint8))
-    probe.values[:] = np.frombuffer(content or os.urandom(PROBE_BYTES), np.uint8)
-    return probe
+def _map(descriptor: int, size: int, dtype: np.dtype[Any], writes: bool) -> SharedVector:
+    try:
+        memory = memory_files.map_sealed(descriptor, HEADER_BYTES + size * dtype.itemsize, writes)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return SharedVector(descriptor, memory, size, dtype)
 
 
-def can_be_opened() -> bool:
-    """Return whether this process can open its own shared vectors, which needs /proc."""
-    probe = make_probe()
-    return probe is not None and is_copied(probe, os.getpid(), probe.descriptor)
+class MemorySocket:
+    """Passes shared vectors between two processes of one user. No method waits, and it closes when it is dropped.
 
-
-def is_copied(probe: SharedVector | None, pid: int, descriptor: int) -> bool:
-    """Return whether another process has copied this probe, which proves that each can read the other's memory."""
-    with contextlib.suppress(ProtocolError):
-        return probe is not None and read_probe(pid, descriptor) == probe.values.tobytes()
-    return False
-
-
-def read_probe(pid: int, descriptor: int) -> bytes:
-    """Return the content of another process's probe.
-
-    Raises:
-        ProtocolError: if this process cannot read it.
+    A vector is sent before the message that names its number. So the receiver finds it at once, and a peer can name
+    only memory that it has sent itself.
     """
-    return SharedVector.open(pid, descriptor, PROBE_BYTES, np.dtype(np.uint8)).values.tobytes()
+
+    def __init__(self, connected: socket.socket) -> None:
+        connected.setblocking(False)
+        self._socket, self._numbers = connected, itertools.count(1)
+        finalize(self, connected.close)
+
+    @classmethod
+    def connect(cls, secret: bytes, scope: str = "") -> MemorySocket | None:
+        """Connect to a `MemoryOffer`; None if it is on another machine, in another container or of another user."""
+        with contextlib.suppress(OSError):
+            if AVAILABLE and secret:
+                own = cls(memory_files.new_socket())
+                own._socket.connect(_address(secret, scope))
+                if memory_files.is_same_user(own._socket):
+                    own._socket.send(secret)
+                    return own
+        return None
+
+    def send(self, vector: SharedVector) -> int:
+        """Send a vector and return its number; 0 if the other process is gone or has too many left to receive."""
+        with contextlib.suppress(OSError):
+            memory_files.send(self._socket, number := next(self._numbers), vector.descriptor)
+            return number
+        return 0
+
+    def receive(self, number: int, size: int, dtype: np.dtype[Any], writes: bool = False) -> SharedVector:
+        """Map the vector with this number. Earlier ones are dropped, because their messages were ignored.
+
+        Raises:
+            ProtocolError: if it was not sent, or is not a sealed memory file of this size.
+        """
+        try:
+            with contextlib.suppress(BlockingIOError):
+                for _ in range(_MOST_SKIPPED):
+                    arrived, descriptor = memory_files.receive(self._socket)
+                    if arrived == number:
+                        return _map(descriptor, size, dtype, writes)
+                    os.close(descriptor)
+        except ConnectionError:
+            raise PeerGone(f"the owner of shared memory {number} is gone") from None
+        except OSError as error:
+            raise ProtocolError(f"shared memory {number} cannot be used: {error}") from None
+        raise ProtocolError(f"shared memory {number} was not sent before the message that names it")
+
+
+class MemoryOffer:
+    """Listens for the one process that is told `secret`, which is empty if memory cannot be shared.
+
+    Args:
+        scope: a text that both processes know. A third one then cannot use the secret in another conversation.
+    """
+
+    def __init__(self, scope: str = "") -> None:
+        self.secret = b""
+        with contextlib.suppress(OSError):
+            if AVAILABLE:
+                self._listener = memory_files.new_socket()
+                finalize(self, self._listener.close)
+                self._listener.bind(_address(secret := os.urandom(32), scope))
+                self._listener.listen(memory_files.BACKLOG)
+                self.secret = secret
+
+    def accept(self) -> MemorySocket | None:
+        """Return the socket to that process, if it has connected by now. The offer ends when it is dropped."""
+        for _ in range(memory_files.BACKLOG + 1 if self.secret else 0):
+            with contextlib.suppress(OSError):
+                accepted = MemorySocket(connected := self._listener.accept()[0])
+                if memory_files.is_same_user(connected) and hmac.compare_digest(connected.recv(32), self.secret):
+                    return accepted
+        return None
+
+
+def _address(secret: bytes, scope: str) -> str:
+    """Return an abstract address. Everybody can list these, but a peer cannot choose one without knowing its secret."""
+    return "\0paramserver-" + hmac.new(secret, scope.encode(), hashlib.sha256).hexdigest()

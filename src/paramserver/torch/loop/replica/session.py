@@ -15,12 +15,12 @@ from typing import Any
 from paramserver.system.memory import available_bytes
 from paramserver.system.sockets import new_event_loop
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ProtocolError
 from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport.shared_memory import MemorySocket
 from paramserver.worker.adding.network import Network
 from paramserver.worker.adding.participant import Assigned, Closed, Participant
 from paramserver.worker.adding.vectors import Vector
-from paramserver.worker.exchange.stream import Stream, read_server_probe
+from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 
@@ -148,8 +148,7 @@ class ReplicaSession:
             case "welcome":
                 self.joined = True
                 # A connection within the server's machine then needs no encryption.
-                with contextlib.suppress(ProtocolError):
-                    await stream.share(read_server_probe(message.welcome, stream.address))
+                stream.memory = MemorySocket.connect(message.welcome.memory_secret)
                 if message.welcome.port:
                     await stream.connect(message.welcome.port, message.welcome.token)
             case "job":
