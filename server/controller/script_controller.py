@@ -9,10 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.history import History
+from paramserver.server.controller.relay import Relay
 from paramserver.server.controller.script_watch import ScriptWatch
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.partition import Partition
@@ -27,7 +26,6 @@ from paramserver.server.script.saved_state import Run, SavedState
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
-from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError
 from paramserver.wire.job.methods import BUILT_IN, load_nothing
@@ -35,7 +33,7 @@ from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import Ending
 from paramserver.wire.tensors.sum_tree import sum_tree
 from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
-from paramserver.wire.transport.framing import encode, frame
+from paramserver.wire.transport.framing import encode
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +79,7 @@ class ScriptController(Controller):
             continue_from=script.continue_from,
         )
         self.owner, self._home = record.key, record.submitted_by.rpartition("@")[2]
-        self._states = states
+        self._states, self._relay = states, Relay()
         self.processes = Processes(is_restored)
         # A server without its disk knows no earlier plan, so their numbers come from the clock.
         self.loops = Loops(self.processes, states.find, self._is_alive, last_plan=int(clock() * 1e6))
@@ -132,7 +130,8 @@ class ScriptController(Controller):
             return
         fields = {"loop": loop.number, "identity": dict(loop.identity), "origin": dict(loop.origin)}
         round = loop.round if loop.HasField("round") else None
-        self._keys[session.name], session.extra_backlog = session.key.name, physical_bytes() // 4
+        self._announce_leave(session.name)
+        self._keys[session.name] = session.key
         self.blocks.values = {**loop.blocks, **self.blocks.values}
         super().feed(ev.Left(session.name, "it has joined again", died=False))
         self.loops.request(
@@ -155,8 +154,8 @@ class ScriptController(Controller):
 
     def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """See `Controller.take`. A process that is not in the open loop may still send what it has computed."""
-        loop, name, kind = self.loops.open, session.name, message.WhichOneof("kind")
-        if loop is None or name not in (taking_part := (*loop.admitted, *loop.leaving)):
+        name, kind = session.name, message.WhichOneof("kind")
+        if self._in_loop(name) is None:
             return
         waits = kind == "progress" and self._take_progress(session, message.progress)
         super().feed(ev.Pulled(name) if waits else ev.Heartbeat(name))
@@ -164,9 +163,21 @@ class ScriptController(Controller):
             self.loops.rounds.take_connections(name, message.connections)
         if kind != "peer":
             self._advance()
-        elif message.peer.process in taking_part and (receiver := self.sessions.get(message.peer.process)):
-            message.peer.process = name
-            receiver.send(frame(pb.TrainResponse(peer=message.peer), np.frombuffer(payload, np.uint8)))
+        elif (receiver := self._in_loop(message.peer.process)) is not None:
+            self._relay.pass_on(session, receiver, message.peer, payload)
+
+    def _in_loop(self, name: str) -> Session | None:
+        """Return the stream of a process in the open loop; None if a worker outside the job has taken its name."""
+        loop, session = self.loops.open, self.sessions.get(name)
+        if loop is None or session is None or not self.takes_part(session):
+            return None
+        return session if name in loop.admitted or name in loop.leaving else None
+
+    def _announce_leave(self, name: str) -> None:
+        """Tell the other processes to close their connections to one, whose key may have been revoked."""
+        for other in [*self.sessions.values()] if name in self._keys else ():
+            if other.name != name and self.takes_part(other):
+                other.send(encode(pb.TrainResponse(peer=pb.Peer(process=name, left=True))))
 
     def _take_progress(self, session: Session, progress: pb.Progress) -> bool:
         """Return whether the process now waits for others."""
@@ -223,6 +234,7 @@ class ScriptController(Controller):
         super().feed(event)
         if isinstance(event, ev.Left):
             self.loops.left(event.worker)
+            self._announce_leave(event.worker)
         if isinstance(event, ev.Left | ev.Tick):
             self._carry_out_all()
         if isinstance(event, ev.Tick) and (reason := self.watch.check(self.engine, self.clock())):

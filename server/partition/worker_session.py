@@ -174,8 +174,8 @@ class Session:
 
     def is_of_same_process(self, other: Session) -> bool:
         """Return whether another stream belongs to the same worker process, which has reconnected."""
-        mine, others = self.join, other.join
-        return (mine.host, mine.pid, mine.instance) == (others.host, others.pid, others.instance)
+        mine, others = ((each.key, each.join.host, each.join.pid, each.join.instance) for each in (self, other))
+        return mine == others
 
     def offer_memory(self) -> bytes:
         """Return `Welcome.memory_secret`."""
@@ -192,6 +192,11 @@ class Session:
     def has_answers(self) -> bool:
         """Whether answers wait to be sent."""
         return bool(self._outbox)
+
+    @property
+    def backlog(self) -> int:
+        """An upper bound for the bytes that wait behind the next answer."""
+        return self._backlog if self._outbox else 0
 
     @property
     def has_channel(self) -> bool:
@@ -271,6 +276,7 @@ class Session:
         self.slots, self.initial = {}, None
         if self._channel is not None:
             self._channel.close()
+        self._outbox.clear()
         self.cut = lambda: None
 
     async def next_answer(self) -> Sequence[Message] | None:

@@ -235,9 +235,9 @@ class Process:
                 world.fetched += 1
                 receiver.participant.take_request(self.name, each.message)
             elif receiver.machine is self.machine and world.shares_memory and each.whole and each.whole.memory:
-                receiver.participant.take_piece(each.message.piece, each.data, Vector(*each.whole))
+                receiver.participant.take_piece(self.name, each.message.piece, each.data, Vector(*each.whole))
             else:
-                receiver.participant.take_piece(each.message.piece, each.data.copy(), None)
+                receiver.participant.take_piece(self.name, each.message.piece, each.data.copy(), None)
 
     def reaches(self, other: Process) -> bool:
         ends, is_remote = (self, other), self.machine is not other.machine

@@ -11,12 +11,14 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.sum_tree import Node, sum_tree
+from paramserver.wire.transport.data_channel import MAX_PIECE_BYTES
 from paramserver.worker.adding.vectors import Encoding, Vector, piece_bytes
 
 #: Stands in for the node of a finished sum.
@@ -24,6 +26,27 @@ SUM: Node = (0, 0)
 
 #: Sends a process a piece: its node, its first byte, its values, and the vector that contains it, if any.
 Send = Callable[[str, Node, int, Array, Vector | None], None]
+
+
+class Piece(NamedTuple):
+    """A range of a vector, as another process has described it."""
+
+    sender: str
+    node: Node
+    vector_bytes: int
+    start: int
+    data: Array
+    #: Its vector, if that is in shared memory.
+    whole: Vector | None
+
+    def is_cut(self, nbytes: int, length: int) -> bool:
+        """Return whether this is one of the ranges that result from cutting `nbytes` bytes every `length` bytes."""
+        rest = nbytes - self.start
+        return self.vector_bytes == nbytes and not self.start % length and 0 < self.data.size == min(length, rest)
+
+    def is_of_finished_sum(self, nbytes: int) -> bool:
+        """Return whether this is a whole sum of `nbytes` bytes, or one of the messages in which it travels."""
+        return self.node == SUM and (self.is_cut(nbytes, MAX_PIECE_BYTES) or self.is_cut(nbytes, nbytes or 1))
 
 
 class Role:
@@ -39,6 +62,10 @@ class Role:
         self.subtrees = {*self.tree.cover(shard for each in machine for shard in each.shards)}
         self.adders = [each.processes[0].name for each in plan.machines]
         self.owners = [each.processes[0].name for each in plan.machines if each.owns]
+        #: The subtrees that the adder of this machine receives, with their senders.
+        self.senders = {node: each.name for each in machine[1:] for node in self.tree.cover(each.shards)}
+        for other in (each.processes for each in plan.machines if each.processes[0].name != self.adder):
+            self.senders |= dict.fromkeys(self.tree.cover(s for each in other for s in each.shards), other[0].name)
 
     @property
     def peers(self) -> list[str]:
@@ -87,6 +114,7 @@ class Adder:
         self.own: dict[Node, Vector] = {}
         #: The pieces that wait for their other half, each with whether it may be overwritten.
         self._waiting: dict[tuple[int, Node], tuple[Array, bool]] = {}
+        self._taken: set[tuple[int, Node]] = set()
 
     def take_own(self, node: Node, vector: Vector, starts: list[int]) -> None:
         """Take pieces of this process; see `Post`."""
@@ -99,17 +127,33 @@ class Adder:
             else:
                 self._send(self._role.adder, node, start, data, vector)
 
-    def take(self, node: Node, start: int, data: Array, whole: Vector | None) -> None:
-        """Take a piece from another process; `whole` is its vector if that is in shared memory."""
-        if node == SUM:
-            self._put(start, data, whole)
+    def take(self, piece: Piece) -> bool:
+        """Take a piece from another process; return False if it is a duplicate or has no place in the plan."""
+        if (piece.start, piece.node) in self._taken or not self._expects(piece):
+            return False
+        self._taken.add((piece.start, piece.node))
+        if piece.node == SUM:
+            self._put(piece.start, piece.data, piece.whole)
         else:
-            self._add(node, start, data, is_own=whole is None)
+            self._add(piece.node, piece.start, piece.data, is_own=piece.whole is None)
+        return True
+
+    def _expects(self, piece: Piece) -> bool:
+        role, sender, owner = self._role, piece.sender, self._owner(piece.start)
+        if role.name != role.adder:
+            return sender == role.adder and piece.is_of_finished_sum(self.encoding.nbytes)
+        if not piece.is_cut(self.encoding.nbytes, self._piece_bytes):
+            return False
+        if piece.node == SUM:
+            return sender == owner and piece.whole is None
+        return sender == role.senders.get(piece.node) and (owner == role.name or sender in role.others)
+
+    def _owner(self, start: int) -> str:
+        # In turn, so that every stretch of the backward pass keeps every link busy.
+        return self._role.owners[start // self._piece_bytes % len(self._role.owners)]
 
     def _add(self, node: Node, start: int, data: Array, is_own: bool) -> None:
-        role, tree = self._role, self._role.tree
-        # In turn, so that every stretch of the backward pass keeps every link busy.
-        owner = role.owners[start // self._piece_bytes % len(role.owners)]
+        role, tree, owner = self._role, self._role.tree, self._owner(start)
         while node != tree.root:
             if owner != role.name and node in role.subtrees:
                 self._send(owner, node, start, data, None)

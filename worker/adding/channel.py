@@ -15,14 +15,14 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.connection import Connection
-from paramserver.wire.transport.data_channel import DataChannel
+from paramserver.wire.transport.data_channel import MAX_PIECE_BYTES, DataChannel
 from paramserver.wire.transport.framing import Data, decode_server_message, frame
 from paramserver.wire.transport.shared_memory import MemoryOffer, MemorySocket, SharedVector
 from paramserver.wire.transport.tcp import identity_of
 from paramserver.worker.adding.vectors import Vector
 
-#: More than any piece has. A whole sum is cut into messages of this length.
-_MESSAGE_BYTES = 2 << 20
+#: More than any message needs besides its payload.
+_HEADER_BYTES = 512
 
 #: Fewer bytes say more about the round trip than about the rate.
 _MEASURABLE_BYTES = 1 << 18
@@ -38,13 +38,13 @@ T = TypeVar("T")
 
 def split(message: pb.Peer, data: Array | None) -> Iterator[tuple[pb.Peer, Array | None]]:
     """Yield a message in parts that a channel or a stream accepts."""
-    if data is None or data.size <= _MESSAGE_BYTES:
+    if data is None or data.size <= MAX_PIECE_BYTES:
         yield message, data
         return
-    for start in range(0, data.size, _MESSAGE_BYTES):
+    for start in range(0, data.size, MAX_PIECE_BYTES):
         part = pb.Peer(piece=message.piece)
-        part.piece.start, part.piece.stop = start, min(start + _MESSAGE_BYTES, data.size)
-        yield part, data[start : start + _MESSAGE_BYTES]
+        part.piece.start, part.piece.stop = start, min(start + MAX_PIECE_BYTES, data.size)
+        yield part, data[start : start + MAX_PIECE_BYTES]
 
 
 class _Recent(Generic[T]):
@@ -104,6 +104,11 @@ class PeerChannel:
         """Whether the other process can read the memory of this one."""
         return self._outgoing is not None
 
+    @property
+    def unsent(self) -> int:
+        """The number of messages that wait to be sent."""
+        return len(self._channel.outbox)
+
     def send(self, message: pb.Peer, data: Array | None, whole: Vector | None) -> int:
         """Send a message without waiting, and return the bytes of its payload."""
         if self._outgoing is not None and whole is not None and whole.memory is not None:
@@ -132,13 +137,16 @@ class PeerChannel:
     def _on_message(self, data: Data) -> None:
         try:
             response, payload = decode_server_message(data)
-            message = response.peer
-            if message.HasField("hello"):
+            message, kind = response.peer, response.peer.WhichOneof("kind")
+            # A piece that is kept holds on to its whole message.
+            if payload.nbytes and len(memoryview(payload.obj)) > payload.nbytes + _HEADER_BYTES:
+                raise ProtocolError(f"a process has sent more than {_HEADER_BYTES} bytes besides a payload")
+            if kind == "hello":
                 self._take_hello(message.hello)
-            elif message.HasField("reads"):
+            elif kind == "reads":
                 self._outgoing, self._offer = self._offer.accept() if self._offer else None, None
                 self.greeted.set()
-            else:
+            elif kind in ("piece", "fetch", "gone"):
                 self._take(message, payload, self._map(message.piece) if message.piece.memory else None)
         except ProtocolError as error:
             self._channel.fail(error)

@@ -1,7 +1,8 @@
 """The connections of one process to the others. The server passes on the messages for which there is none.
 
 A process calls another one with a token that it has got through the server. So only the processes of the job can
-connect, and the token encrypts the connection; see `data_port`.
+connect, and the token encrypts the connection; see `data_port`. A connection lasts only as long as the streams of
+both processes to the server, so a revoked key keeps none.
 """
 
 from __future__ import annotations
@@ -24,14 +25,15 @@ from typing import Any
 import numpy as np
 
 from paramserver.system.linux.namespaces import boot_id, namespace
+from paramserver.system.memory import available_bytes
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ProtocolError, RequestError
+from paramserver.wire.errors import RequestError
 from paramserver.wire.logs import warn_once
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import tcp
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.connection import Connection
-from paramserver.wire.transport.data_port import DataPort
+from paramserver.wire.transport.data_port import DataPort, is_safe_token
 from paramserver.wire.transport.interfaces import any_host, host_towards, own_hosts
 from paramserver.worker.adding.channel import PeerChannel, split
 from paramserver.worker.adding.participant import Participant
@@ -43,6 +45,21 @@ log = logging.getLogger(__name__)
 ANSWER_S, RETRY_S = 10.0, 60.0
 
 _LOOPBACK, _MOST_HOSTS = "127.0.0.1", 4
+
+#: Lower ports belong to the services of a system.
+_PORTS = range(1024, 1 << 16)
+
+#: Maximum number of connections and open invitations for one process.
+_MOST_CONNECTIONS = 8
+
+#: Maximum number of connections without a token on each port. A script may be allowed only 256 open files.
+_MOST_STRANGERS = 32
+
+#: A process gets no answers while this many messages wait for it.
+_MOST_UNSENT = 1 << 15
+
+#: Early pieces may take a quarter of the free memory, or this many bytes if that is more.
+_LEAST_EARLY_BYTES = 64 << 20
 
 
 def machine_id() -> str:
@@ -59,11 +76,13 @@ class _Peer:
     #: Both ends call, so there may be two. Messages leave on the first that was greeted.
     channels: list[PeerChannel] = field(default_factory=list)
     #: Set during a call. Messages without a channel wait for its end.
-    invitation: asyncio.Future[pb.Invitation] | None = None
+    invitation: asyncio.Future[pb.Peer] | None = None
     waiting: list[tuple[pb.Peer, Array | None, Vector | None]] = field(default_factory=list)
     call_at: float = -math.inf
     broke_at: float = -math.inf
     is_unreachable: bool = False
+    #: Its call and its invitations.
+    tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
 
 class Network:
@@ -82,15 +101,15 @@ class Network:
         self._peers = defaultdict[str, _Peer](_Peer)
         #: By the address on which they listen. A run on one machine opens no port to the network.
         self._ports: dict[str, DataPort] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._early_bytes = max(_LEAST_EARLY_BYTES, available_bytes() // 4)
 
     def call(self, name: str) -> None:
         """Connect to a process in the background, unless that was done or has failed recently."""
         peer = self._peers[name]
         if peer.invitation is None and time.monotonic() >= peer.call_at:
             peer.invitation = asyncio.get_running_loop().create_future()
-            self._relay(name, pb.Peer(call=self.machine))
-            self._start(self._call(name, peer, peer.invitation))
+            self._relay(name, pb.Peer(call=True))
+            _start(peer, self._call(name, peer, peer.invitation))
 
     def send(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None:
         """See `Outputs.to_peer`."""
@@ -112,37 +131,38 @@ class Network:
             self._to_server(pb.TrainRequest(peer=part), payload)
 
     def take(self, name: str, message: pb.Peer, payload: memoryview, whole: Vector | None = None) -> None:
-        """Act on a message of another process.
-
-        Raises:
-            ProtocolError: if a piece does not fit its vector.
-        """
+        """Act on a message of another process, or of the server about it."""
+        peer = self._peers[name]
         match message.WhichOneof("kind"):
             case "piece":
                 piece, self.received = message.piece, self.received + payload.nbytes
                 data = np.frombuffer(payload, np.uint8) if whole is None else whole.values[piece.start : piece.stop]
-                if not piece.start + data.size == piece.stop <= piece.vector_bytes:
-                    raise ProtocolError(f"{name} sent {data.size} bytes for bytes {piece.start} to {piece.stop}")
-                self._participant.take_piece(piece, data if data.flags.writeable else data.copy(), whole)
-            case "fetch" | "gone":
+                self._participant.take_piece(name, piece, data if data.flags.writeable else data.copy(), whole)
+                if dropped := self._participant.trim_early(self._early_bytes):
+                    self.report(broken=dropped)
+            case "fetch" | "gone" if len(peer.waiting) + sum(each.unsent for each in peer.channels) < _MOST_UNSENT:
                 self._participant.take_request(name, message)
-            case "call":
-                self._start(self._invite(name, is_local=message.call == self.machine))
-            case "invitation" if (invitation := self._peers[name].invitation) and not invitation.done():
-                invitation.set_result(message.invitation)
+            case "call" if len(peer.tasks) + len(peer.channels) < _MOST_CONNECTIONS:
+                _start(peer, self._invite(name, message.is_local))
+            case "invitation" if peer.invitation and not peer.invitation.done():
+                peer.invitation.set_result(message)
+            case "left":
+                self._forget(name)
+                if peer.is_unreachable:
+                    self.report()
 
     async def _invite(self, name: str, is_local: bool) -> None:
         hosts = [_LOOPBACK] if is_local else await self._own_hosts()
         host = _LOOPBACK if is_local else any_host()
         try:
-            port = self._ports[host] = self._ports.get(host) or DataPort(host, 0)
+            port = self._ports[host] = self._ports.get(host) or DataPort(host, 0, _MOST_STRANGERS)
         except RequestError as error:
             warn_once(log, f"{error}. Gradients may have to pass through the server, which is slower")
             self._relay(name, pb.Peer(invitation=pb.Invitation()))
             return
         token = port.issue(self.server)
         try:
-            self._relay(name, pb.Peer(invitation=pb.Invitation(hosts=hosts, port=port.port, token=token)))
+            self._relay(name, pb.Peer(invitation=pb.Invitation(hosts=hosts[:_MOST_HOSTS], port=port.port, token=token)))
             if (connection := await port.admit(token, RETRY_S)) is not None:
                 await self._open(name, connection, is_local)
         finally:
@@ -157,7 +177,7 @@ class Network:
                 return ["", own] if own == address[0] else [own]
         return ["", *own_hosts()]
 
-    async def _call(self, name: str, peer: _Peer, invited: asyncio.Future[pb.Invitation]) -> None:
+    async def _call(self, name: str, peer: _Peer, invited: asyncio.Future[pb.Peer]) -> None:
         try:
             async with asyncio.timeout(ANSWER_S):
                 invitation = await invited
@@ -172,9 +192,14 @@ class Network:
         peer.invitation = None
         self._flush(name)
 
-    async def _connect(self, name: str, invitation: pb.Invitation) -> bool:
+    async def _connect(self, name: str, message: pb.Peer) -> bool:
+        invitation = message.invitation
+        if invitation.port not in _PORTS or not is_safe_token(invitation.token, self.server):
+            return False
         for host in invitation.hosts[:_MOST_HOSTS]:
             try:
+                if host and _is_own_machine(host) and not message.is_local:
+                    continue
                 address = join_address(host, invitation.port) if host else self.server
                 connection = await tcp.connect(address, invitation.port, invitation.token)
             except (OSError, ValueError):
@@ -203,8 +228,8 @@ class Network:
             self.send(name, *each)
 
     def _lose(self, name: str, channel: PeerChannel) -> None:
-        peer, now = self._peers[name], time.monotonic()
-        if channel not in peer.channels:
+        peer, now = self._peers.get(name), time.monotonic()
+        if peer is None or channel not in peer.channels:
             return
         for each in [*peer.channels] if channel.greeted.is_set() else [channel]:
             each.close()
@@ -223,22 +248,38 @@ class Network:
         """See `Progress.bytes_per_s`."""
         return max((each.rate() for peer in self._peers.values() for each in peer.channels), default=0.0)
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        self._tasks.add(task := asyncio.create_task(work))
-        task.add_done_callback(self._end)
+    def _forget(self, name: str) -> None:
+        peer = self._peers.pop(name)
+        for task in peer.tasks:
+            task.cancel()
+        for channel in peer.channels:
+            channel.close()
 
-    def _end(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled():
-            # An error goes to the handler of the event loop.
-            task.result()
+    def disconnect(self) -> None:
+        """Close all connections, and withdraw all invitations."""
+        for name in [*self._peers]:
+            self._forget(name)
 
     def close(self) -> None:
         """Close all ports and connections."""
-        for task in self._tasks:
-            task.cancel()
+        self.disconnect()
         for port in self._ports.values():
             port.close()
-        for channel in (each for peer in self._peers.values() for each in peer.channels):
-            channel.close()
-        self._peers.clear()
+
+
+def _is_own_machine(host: str) -> bool:
+    """Return whether an address means "this machine" on every machine.
+
+    Raises:
+        ValueError: if it is not an IP address. A name could resolve to anything.
+    """
+    address = ipaddress.ip_address(host)
+    address = getattr(address, "ipv4_mapped", None) or address
+    return address.is_loopback or address.is_unspecified
+
+
+def _start(peer: _Peer, work: Coroutine[Any, Any, None]) -> None:
+    peer.tasks.add(task := asyncio.create_task(work))
+    task.add_done_callback(peer.tasks.discard)
+    # An error goes to the handler of the event loop.
+    task.add_done_callback(lambda _: task.cancelled() or task.result())

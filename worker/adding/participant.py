@@ -5,7 +5,7 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -15,14 +15,15 @@ import numpy as np
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.sum_tree import Node
-from paramserver.worker.adding.adder import SUM, Adder, Assembly, Role
+from paramserver.worker.adding.adder import SUM, Adder, Assembly, Piece, Role
+from paramserver.worker.adding.early import Attempt, EarlyPieces
 from paramserver.worker.adding.vectors import Encoding, Pool, Vector
 
 #: Each shared vector needs two file descriptors. While more sums than this are kept, new vectors are private.
 _MOST_SHARED = 32
 
-#: One try at a round: its number, and that of the plan.
-Attempt = tuple[int, int]
+#: How often a process may fetch the same sum. It asks again only after a connection has broken.
+_MOST_FETCHES = 8
 
 
 class Assigned(NamedTuple):
@@ -71,13 +72,16 @@ class Participant:
         self._adder: Adder | None = None
         #: What the server has heard of the attempt; None until the loop has computed all its shards.
         self._reported: pb.Progress | None = None
-        #: Pieces that have arrived before this process has begun their attempt.
-        self._early: dict[Attempt, list[tuple[pb.Piece, Array, Vector | None]]] = {}
+        self._early = EarlyPieces()
+        #: The length of the longest vector that the loop has written.
+        self._longest = 0
         #: Complete sums, the oldest first, and those of them whose memory may be used again.
         self._kept: dict[Attempt, Vector] = {}
         self._reusable: set[Attempt] = set()
         #: Those that only the loop needs, because others fetch sums from adders.
         self._unneeded = deque[Attempt]()
+        #: How often each process has fetched each kept sum.
+        self._fetches: dict[Attempt, Counter[str]] = {}
         #: A round that this process has missed, while its sum arrives.
         self._fetching: tuple[pb.Round, Assembly] | None = None
 
@@ -95,11 +99,12 @@ class Participant:
 
     def post(self, attempt: Attempt, encoding: Encoding, node: Node, vector: Vector, starts: list[int]) -> None:
         """Take pieces from the loop; see `Post`."""
+        self._longest = max(self._longest, encoding.nbytes)
         if attempt == self._attempt and self.role is not None:
             self._adder = self._adder or Adder(self.role, encoding, partial(self._send, attempt, encoding.nbytes))
             self._adder.take_own(node, vector, starts)
-            for each in self._early.pop(attempt, ()):
-                self.take_piece(*each)
+            for each in self._early.pop(attempt):
+                self._take(attempt, each)
 
     def finish(self, attempt: Attempt, parts: Sequence[pb.Part], computing_s: float) -> None:
         """Note that the loop has computed all its shards."""
@@ -142,7 +147,7 @@ class Participant:
         if message.follows and self.role is not None:
             self._attempt, self._reported = (message.number, message.follows), None
             self._adder = None
-            self._early = {attempt: each for attempt, each in self._early.items() if attempt[0] >= message.number}
+            self._early.drop_before(message.number)
             self.pool.shares = len(self._kept) < _MOST_SHARED
             self._outputs.to_loop(Assigned(message.number, self.role, message.is_main))
 
@@ -150,6 +155,7 @@ class Participant:
         if (total := self._kept.pop(attempt, None)) is not None and reuses and attempt in self._reusable:
             self.pool.free.append(total)
         self._reusable.discard(attempt)
+        self._fetches.pop(attempt, None)
 
     def _take_result(self, message: pb.Round) -> None:
         result = message.result
@@ -171,35 +177,44 @@ class Participant:
         self.round, self._fetching, self._is_loop_waiting = message.result.round + 1, None, False
         self._outputs.to_loop(Closed(message, total))
 
-    def take_piece(self, piece: pb.Piece, data: Array, whole: Vector | None) -> None:
-        """Take a piece from another process; see `Adder.take`."""
-        attempt, node = (piece.round, piece.plan), (piece.shard, piece.shards)
-        if (fetching := self._fetch_of(piece)) is not None:
+    def take_piece(self, sender: str, piece: pb.Piece, data: Array, whole: Vector | None) -> None:
+        """Take a piece from another process. One that does not fit is ignored, as if it had not been sent."""
+        node = piece.shard, piece.shards
+        self._take((piece.round, piece.plan), Piece(sender, node, piece.vector_bytes, piece.start, data, whole))
+
+    def _take(self, attempt: Attempt, piece: Piece) -> None:
+        if (fetching := self._fetch_of(attempt, piece.sender)) is not None:
             message, total = fetching
-            total.put(piece.start, data, whole)
+            if piece.is_of_finished_sum(message.result.vector_bytes):
+                total.put(piece.start, piece.data, piece.whole)
             if total.is_complete:
                 self._close(message, total.vector)
         elif attempt != self._attempt or self._adder is None:
-            if piece.round >= (self.round or 0):
-                self._early.setdefault(attempt, []).append((piece, data, whole))
-        # Otherwise the processes have taken different paths, which the server notices.
-        elif piece.vector_bytes == self._adder.encoding.nbytes:
-            self._adder.take(node, piece.start, data, whole)
-            if self._reported is not None and self._keep_sum(attempt, self._adder):
-                self._outputs.to_server(pb.Progress(round=piece.round, plan=piece.plan, has_sum=True))
+            if attempt[0] >= (self.round or 0):
+                self._early.add(attempt, piece)
+        # If the lengths differ, the processes have taken different paths, which the server notices.
+        elif self._adder.take(piece) and self._reported is not None and self._keep_sum(attempt, self._adder):
+            self._outputs.to_server(pb.Progress(round=attempt[0], plan=attempt[1], has_sum=True))
 
-    def _fetch_of(self, piece: pb.Piece) -> tuple[pb.Round, Assembly] | None:
+    def trim_early(self, spare_bytes: int) -> str:
+        """Limit early pieces to what the plan can need and `spare_bytes` more; see `EarlyPieces.trim`."""
+        return self._early.trim(spare_bytes + (0 if self.role is None else len(self.role.senders) * self._longest))
+
+    def _fetch_of(self, attempt: Attempt, sender: str) -> tuple[pb.Round, Assembly] | None:
         result = None if self._fetching is None else self._fetching[0].result
-        return self._fetching if result and (result.round, result.plan) == (piece.round, piece.plan) else None
+        return self._fetching if result and (result.round, result.plan, result.source) == (*attempt, sender) else None
 
     def take_request(self, sender: str, message: pb.Peer) -> None:
         """Send a sum to a process that has missed it, or hear that another one cannot."""
         if message.HasField("gone"):
-            if (fetching := self._fetch_of(message.gone)) is not None:
+            if (fetching := self._fetch_of((message.gone.round, message.gone.plan), sender)) is not None:
                 self._close(fetching[0], None)
-        elif (total := self._kept.get(attempt := (message.fetch.round, message.fetch.plan))) is None:
-            self._outputs.to_peer(sender, pb.Peer(gone=message.fetch))
+            return
+        total = self._kept.get(attempt := (message.fetch.round, message.fetch.plan))
+        if total is None or self._fetches.setdefault(attempt, Counter())[sender] == _MOST_FETCHES:
+            self._outputs.to_peer(sender, pb.Peer(gone=pb.Piece(round=attempt[0], plan=attempt[1])))
         else:
+            self._fetches[attempt][sender] += 1
             # Nothing says when the last piece has left.
             self._reusable.discard(attempt)
             self._send(attempt, total.values.size, sender, SUM, 0, total.values, total)
@@ -207,7 +222,7 @@ class Participant:
     def close(self) -> None:
         """Free all vectors now. A reference cycle would keep them until garbage collection."""
         self._attempt = self._adder = self._fetching = None
-        self._early, self._kept, self.pool = {}, {}, Pool()
+        self._early, self._kept, self.pool = EarlyPieces(), {}, Pool()
 
     def _send(
         self, attempt: Attempt, nbytes: int, name: str, node: Node, start: int, data: Array, whole: Vector | None

@@ -467,8 +467,9 @@ class RoundResult(_message.Message):
     def __init__(self, round: _Optional[int] = ..., plan: _Optional[int] = ..., attachments: _Optional[_Iterable[bytes]] = ..., vector_bytes: _Optional[int] = ..., source: _Optional[str] = ...) -> None: ...
 
 class Peer(_message.Message):
-    __slots__ = ("process", "call", "invitation", "hello", "piece", "fetch", "gone", "reads")
+    __slots__ = ("process", "is_local", "call", "invitation", "hello", "piece", "fetch", "gone", "reads", "left")
     PROCESS_FIELD_NUMBER: _ClassVar[int]
+    IS_LOCAL_FIELD_NUMBER: _ClassVar[int]
     CALL_FIELD_NUMBER: _ClassVar[int]
     INVITATION_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -476,15 +477,18 @@ class Peer(_message.Message):
     FETCH_FIELD_NUMBER: _ClassVar[int]
     GONE_FIELD_NUMBER: _ClassVar[int]
     READS_FIELD_NUMBER: _ClassVar[int]
+    LEFT_FIELD_NUMBER: _ClassVar[int]
     process: str
-    call: str
+    is_local: bool
+    call: bool
     invitation: Invitation
     hello: Hello
     piece: Piece
     fetch: Piece
     gone: Piece
     reads: bool
-    def __init__(self, process: _Optional[str] = ..., call: _Optional[str] = ..., invitation: _Optional[_Union[Invitation, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., fetch: _Optional[_Union[Piece, _Mapping]] = ..., gone: _Optional[_Union[Piece, _Mapping]] = ..., reads: bool = ...) -> None: ...
+    left: bool
+    def __init__(self, process: _Optional[str] = ..., is_local: bool = ..., call: bool = ..., invitation: _Optional[_Union[Invitation, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., fetch: _Optional[_Union[Piece, _Mapping]] = ..., gone: _Optional[_Union[Piece, _Mapping]] = ..., reads: bool = ..., left: bool = ...) -> None: ...
 
 class Invitation(_message.Message):
     __slots__ = ("hosts", "port", "token")

@@ -29,6 +29,9 @@ MAX_BYTES = 16 << 20
 #: The attachments of all shards of a script share one message.
 MAX_ATTACHED_BYTES = 7 << 20
 
+#: Maximum payload between two processes of a script. Only a whole sum is longer, and is cut into parts of this length.
+MAX_PIECE_BYTES = 2 << 20
+
 _LENGTH = struct.Struct("<I")
 _LENGTH_BYTES = _LENGTH.size
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 import socket
 from collections.abc import Coroutine
@@ -31,16 +32,29 @@ MAX_UNAUTHENTICATED = 256
 _SECRET_BYTES = 32
 
 
+def _token_of(secret: bytes) -> bytes:
+    return hashlib.sha256(b"token" + secret).digest()[:TOKEN_BYTES] + secret
+
+
+def is_safe_token(token: bytes, server: str) -> bool:
+    """Return whether a peer's token encrypts the connection, and keeps the peer from choosing the bytes to send."""
+    if own_key(server) is None:
+        return len(token) == TOKEN_BYTES
+    return token == _token_of(token[-_SECRET_BYTES:])
+
+
 class DataPort:
     """Issues tokens and hands over the connections that present them. Belongs to the event loop.
 
-    It listens on `host` at `port`, or at any free port if `port` is 0.
+    It listens on `host` at `port`, or at any free port if `port` is 0. `most_strangers` replaces
+    `MAX_UNAUTHENTICATED`.
 
     Raises:
         RequestError: if the port cannot be opened.
     """
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, most_strangers: int = 0) -> None:
+        self._most_strangers = most_strangers or MAX_UNAUTHENTICATED
         try:
             self._listeners = _listen(host, port)
         except OSError as error:
@@ -56,7 +70,7 @@ class DataPort:
 
     def issue(self, server: str = "") -> bytes:
         """Return a new token, which also encrypts the connection unless the server runs without a key."""
-        token = os.urandom(TOKEN_BYTES + (0 if own_key(server) is None else _SECRET_BYTES))
+        token = os.urandom(TOKEN_BYTES) if own_key(server) is None else _token_of(os.urandom(_SECRET_BYTES))
         self._expected[token[:TOKEN_BYTES]] = asyncio.get_running_loop().create_future()
         return token
 
@@ -98,7 +112,7 @@ class DataPort:
                 # There are no descriptors left, or the peer has disconnected.
                 await asyncio.sleep(0.1)
                 continue
-            if len(self._unauthenticated) == MAX_UNAUTHENTICATED:
+            if len(self._unauthenticated) == self._most_strangers:
                 oldest = next(iter(self._unauthenticated))
                 del self._unauthenticated[oldest]
                 # Its task then closes it.
@@ -106,6 +120,8 @@ class DataPort:
                     oldest.shutdown(socket.SHUT_RDWR)
             self._unauthenticated[connection] = None
             self._start(self._authenticate(connection))
+            # During a flood, `sock_accept` never waits, so no other task would run and no connection would be closed.
+            await asyncio.sleep(0)
 
     async def _authenticate(self, connection: socket.socket) -> None:
         """Hand a connection over if it presents a valid token in time."""

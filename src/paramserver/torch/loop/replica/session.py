@@ -135,6 +135,8 @@ class ReplicaSession:
         finally:
             self._stream = None
             writer.cancel()
+            # Without a stream, this process would not hear that another one was removed.
+            self._network.disconnect()
 
     async def _take(self, stream: Stream, message: pb.TrainResponse, payload: memoryview) -> None:
         match message.WhichOneof("kind"):

@@ -1,0 +1,40 @@
+"""Passes on the messages between processes of a script that have no connection to each other."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from paramserver.server.partition.worker_session import Session
+from paramserver.system.memory import physical_bytes
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import ProtocolError
+from paramserver.wire.transport.data_channel import MAX_PIECE_BYTES
+from paramserver.wire.transport.framing import encode
+
+
+class Relay:
+    """Keeps the queued messages of all processes of a job within a quarter of the machine's memory."""
+
+    def __init__(self) -> None:
+        self._most_bytes = physical_bytes() // 4
+        #: The streams that have a backlog, by `id`. One that was replaced keeps its messages too.
+        self._behind: dict[int, Session] = {}
+
+    def pass_on(self, sender: Session, receiver: Session, message: pb.Peer, payload: memoryview) -> None:
+        """Send a message in the sender's name. If too much is queued, end the stream that is furthest behind.
+
+        Raises:
+            ProtocolError: if no process may send this message.
+        """
+        kind = message.WhichOneof("kind")
+        if kind not in ("call", "invitation", "piece", "fetch", "gone") or payload.nbytes > MAX_PIECE_BYTES:
+            raise ProtocolError(f"the server does not pass on {kind!r} with {payload.nbytes} bytes from {sender.name}")
+        message.DiscardUnknownFields()
+        message.process, message.is_local = sender.name, sender.join.loop.machine == receiver.join.loop.machine
+        receiver.extra_backlog = self._most_bytes
+        # A view of the payload would keep the whole received message, which may be much longer.
+        receiver.send(encode(pb.TrainResponse(peer=message), np.frombuffer(payload, np.uint8)))
+        if receiver.backlog:
+            self._behind = {id(each): each for each in (*self._behind.values(), receiver) if each.backlog}
+            if sum(each.backlog for each in self._behind.values()) > self._most_bytes:
+                max(self._behind.values(), key=lambda each: each.backlog).give_up()
