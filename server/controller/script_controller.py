@@ -131,7 +131,7 @@ class ScriptController(Controller):
         fields = {"loop": loop.number, "identity": dict(loop.identity), "origin": dict(loop.origin)}
         round = loop.round if loop.HasField("round") else None
         self._announce_leave(session.name)
-        self._keys[session.name] = session.key
+        self._keys[session.name] = session.key.name
         self.blocks.values = {**loop.blocks, **self.blocks.values}
         super().feed(ev.Left(session.name, "it has joined again", died=False))
         self.loops.request(

@@ -43,7 +43,7 @@ def _varint(number: int) -> bytes:
 
 
 def variants(usual: Message, only: tuple[str, ...] = (), path: str = "") -> Iterator[tuple[str, bytes]]:
-    """Yield the name of a field, and an encoding of `usual` with an extreme value there. `only` chooses outer fields."""
+    """Yield the name of a field, and an encoding of `usual` with an extreme value there. `only` names outer fields."""
     for field in usual.DESCRIPTOR.fields:
         # One message contains itself.
         if (only and field.name not in only) or f".{field.name}." in f"{path}.":

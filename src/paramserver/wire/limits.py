@@ -58,6 +58,7 @@ VALUES: dict[str, float] = {
     **dict.fromkeys(("Join.processes", "Loop.shards", "ReportRequest.planned"), MOST_ENTRIES),
     **dict.fromkeys(("computing_s", "bytes_per_s", "attempt"), MOST_COUNT),
     **dict.fromkeys(("Progress.sent", "Progress.received", "vector_bytes"), 1 << 40),
+    "port": 65535,
     # The column numbers of sparse data may be hashes.
     "ShardStats.features": 2**63 - 1,
 }
