@@ -151,6 +151,8 @@ def moments_of(stats: pb.ShardStats, payload: memoryview) -> Moments | None:
             f"{stats.classes} classes with {len(stats.labels)} labels; up to {MAX_CLASSES} classes are expected, "
             "with no labels or one for each"
         )
+    if any(len(each.counts) not in (0, len(each.values)) for each in stats.categories):
+        raise TensorError("the categories of a column need one count each, or none")
     counts = np.array(stats.counts)
     if len(counts) not in (0, _moment_columns(stats)) or not 0 <= stats.weight < math.inf or not (counts >= 0).all():
         raise TensorError(
@@ -227,7 +229,8 @@ def _reordered(held: _Held, names: Sequence[str]) -> _Held:
     stats, moments = held.stats, held.moments
     if stats.columns == names or sorted(stats.columns) != sorted(names) or len({*names}) < len(names):
         return held
-    order = [list(stats.columns).index(name) for name in names]
+    numbers = {name: number for number, name in enumerate(stats.columns)}
+    order = [numbers[name] for name in names]
     place = {old: new for new, old in enumerate(order)}
     new = pb.ShardStats()
     new.CopyFrom(stats)
@@ -254,8 +257,8 @@ def _numbers_or_nothing(stats: pb.ShardStats, column: int) -> str:
 
 def _difference(one: _Held, other: _Held) -> str:
     a, b = list(one.stats.columns), list(other.stats.columns)
-    for has, lacks, names in ((one, other, [t for t in a if t not in b]), (other, one, [t for t in b if t not in a])):
-        if names:
+    for has, lacks, own, others in ((one, other, a, {*b}), (other, one, b, {*a})):
+        if names := [name for name in own if name not in others]:
             more = f" and {len(names) - 3} more" if len(names) > 3 else ""
             return f"{has} has {', '.join(map(repr, names[:3]))}{more}, which {lacks} does not have"
     place = next((place for place, (x, y) in enumerate(zip(a, b, strict=False)) if x != y), min(len(a), len(b)))
@@ -270,6 +273,9 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
     names = sorted({name for shard in shards for name in shard.names})
     labels = () if names else merge_labels(map(labels_of, shards))
     label_mean, label_deviation = _label_scaling(shards)
+    by_column = defaultdict[int, list[pb.Categories]](list)
+    for each in (each for shard in shards for each in shard.categories):
+        by_column[each.column].append(each)
     return pb.DatasetStats(
         rows=sum(shard.rows for shard in shards),
         features=max(shard.features for shard in shards),
@@ -281,7 +287,7 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
         labels=labels_field(labels),
         sparse=any(shard.sparse for shard in shards),
         names=names,
-        categories=[_categories(each.column, shards, max_categories) for each in shards[0].categories],
+        categories=[_categories(each, not shards[0].features, max_categories) for each in by_column.values()],
         weight=sum(shard.weight for shard in shards),
         dates=shards[0].dates,
         label_type=common_type([shard.label_type for shard in shards]),
@@ -317,10 +323,10 @@ def _class_sizes(shards: list[pb.ShardStats]) -> list[pb.ClassSize]:
     return [pb.ClassSize(label=label, weight=sizes[label]) for label in sorted(sizes)]
 
 
-def _categories(column: int, shards: list[pb.ShardStats], max_categories: int) -> pb.Categories:
+def _categories(of_column: list[pb.Categories], is_hashed: bool, max_categories: int) -> pb.Categories:
     """Merge a column's categories across all shards. If there are many, only the frequent ones get a feature."""
-    of_column = [each for shard in shards for each in shard.categories if each.column == column]
-    if not shards[0].features:
+    column = of_column[0].column
+    if is_hashed:
         values = {value for each in of_column for value in each.values}
         if len(values) > max_categories or any(each.many for each in of_column):
             return pb.Categories(column=column, many=True)

@@ -117,6 +117,7 @@ def test_no_call_fills_the_memory_or_locks_out_the_admin_or_changes_the_job(clus
 
     with using(key), open_channel(admin.address, [("grpc.max_receive_message_length", -1)]) as channel:
         for number, (method, field, requests) in enumerate(calls()):
+            print(method, field)
             outcomes[send(channel, method, *requests)] += 1
             check_answers(admin, field)
             assert peak_bytes(admin) - before < MOST_GROWTH, (method, field)
@@ -192,6 +193,7 @@ def answer_until(worker: RawWorker, last: str, changed: bytes) -> None:
 def test_a_member_who_holds_a_shard_of_their_own_job_harms_only_that_job(team: tuple[Control, ...], kind: str) -> None:
     admin, member = team
     for field, changed in variants(STEPS[kind], (kind, "payload")):
+        print(field)
         member.submit(job(data__shards=1, data__validation="other.npz"), job_id := uuid.uuid4().hex)
         worker = RawWorker(member, "raw", join().join)
         worker.send(join=join().join)
