@@ -49,7 +49,7 @@ from paramserver.wire.job.methods import Loader, Methods, resolve
 from paramserver.wire.job.privacy import derived_key, expected_batch_size
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.job.states import to_word
-from paramserver.wire.limits import TEXT
+from paramserver.wire.limits import STATISTICS_BYTES, TEXT
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.printable import printable
 from paramserver.wire.transport.features import TABLES, required_features
@@ -336,6 +336,11 @@ class Controller:
     def _take_shard_stats(self, session: Session, shard_stats: pb.ShardStats, payload: memoryview) -> None:
         refusal = self.engine.check(session.name, shard_stats.shard, shard_stats.term, 0)
         is_expected = self.engine.phase == "statistics" and refusal is None
+        nbytes, shards = shard_stats.ByteSize() + payload.nbytes, self.job.data.shards
+        if is_expected and nbytes * shards > STATISTICS_BYTES:
+            reason = f"the statistics of a shard take {nbytes:,} bytes, which is too much for shards = {shards}"
+            self.feed(ev.Broken(f"{reason}: use at most shards={STATISTICS_BYTES // nbytes}", "job"))
+            return
         self.feed(self._collected.receive(session.name, shard_stats, payload, self.job.data.needs_moments, is_expected))
 
     def take_gradients(self, session: Session, received: Sequence[Received], last: pb.Push) -> None:

@@ -42,6 +42,7 @@ class History:
         self._steps = self._columns["step"]
         #: In the order of their versions.
         self.validations: list[pb.Validation] = []
+        self._largest_validation = 0
 
     @classmethod
     def of(cls, columns: Mapping[str, Array], validations: Iterable[pb.Validation] = ()) -> Self:
@@ -59,7 +60,7 @@ class History:
     @property
     def nbytes(self) -> int:
         """The approximate size in a snapshot."""
-        return 8 * len(self._columns) * len(self._steps) + 200 * len(self.validations)
+        return 8 * len(self._columns) * len(self._steps) + (200 + self._largest_validation) * len(self.validations)
 
     def columns(self, until: int | None = None) -> dict[str, Array]:
         """Return a copy of every column, up to the step `until`: uint64 or float64, one element per point."""
@@ -100,6 +101,7 @@ class History:
                 metrics=[pb.Metric(name=name, value=value) for name, value in scored.metrics],
             )
         )
+        self._largest_validation = max(self._largest_validation, self.validations[-1].ByteSize())
 
     def validation_of(self, version: int) -> pb.Validation | None:
         """Return the validation of a version; None if there is none."""

@@ -235,7 +235,7 @@ class Session:
         connection: Connection,
         take: Callable[[Data], None],
         fail: Callable[[ParamserverError], None],
-    ) -> None:
+    ) -> DataChannel:
         """Send all further answers on a data channel over this connection. Queued answers stay on the stream.
 
         Args:
@@ -245,6 +245,7 @@ class Session:
         self._channel = DataChannel(connection, take, self._after_flush, fail, reads_in_threads=True)
         self.meter = Meter(lambda: [connection.socket.fileno()])
         self._last, self._outbox = self._outbox, self._channel.outbox
+        return self._channel
 
     def _after_flush(self) -> None:
         # The stream carries nothing while the channel is open.

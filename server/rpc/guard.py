@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError, Message
 
 from paramserver.server.rpc.caller import AbortOnError, Context, meter_of, named_key_of, next_message
 from paramserver.server.rpc.permissions import check_role
+from paramserver.server.rpc.time_slices import slice_of
 from paramserver.server.storage.key_list import KeyList
 from paramserver.wire.errors import ParamserverError, RequestError, Unreachable, status_code
 from paramserver.wire.limits import LARGE_CALLS, OPEN_CALLS, OPEN_LARGE_CALLS
@@ -97,13 +98,8 @@ class Guard(grpc.aio.ServerInterceptor):
             with self._counted(call.holder, method):
                 self._calls[task] = call
                 try:
-                    if not handler.request_streaming:
-                        if (request := await next_message(aiter(request), meter_of(context))) is None:
-                            raise RequestError("the call has no request")
-                        # A thief could begin a call with the old key, and complete it just after the change.
-                        self._read_server_keys()
-                        self._check(call)
-                    return await _answer(handler, request, context)
+                    answer = self._read_and_answer(call, handler, request, context)
+                    return await (answer if call.holder is None else slice_of(call.holder.name).drive(answer))
                 except asyncio.CancelledError:
                     if (error := self._ended.get(task)) is None:
                         raise
@@ -114,6 +110,15 @@ class Guard(grpc.aio.ServerInterceptor):
                 finally:
                     del self._calls[task]
                     self._ended.pop(task, None)
+
+    async def _read_and_answer(self, call: _Call, handler: Any, request: Any, context: Context) -> Any:
+        if not handler.request_streaming:
+            if (request := await next_message(aiter(request), meter_of(context))) is None:
+                raise RequestError("the call has no request")
+            # A thief could begin a call with the old key, and complete it just after the change.
+            self._read_server_keys()
+            self._check(call)
+        return await _answer(handler, request, context)
 
     def _check(self, call: _Call) -> None:
         keys = self._server_keys

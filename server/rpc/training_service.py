@@ -14,11 +14,15 @@ from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.caller import Context, abort, caller, meter_of
 from paramserver.server.rpc.caller import identity_of as key_of
+from paramserver.server.rpc.time_slices import slice_of
 from paramserver.system.linux.progress import silence_limit
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable
+from paramserver.wire.limits import TEXT
+from paramserver.wire.security.ownership import ADMIN
 from paramserver.wire.transport.bounds import check_fields
 from paramserver.wire.transport.connection import Connection
+from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data, decode_worker_message, encode, whole
@@ -129,6 +133,9 @@ class TrainingService:
             # `Guard` gives a reason.
             reason = str(cancelled) or reason
             raise
+        except ProtocolError as error:
+            reason = str(error)[:TEXT]
+            raise
         finally:
             self._leave(session, reason)
             writer.cancel()
@@ -175,7 +182,8 @@ class TrainingService:
             if not left.done():
                 left.set_exception(error)
 
-        session.move(connection, take, fail)
+        receive = take if session.key == ADMIN else slice_of(session.key.name).receiver(take, lambda: channel)
+        channel: DataChannel = session.move(connection, receive, fail)
         return left
 
 

@@ -144,6 +144,9 @@ def team(cluster: Cluster) -> Iterator[tuple[Control, Control]]:
     admin.process.kill()
     admin.process.wait()
     (admin,) = start_servers(cluster, 1)
+    if admin.running():
+        # A job that has failed last gets another chance after a restart.
+        admin.stub.Stop(pb.StopRequest(job_id=admin.status().job_id))
     data(cluster.folder)
     cluster.worker(admin, "honest")
     admin.train(job())
@@ -255,6 +258,7 @@ def test_the_main_process_of_a_members_script_harms_only_that_script(team: tuple
         worker = RawWorker(member, "raw", pb.Join())
         worker.send_bytes(changed if kind == "join" else usual["join"].SerializeToString())
         if kind != "join":
+            worker.send(progress=pb.Progress())
             plan = pb.TrainRequest(progress=pb.Progress(plan=worker.until("round").round.plan.number))
             if kind in KINDS:
                 worker.send_bytes(plan.SerializeToString() + changed)

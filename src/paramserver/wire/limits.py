@@ -45,7 +45,7 @@ SHORTENED = {"reason", "refusal", "error", "notes", "fallback", "user", "host", 
 
 #: The number of entries in each list and map, if it is not `MOST_ENTRIES`.
 ENTRIES = {
-    **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates", "ScoreSums.positives", "ScoreSums.negatives"), ANY),
+    **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates"), ANY),
     **dict.fromkeys(("notes", "Scores.metrics", "ScoreSums.totals", "ScoreSums.left_out"), 4096),
     **dict.fromkeys(("ReportRequest.processes", "Connections.unreachable"), 1024),
     **dict.fromkeys(("Loop.identity", "origin", "ReportRequest.output"), 1 << 14),
@@ -68,6 +68,12 @@ OPEN_CALLS = {"viewer": 32, "member": 256, "admin": 256, "worker": 512}
 
 #: These calls hold a job, an archive or parameters in memory, so a named key may have only a few of them open.
 LARGE_CALLS, OPEN_LARGE_CALLS = {"Submit", "Resume", "Pull", "ReadSnapshot", "WriteProject", "WriteResults"}, 4
+
+#: Seconds for which the calls of a named key may keep all other calls waiting.
+SLICE_S = 0.05
+
+#: Bytes of the statistics of all shards, if each were as large as the largest.
+STATISTICS_BYTES = 512 << 20
 
 #: The waiting jobs of a named key, and those of the server's own key.
 WAITING_JOBS, OWN_WAITING_JOBS = 100, 1000

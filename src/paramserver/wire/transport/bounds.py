@@ -107,7 +107,7 @@ def check_encoding(data: bytes, kind: type[Message]) -> None:
                 position = start + length
                 if (of_field := inner.get(tag >> 3)) is not None:
                     nested += 1
-                    if _inner_types(of_field):
+                    if _inner_types(of_field) or not _has_long_lists(of_field):
                         pending.append((of_field, start, position))
             else:
                 raise DecodeError(f"it has a field of wire type {tag & 7}")

@@ -112,7 +112,7 @@ class DataChannel:
         self.allocate: Callable[[memoryview, int], InPlaceMessage | None] = lambda _beginning, _size: None
         #: The kernel wakes this process once this many bytes have arrived.
         self._low_water_mark = 1
-        self._stopped_reading = False
+        self._stopped_reading = self._is_paused = False
         self._failing: asyncio.TimerHandle | None = None
         #: None unless one of the ends has begun to send pings.
         self._pings: Pings | None = None
@@ -144,6 +144,18 @@ class DataChannel:
         """Stop reading, and tell the owner."""
         self._stop_reading()
         self._on_failure(error)
+
+    def pause(self) -> None:
+        """Read nothing until `resume`. Call this from `on_message`, which still gets the messages that were read."""
+        self._is_paused = True
+        self._loop.remove_reader(self._descriptor)
+
+    def resume(self) -> None:
+        """End a pause."""
+        self._is_paused = False
+        if not self._stopped_reading:
+            self._loop.add_reader(self._descriptor, self.read)
+            self.read()
 
     def send(self, message: Message) -> None:
         """Send a message after those in `outbox`; never waits."""
@@ -255,6 +267,8 @@ class DataChannel:
         total = 0
         # The event loop would not report what is left of a record.
         while (total < _TURN or self._connection.has_leftover) and not (self._stopped_reading or self._thread_reads):
+            if self._is_paused:
+                return
             target = self._buffer if self._large is None else self._large[1]
             if self._reads_in_threads and len(target) >= _ENCRYPTED_BULK:
                 self._thread_reads = True
