@@ -194,7 +194,7 @@ def why_protected(folder: Path, name: str) -> str:
     """Return why a worker's file must not be written to this place in the user's folder; empty if it may be."""
     path, real = folder / name, folder.resolve()
     if any(_is_marked(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
-        return "is in an environment of Python, a run directory or a state directory"
+        return "is in a Python environment, a run directory or a state directory"
     if not path.is_file():
         return ""
     if path.stat().st_size > MOST_BYTES:

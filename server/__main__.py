@@ -68,8 +68,8 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         type=float,
         default=QUOTA_GB,
         metavar="GB",
-        help="room in --state for the waiting and running jobs of each named key, and again for its finished ones "
-        "(default: %(default)g)",
+        help="disk space in --state for each named key's waiting and running jobs. Its finished jobs get the same "
+        "amount again; beyond that, its oldest results are deleted (default: %(default)g)",
     )
     parser.add_argument(
         "--partition",

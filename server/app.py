@@ -124,7 +124,7 @@ async def serve(
         kept_jobs: number of finished jobs of each key whose results stay in `state`.
         metrics: `host:port` for /metrics and /health; empty for no such port.
         is_for_one_job: refuse every job but the first.
-        quota_gb: the room of each named key in `state`, see `Quotas`.
+        quota_gb: the disk quota of each named key in `state`, see `Quotas`.
 
     Raises:
         RequestError: if an address cannot be bound, or the state directory cannot be used.

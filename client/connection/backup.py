@@ -39,7 +39,7 @@ def back_up(server: str, target: Path, timeout_s: float) -> bool:
             replies = BackupServiceStub(channel).Backup(pb.BackupRequest())  # type: ignore[no-untyped-call]
             if next(replies, pb.BackupResponse()).signer != (signer_of(key) if key else ""):
                 raise RequestError(
-                    f"the server at {address} has another key than yours, and a backup must hold that one: run "
+                    f"the server at {address} has a different key from yours, and a backup must hold its key: run "
                     f"`paramserver key` on its machine, and set {KEY_VARIABLE} here to the key that it prints"
                 )
             _write_files(replies, folder)

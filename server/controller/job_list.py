@@ -93,10 +93,10 @@ class JobList:
         return self._records.get(job_id)
 
     def owned(self, job_id: str, key: Identity, computes: bool = False) -> JobRecord | None:
-        """Return the record of a job that a key may control, or with `computes` take part in; None if unknown.
+        """Return a job's record, or None. The key must control the job or, with `computes`, be allowed to run it.
 
         Raises:
-            NotAllowed: if the job is another key's.
+            NotAllowed: if the job belongs to another key.
         """
         if (record := self.get(job_id)) is None or (key.computes_for if computes else key.controls)(record.key):
             return record

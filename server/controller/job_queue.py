@@ -78,7 +78,7 @@ class JobQueue:
         """Start a job, or let it wait.
 
         Raises:
-            Busy: if its key has too many waiting jobs, or no room on the disk.
+            Busy: if its key has too many waiting jobs, or has used up its disk quota.
             JobFailed: if the job has already ended and its parameters are gone. Training it again needs a new id.
             RequestError: if the job is invalid, or another one with its id is waiting or running.
             StateError: if the job cannot be written to disk.
@@ -282,7 +282,7 @@ class JobQueue:
         if not self._list.waiting:
             return
         host, record = self._host, self._list.waiting[0]
-        # These errors are the server's, and may pass.
+        # These errors are not the job's fault, and may be temporary.
         passing: tuple[type[Exception], ...] = Busy, NotReady, Unreachable
         try:
             snapshots = await self._list.snapshots(record.job_id)

@@ -22,12 +22,12 @@ from paramserver.wire import limits
 from paramserver.wire.errors import Busy
 from paramserver.wire.security.named_keys import ROOT
 
-#: An unclaimed file counts at least this many bytes, which limits the number of such files.
+#: An unclaimed file counts as at least this many bytes, which limits the number of such files.
 _SMALLEST_FILE = 300_000
 
 
 class Quotas:
-    """Refuses what a key has no room for, and removes its oldest results. Belongs to the event loop.
+    """Refuses requests that exceed a key's quota, and removes its oldest results. Belongs to the event loop.
 
     A named key has `quota` bytes for its waiting and running jobs, and as many again for its finished ones. The
     server's own key has no limit in bytes.
@@ -58,7 +58,7 @@ class Quotas:
         return self.quota - sum(self._sizes(active))
 
     def check_room(self, key: str, nbytes: int, what: str, room: float | None = None) -> None:
-        """Check that a key can add `what`; `room` is an earlier result of the method with that name.
+        """Check that a key can add `what`; `room`, if given, is used instead of calling `self.room`.
 
         Raises:
             Busy: if it cannot.
@@ -71,12 +71,12 @@ class Quotas:
             )
 
     def check_state(self, key: str, nbytes: int) -> None:
-        """Check the size of a snapshot, or of the state of a script; raise `Busy` if a key may not have it."""
+        """Check the size of a snapshot, or of the state of a script; raise `Busy` if it exceeds the key's limit."""
         if key != ROOT and nbytes > (most := min(self.quota / KEPT, self._memory / 4)):
             why = "a quarter of the server's memory" if most < self.quota / KEPT else "half of `serve --quota`"
             raise Busy(
-                f"the job's state takes at least {nbytes / 1e6:,.1f} MB, but the key {key} may have {most / 1e6:,.1f} "
-                f"MB, {why}: use a smaller model, or ask the server's operator"
+                f"the job's state takes at least {nbytes / 1e6:,.1f} MB, but the key {key} is limited to "
+                f"{most / 1e6:,.1f} MB, {why}: use a smaller model, or ask the server's operator"
             )
 
     def check_upload(self, key: str, nbytes: int) -> None:
@@ -123,22 +123,22 @@ class Quotas:
             self._remembered[key] += added
 
     def forget_names(self) -> None:
-        """Begin to count the names for the next job."""
+        """Reset the count of names for the next job."""
         self._names.clear()
         self._remembered.clear()
 
     def remove_old(self) -> None:
-        """Remove the results, files and output of each key's oldest jobs. Nothing here fails if the disk does."""
+        """Remove the results, files and output of each key's oldest jobs. Disk errors are ignored."""
         records, most = self._jobs.records, KEPT_JOBS if self._directory is None else self._directory.kept_jobs
         counts, used, finished = Counter[tuple[str, bool]](), Counter[str](), []
         self.keeps = {each.job_id: bool(each.waiting) or each.job_id == self._jobs.current_id for each in records}
-        # Jobs that never began come last and are counted apart, so that cancelling many of them removes no result.
+        # Jobs that never began come last and are counted separately, so that cancelling them removes no result.
         for each in sorted(records, key=lambda each: each.has_begun)[::-1]:
             if not self.keeps[each.job_id] and counts[each.key, each.has_begun] < most:
                 counts[each.key, each.has_begun] += 1
                 finished.append(each)
         for each, size in zip(finished, self._sizes(finished), strict=True):
-            # The newest result stays, whatever its size.
+            # Each key's newest finished job keeps its files, whatever their size.
             self.keeps[each.job_id] = each.key not in used or used[each.key] + size <= self.quota
             used[each.key] += size
         kept = [each for each in records if self.keeps[each.job_id]]

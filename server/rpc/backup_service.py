@@ -44,7 +44,7 @@ class BackupService(rpc.BackupServiceServicer):
                     await held.enter_async_context(jobs.common_state())
                     parts += [_part_of(remote.address) for remote in jobs.followers.remotes]
                 elif not request.is_from_coordinator:
-                    raise RequestError(f"this is {jobs.place}: name the coordinator, partition 0, instead")
+                    raise RequestError(f"this is {jobs.place}: name the coordinator (partition 0) instead")
                 firsts = [await anext(await opened.enter_async_context(aclosing(part))) for part in parts]
             where = caller(context)
             log.info("a backup was started by %s", where, extra=event("backup_started", address=where))

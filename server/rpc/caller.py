@@ -31,7 +31,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 #: A call is aborted if its next request is due, and nothing arrives for this many seconds.
 SILENCE_S = 60.0
 
-#: In bytes. gRPC refuses a status of more than 8 KiB, after writing some bytes as three.
+#: In bytes. gRPC refuses a status of more than 8 KiB, and percent-encoding can triple the length.
 _LONGEST_ERROR = 2600
 
 #: The log has at most one line in this many seconds for refusals of the same key and kind.

@@ -135,7 +135,7 @@ class ControlService(rpc.ControlServiceServicer):
             if run.job.privacy is not None:
                 raise RequestError(
                     "the server does not give out snapshots of a private job, because they hold the secret of its "
-                    "noise: back up its state directory instead"
+                    "noise: back up its state directory with `paramserver backup` instead"
                 )
             if (copying := self._copying[identity_of(context).name]).locked():
                 raise Busy(f"{MOST_COPIES} clients are reading snapshots; try again later")

@@ -27,7 +27,7 @@ from paramserver.wire.security.keys import accepted_keys
 from paramserver.wire.security.named_keys import ROOT, Holder
 from paramserver.wire.transport.bounds import check_encoding, check_fields
 
-#: Seconds between two looks at the files of the server's key, while no call begins.
+#: Seconds between checks of the server's key files. They are also checked at the start of every call.
 _LOOK_S = 0.5
 
 
@@ -48,7 +48,7 @@ class Guard(grpc.aio.ServerInterceptor):
         self._server_keys = accepted_keys()
         #: The tasks of the open calls.
         self._calls: dict[asyncio.Task[Any], _Call] = {}
-        #: The number of open calls of each named key, and whether they are among `LARGE_CALLS`.
+        #: The number of open calls of each named key, counted separately for `LARGE_CALLS` (True) and all others.
         self._open = Counter[tuple[Holder, bool]]()
         #: The calls that were cancelled because of their key, and what their callers are told.
         self._ended: dict[asyncio.Task[Any], ParamserverError] = {}

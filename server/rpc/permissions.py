@@ -46,7 +46,7 @@ PERMISSIONS: dict[str, tuple[Role, ...]] = {
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": _SUBMIT,
 }
 
-#: What these services give out would outlast the week in which an old key of the server is still accepted.
+#: The keys and backups from these services would outlast the week in which an old key of the server is still accepted.
 _NEED_NEW_KEY = "/paramserver.v1.KeyService/", "/paramserver.v1.BackupService/"
 
 

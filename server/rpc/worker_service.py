@@ -25,7 +25,7 @@ SILENT_S = 60.0
 #: If a worker was silent for more than `_GAP_S`, a client on its machine gets `_RECONNECT_S` to reconnect.
 _GAP_S, _RECONNECT_S = 5.0, 15.0
 
-#: Seconds after the end of a job in which a worker can still add to its output, and for which a silent worker is known.
+#: Workers can add output for this many seconds after a job ends. A silent worker is remembered for the same time.
 LATE_S = 600.0
 
 _ENDED = "done", "stopped", "failed"

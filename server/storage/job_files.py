@@ -21,7 +21,7 @@ from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE, atomically
 from paramserver.system.temporary import TemporaryFolder
 
-#: Files of no job are kept this long, because their job is about to be submitted.
+#: Files that belong to no job are kept this long, because their job may be about to be submitted.
 UNCLAIMED_S = 600.0
 
 

@@ -2,7 +2,7 @@
 
 The newest output of each job is in memory, and as far as the disk allows in `output/DIGEST.jsonl` of the state
 directory, with one line for each piece. The curve is a `TimelineResponse` in `output/DIGEST.curve`, because no snapshot
-has the curve of a script or the last steps of a failed job. Nothing here fails if the disk does.
+has the curve of a script or the last steps of a failed job. Disk errors are ignored.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ class Outputs:
     def __init__(self, state: Path | None) -> None:
         self._folder = None if state is None else state / "output"
         self._kept: set[str] = set()
-        #: The output that is in memory, the one that was used last at the end.
+        #: The output that is in memory, the most recently used last.
         self._jobs: dict[str, JobOutput] = {}
         self._curves: dict[str, pb.TimelineResponse] = {}
 
@@ -174,7 +174,7 @@ class Outputs:
                 file.write_bytes(curve.SerializeToString())
 
     def curve(self, job_id: str) -> pb.TimelineResponse:
-        """Return the curve with which a job has ended; empty if it had no step, or is too old."""
+        """Return the final curve of a job; empty if the job took no steps, or is too old."""
         if job_id not in self._curves and (file := self.file(job_id, "curve")) is not None:
             with suppress(OSError, DecodeError):
                 return pb.TimelineResponse.FromString(file.read_bytes())

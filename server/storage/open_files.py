@@ -1,7 +1,7 @@
 """The files of a state directory as they were at one moment, for a backup.
 
-The server replaces, deletes and appends to its files, but never overwrites their bytes. So an open file keeps its
-content up to the size that it had. This needs no space on disk, and leaves nothing behind if the server is killed.
+The server replaces, deletes and appends to its files, but never overwrites their bytes. So an open file keeps the
+bytes that it had when it was opened. This needs no copy on disk, and leaves nothing behind if the server is killed.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class OpenFiles:
         except OSError as error:
             way = ". Start the server with a higher `ulimit -n`" if error.errno == errno.EMFILE else ""
             raise StateError(f"the server cannot open {error.filename}: {error.strerror}{way}") from None
-        raise StateError(f"another program keeps changing files in {self._path}: let it write somewhere else")
+        raise StateError(f"another program keeps changing files in {self._path}: make it write somewhere else")
 
     def _list(self) -> dict[str, tuple[int, int]]:
         # The operator may keep the key in this directory.

@@ -242,7 +242,7 @@ class StateDirectory:
         return results
 
     def remove_old(self) -> None:
-        """Remove the results that do not stay according to `keeps`. A file that cannot be removed does no harm."""
+        """Remove the results that are no longer kept, see `keeps`. A file that cannot be removed does no harm."""
         results = self.results()
         others = [job_id for job_id in results if job_id not in self.keeps][-self.kept_jobs :]
         for job_id, files in results.items():

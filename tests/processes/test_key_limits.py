@@ -126,7 +126,7 @@ def test_a_model_or_a_state_beyond_the_quota_fails_its_job_with_the_reason(clust
     admin = cluster.server("127.0.0.1:0", "--state", "state", "--quota", "0.001")
     worker, alice = cluster.worker(admin, "w"), connect(cluster, admin, key := add(admin, "alice", "member"))
     alice.submit(large := job(task__use="mlp", task__options={"hidden": [400, 400]}, train__steps=2))
-    assert "the key alice may have 0.5 MB, half of `serve --quota`" in alice.finish().reason
+    assert "the key alice is limited to 0.5 MB, half of `serve --quota`" in alice.finish().reason
     assert sum(file.stat().st_size for file in (cluster.folder / "state").rglob("*")) < 10**6
     admin.train(large)
     worker.terminate()
@@ -141,7 +141,7 @@ def test_a_model_or_a_state_beyond_the_quota_fails_its_job_with_the_reason(clust
         )
         try:
             own.enter()
-            with pytest.raises(ParamserverError, match=r"the key alice may have 0\.5 MB"):
+            with pytest.raises(ParamserverError, match=r"the key alice is limited to 0\.5 MB"):
                 own.finish(Large())
         finally:
             own.leave()

@@ -46,7 +46,7 @@ ANSWER_S, RETRY_S = 10.0, 60.0
 
 _LOOPBACK, _MOST_HOSTS = "127.0.0.1", 4
 
-#: Lower ports belong to the services of a system.
+#: Lower ports are reserved for system services.
 _PORTS = range(1024, 1 << 16)
 
 #: Maximum number of connections and open invitations for one process.

@@ -22,7 +22,7 @@ from paramserver.worker.adding.vectors import Encoding, Pool, Vector
 #: Each shared vector needs two file descriptors. While more sums than this are kept, new vectors are private.
 _MOST_SHARED = 32
 
-#: How often a process may fetch the same sum. It asks again only after a connection has broken.
+#: How many times a process may fetch the same sum. It asks again only after a connection has broken.
 _MOST_FETCHES = 8
 
 
@@ -80,7 +80,7 @@ class Participant:
         self._reusable: set[Attempt] = set()
         #: Those that only the loop needs, because others fetch sums from adders.
         self._unneeded = deque[Attempt]()
-        #: How often each process has fetched each kept sum.
+        #: How many times each process has fetched each kept sum.
         self._fetches: dict[Attempt, Counter[str]] = {}
         #: A round that this process has missed, while its sum arrives.
         self._fetching: tuple[pb.Round, Assembly] | None = None

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 #: Maximum number of unanswered pulls of rows, well below the number of answers that the server queues.
 MAX_ASKED = 16
 
-#: Seconds to wait after each failed attempt to send a buffer. A memory socket is full after some hundred.
+#: Seconds to wait after each failed attempt to send a buffer. A memory socket holds only a few hundred.
 _OFFER_PAUSES_S = 0.01, 0.1, 0.4, 1.5, 8.0
 
 #: Acts on a message of a server and its payload.
@@ -112,7 +112,7 @@ class Server:
                 await self.stream.send(pb.TrainRequest(slot=pb.Slot(number=buffer.number, memory=memory)))
                 return
             await asyncio.wait([self.stream.ended], timeout=pause_s)
-        raise PeerGone(f"the server at {self.stream.address} takes no more shared memory")
+        raise PeerGone(f"the server at {self.stream.address} accepts no more shared memory")
 
     def take_layout(self, layout: pb.Layout) -> None:
         """Note whether the server shares its range in memory."""

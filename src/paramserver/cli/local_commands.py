@@ -251,7 +251,7 @@ def dashboard(
         print(link, flush=True)
         if not is_loopback(listen):
             host = address_for_clients(listen).rpartition(":")[0]
-            print(f"warning: other machines reach the page at {host}, without encryption", file=sys.stderr)
+            print(f"warning: other machines can reach the page at {host}, without encryption", file=sys.stderr)
         if address_file is not None:
             try:
                 write_text(address_file, link, PRIVATE)

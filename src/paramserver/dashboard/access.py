@@ -26,7 +26,7 @@ class Access(NamedTuple):
     allowed_names: Collection[str]
 
     def refusal(self, host: str, origin: str | None, secret: str) -> str:
-        """Return why a request is refused, and what helps; empty if it is not refused."""
+        """Return why a request is refused, and what to do about it; empty if it is not refused."""
         try:
             name, caller = urlsplit(f"//{host}").hostname or "", urlsplit(f"//{host}" if origin is None else origin)
         except ValueError:

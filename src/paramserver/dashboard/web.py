@@ -32,7 +32,7 @@ from paramserver.wire.transport.address import address_fault, join_address, spli
 #: Pause between two polls.
 POLL_EVERY_S = 1.0
 
-#: Maximum number of connections that have not sent the secret. A further one closes the oldest.
+#: Maximum number of connections that have not sent the secret. Beyond that, the oldest is closed.
 MOST_UNAUTHENTICATED = 100
 
 #: Even if a name from the server became HTML, it could reach no other host. Bokeh needs inline and generated scripts.

@@ -148,7 +148,7 @@ class TrainingService(object):
 
 class ControlServiceStub(object):
     """For clients: submit, watch and stop jobs, and read their parameters. The server runs one job at a time, and the others
-    wait in the order of their submission.
+    wait in the order of their submission, unless an admin calls Prioritize.
     `job_id` in a request is the id or the name of a job; empty means the server's current job. OUT_OF_RANGE: the server
     does not have the named job, and Resume can bring it back. ABORTED: the named job is over, and the message says how it
     ended. PERMISSION_DENIED: the caller's key does not allow the call, or the job belongs to another key.
@@ -229,7 +229,7 @@ class ControlServiceStub(object):
 
 class ControlServiceServicer(object):
     """For clients: submit, watch and stop jobs, and read their parameters. The server runs one job at a time, and the others
-    wait in the order of their submission.
+    wait in the order of their submission, unless an admin calls Prioritize.
     `job_id` in a request is the id or the name of a job; empty means the server's current job. OUT_OF_RANGE: the server
     does not have the named job, and Resume can bring it back. ABORTED: the named job is over, and the message says how it
     ended. PERMISSION_DENIED: the caller's key does not allow the call, or the job belongs to another key.
@@ -238,7 +238,8 @@ class ControlServiceServicer(object):
     def Submit(self, request, context):
         """Starts a job, or lets it wait for its turn. Repeating a request with the same job_id and job changes nothing, even
         after the end of the job. ABORTED or OUT_OF_RANGE: the job has ended, and its parameters are gone.
-        INVALID_ARGUMENT: the job is invalid, and the message names the key. ALREADY_EXISTS: too many jobs are waiting.
+        INVALID_ARGUMENT: the job is invalid, and the message names the key. ALREADY_EXISTS: the job's owner has too many
+        waiting jobs, or has used up its disk quota.
         A script that has ended runs again, and continues from its saved state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -264,7 +265,8 @@ class ControlServiceServicer(object):
 
     def ReadSnapshot(self, request, context):
         """Streams a snapshot of the job's current state, one for each server in order. NOT_FOUND: the job has no parameters
-        yet, or has failed. INVALID_ARGUMENT: the job is private. ALREADY_EXISTS: too many clients are reading snapshots.
+        yet, or has failed. INVALID_ARGUMENT: the job is private. ALREADY_EXISTS: too many clients with the caller's key
+        are reading snapshots.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -418,7 +420,7 @@ def add_ControlServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class ControlService(object):
     """For clients: submit, watch and stop jobs, and read their parameters. The server runs one job at a time, and the others
-    wait in the order of their submission.
+    wait in the order of their submission, unless an admin calls Prioritize.
     `job_id` in a request is the id or the name of a job; empty means the server's current job. OUT_OF_RANGE: the server
     does not have the named job, and Resume can bring it back. ABORTED: the named job is over, and the message says how it
     ended. PERMISSION_DENIED: the caller's key does not allow the call, or the job belongs to another key.

@@ -1,6 +1,6 @@
-"""The limits for everything that a peer sends to a server, and for what one named key may use of it.
+"""The limits for everything that a peer sends to a server, and for the resources that one named key may use.
 
-`transport.bounds` applies those of messages, `server.rpc.guard` those of calls, and `Quotas` the rest.
+`transport.bounds` enforces the limits on messages, `server.rpc.guard` those on calls, and `Quotas` the rest.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ QUOTA_GB = 10.0
 #: Bytes that a named key has uploaded for jobs that it has not submitted.
 UNCLAIMED_BYTES = 300 * 10**6
 
-#: What a server remembers during one job about the workers and processes of a named key, in bytes, and what each of
-#: their names counts.
+#: Bytes that a server keeps during one job about the workers and processes of a named key, and the bytes charged for
+#: each of their names.
 REMEMBERED_BYTES, NAME_BYTES = 64 << 20, 8 << 10
 
 #: Bytes of the header of a snapshot, the JSON values in it, and the levels of its nested records.

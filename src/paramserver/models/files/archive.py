@@ -24,7 +24,7 @@ _CODE = (
     *(".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml"),
     *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
 )
-#: With a file HEAD, Git takes a folder for a repository, and runs the commands that its file `config` names.
+#: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file.
 _CODE_NAMES = re.compile(
     r"(gnu)?makefile|dockerfile|(docker-)?compose(\.\w+)?\.ya?ml|requirements.*\.txt|environment\.ya?ml|"
     r"(setup|pyvenv)\.cfg|(tox|pytest)\.ini|entry_points\.txt|head"
@@ -98,7 +98,7 @@ def can_return(name: str) -> bool:
 
 
 def _check_names(names: Iterable[str]) -> None:
-    """Raise `RequestError` unless all these files can exist together, also on a disk that ignores case."""
+    """Raise `RequestError` unless all these files can exist together, even on a disk that ignores case."""
     files, folders = dict[tuple[str, ...], str](), set[tuple[str, ...]]()
     for name in names:
         if not can_travel(name):

@@ -18,7 +18,7 @@ KEY, OLD_KEYS = "server.key", "server.key.old"
 
 
 def may_travel(name: str) -> bool:
-    """Return whether a server may send a file or a folder of this name: it is plain, not hidden, and not a key's."""
+    """Return whether a server may send a file or folder: its name must be plain, not hidden, and not a key file's."""
     return bool(re.fullmatch(r"[\w-]+(\.[\w-]+)*", name, re.ASCII)) and name.lower() not in (KEY, OLD_KEYS)
 
 
@@ -33,7 +33,7 @@ def restore_key(state: Path) -> None:
     """If a state directory comes from a backup, move its key to the user's key file.
 
     Raises:
-        RequestError: if the user has another key, or the key cannot be moved.
+        RequestError: if the user has a different key, or the key cannot be moved.
     """
     saved, own, given = state / KEY, keys.key_file(), os.environ.get(keys.KEY_VARIABLE)
     is_backup = os.path.exists(saved) and os.path.exists(state / "server.json")
@@ -49,7 +49,7 @@ def restore_key(state: Path) -> None:
         if keys.encoded_key() != key:
             way = f"unset {keys.KEY_VARIABLE}" if given else f"set {keys.FILE_VARIABLE} to a new file"
             raise StateError(
-                f"{state} is the backup of a server with another key than the one in "
+                f"{state} is the backup of a server whose key differs from the one in "
                 f"{keys.KEY_VARIABLE if given else own}, so its workers and named keys would be locked out. To use the "
                 f"key of the backup, {way}. To keep yours, delete {saved}"
             )

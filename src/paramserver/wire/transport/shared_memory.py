@@ -30,7 +30,7 @@ PAGE_BYTES = 4096
 #: The first page holds the sequence number. The vector starts on the second.
 HEADER_BYTES = PAGE_BYTES
 
-#: More packets than a socket holds. The limit keeps a peer that sends without end from occupying the event loop.
+#: More packets than a socket holds. The limit keeps a peer that never stops sending from occupying the event loop.
 _MOST_SKIPPED = 1024
 
 #: Changing a vector takes up to a second. If a change is unfinished after this time, the owner must have died.
@@ -200,7 +200,7 @@ class MemorySocket:
 
     @classmethod
     def connect(cls, secret: bytes, scope: str = "") -> MemorySocket | None:
-        """Connect to a `MemoryOffer`; None if it is on another machine, in another container or of another user."""
+        """Connect to a `MemoryOffer`; None if it is on another machine, in another container or not this user's."""
         with contextlib.suppress(OSError):
             if AVAILABLE and secret:
                 own = cls(memory_files.new_socket())
