@@ -68,8 +68,8 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         type=float,
         default=QUOTA_GB,
         metavar="GB",
-        help="disk space in --state for each named key's waiting and running jobs. Its finished jobs get the same "
-        "amount again; beyond that, its oldest results are deleted (default: %(default)g)",
+        help="disk space in --state for each named key's waiting jobs. Its running job and its finished jobs each get "
+        "as much again; beyond that, its oldest results are deleted (default: %(default)g)",
     )
     parser.add_argument(
         "--partition",

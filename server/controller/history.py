@@ -26,7 +26,6 @@ POINTS_PER_REPLY = 10_000
 
 #: Maximum numbers of points (4 MB) and of validations. Only the older half is thinned out, so clients that watch the
 #: job miss none.
-MAX_POINTS = HISTORY_POINTS
 MAX_VALIDATIONS = 10_000
 
 #: The type of each column, see the module `array`.
@@ -69,8 +68,8 @@ class History:
 
     def record(self, progress: Progress) -> None:
         """Add a point. Steps must increase."""
-        if len(self._steps) >= MAX_POINTS:
-            old = MAX_POINTS // 2
+        if len(self._steps) >= HISTORY_POINTS:
+            old = HISTORY_POINTS // 2
             kept = [*evenly_spaced(np.array(self._steps[:old]), old // 2), *range(old, len(self._steps))]
             for name, values in self.columns().items():
                 column = self._columns[name]

@@ -232,10 +232,10 @@ class JobList:
             log.warning("the list of jobs is not saved: %s", error)
 
     def _forget_oldest(self) -> None:
-        """Limit each key's jobs. Those that never began go first, so that cancelling many of them removes no result."""
+        """Limit the number of each key's jobs, and the length of their settings."""
         finished = [each for each in self._records.values() if not each.waiting and each.job_id != self.current_id]
         counts, text = Counter[str](), Counter[str]()
-        for each in sorted(finished, key=lambda each: each.has_begun)[::-1]:
+        for each in sorted(finished, key=lambda each: each.worth)[::-1]:
             counts[each.key] += 1
             text[each.key] += len(each.job_json)
             if counts[each.key] > MOST_FINISHED:

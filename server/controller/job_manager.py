@@ -241,6 +241,7 @@ class JobManager(WorkerHost):
         replaces, before, previous = self.run is not None, None, None
         self.job_list.note_start(record, self.run)
         self.earlier.forget(run.job_id)
+        self.quotas.remove_old()
         if record.waiting and (self._directory is None or run.job.server.durability == "none"):
             # The next job would destroy the result.
             self.readers.expect()
@@ -505,7 +506,6 @@ class JobManager(WorkerHost):
             log.warning("durability is %s", self.durability)
         run.after_event = self._after_event
         run.notify = partial(self.outputs.notify, run.job_id)
-        self.quotas.remove_old()
         self.quotas.forget_names()
         run.add_to(self.totals)
         run.confirm_end()

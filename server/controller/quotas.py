@@ -5,13 +5,16 @@ Every limit belongs to one key, so nobody's jobs can push out those of another. 
 
 from __future__ import annotations
 
-import math
+import logging
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
+from operator import is_
 from pathlib import Path
 
 from paramserver.server.controller.job_list import JobList
+from paramserver.server.script.saved_state import Run
 from paramserver.server.storage.job_files import UNCLAIMED_S, JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord, waiting_name
@@ -22,6 +25,8 @@ from paramserver.wire import limits
 from paramserver.wire.errors import Busy
 from paramserver.wire.security.named_keys import ROOT
 
+log = logging.getLogger(__name__)
+
 #: An unclaimed file counts as at least this many bytes, which limits the number of such files.
 _SMALLEST_FILE = 300_000
 
@@ -29,7 +34,7 @@ _SMALLEST_FILE = 300_000
 class Quotas:
     """Refuses requests that exceed a key's quota, and removes its oldest results. Belongs to the event loop.
 
-    A named key has `quota` bytes for its waiting and running jobs, and as many again for its finished ones. The
+    A named key has `quota` bytes three times: for its waiting jobs, for its running job, and for its finished jobs. The
     server's own key has no limit in bytes.
     """
 
@@ -44,26 +49,15 @@ class Quotas:
     ) -> None:
         self._directory, self._jobs, self._files, self._states, self._outputs = directory, jobs, files, states, outputs
         self.quota, self._memory = quota, physical_bytes()
-        #: Whether each job keeps its files, as of the last `remove_old`.
-        self.keeps: dict[str, bool] = {}
+        #: Whether each job keeps its files, as of the last `remove_old`. Starting with lower limits removes nothing yet.
+        self.keeps = {each.job_id: True for each in jobs.records}
         #: For each key, the names that it has used during this job with their sizes, and the sum of those.
         self._names, self._remembered = defaultdict[str, dict[int, int]](dict), Counter[str]()
-        self.remove_old()
+        self._publish()
 
-    def room(self, key: str) -> float:
-        """Return the bytes that a key can add to its waiting and running jobs."""
-        if key == ROOT:
-            return math.inf
-        active = [each for each in self._jobs.records if each.key == key and self._is_active(each)]
-        return self.quota - sum(self._sizes(active))
-
-    def check_room(self, key: str, nbytes: int, what: str, room: float | None = None) -> None:
-        """Check that a key can add `what`; `room`, if given, is used instead of calling `self.room`.
-
-        Raises:
-            Busy: if it cannot.
-        """
-        if nbytes > (room := self.room(key) if room is None else room):
+    def _check_room(self, key: str, nbytes: int, what: str, taken: int = 0) -> None:
+        room = self.quota - taken - sum(self._sizes([each for each in self._jobs.waiting if each.key == key]))
+        if key != ROOT and nbytes > room:
             raise Busy(
                 f"{what} would take at least {nbytes / 1e6:,.1f} MB on the server, but the key {key} has only "
                 f"{max(room, 0) / 1e6:,.1f} MB left of its {self.quota / 1e9:g} GB: stop some of its waiting jobs, or "
@@ -79,6 +73,22 @@ class Quotas:
                 f"{most / 1e6:,.1f} MB, {why}: use a smaller model, or ask the server's operator"
             )
 
+    def make_room(self, run: Run) -> None:
+        """Before a script saves a state, remove its oldest ones beyond the quota; raise `Busy` if it needs them all."""
+        if run.key == ROOT:
+            return
+        states = [(state, _size(files)) for state, files in self._states.files() if state.run.job_id == run.job_id]
+        used, newest = sum(size for _, size in states), {state.run.loop: state for state, _ in states}
+        for state, size in states:
+            if used > self.quota and (state is not newest[state.run.loop] or state.run.loop > run.loop):
+                self._states.remove(partial(is_, state))
+                used -= size
+        if used > self.quota:
+            raise Busy(
+                f"the states of the script's loops take {used / 1e6:,.1f} MB, but the key {run.key} is limited to "
+                f"{self.quota / 1e9:g} GB: divide the loops among several scripts, or ask for a higher `serve --quota`"
+            )
+
     def check_upload(self, key: str, nbytes: int) -> None:
         """Check that a key can add the files for a job that it is about to submit; raise `Busy` if it cannot."""
         self.remove_old()
@@ -90,7 +100,7 @@ class Quotas:
                 f"the key {key} has uploaded too many files for jobs that it has not submitted. The server removes "
                 f"them after {UNCLAIMED_S / 60:g} minutes: try again then"
             )
-        self.check_room(key, nbytes, "the files of the job", self.room(key) - _size(files))
+        self._check_room(key, nbytes, "the files of the job", _size(files))
 
     def check_waiting(self, record: JobRecord, nbytes: int) -> None:
         """Check that a job can wait, with snapshots of `nbytes`; raise `Busy` if it cannot."""
@@ -102,7 +112,7 @@ class Quotas:
             raise Busy(
                 f"{len(others)} jobs of the key {record.key} are waiting, which is the limit{size}: try again later"
             )
-        self.check_room(record.key, nbytes + (0 if record.waiting else self._sizes([record])[0]), "the job")
+        self._check_room(record.key, nbytes, "the job")
 
     def remember(self, key: str, name: object, nbytes: int = 0) -> None:
         """Count the name of a worker, a process or a block, for which the server keeps `nbytes` until the next job.
@@ -130,36 +140,42 @@ class Quotas:
     def remove_old(self) -> None:
         """Remove the results, files and output of each key's oldest jobs. Disk errors are ignored."""
         records, most = self._jobs.records, KEPT_JOBS if self._directory is None else self._directory.kept_jobs
-        counts, used, finished = Counter[tuple[str, bool]](), Counter[str](), []
+        before, counts, used = self.keeps, Counter[tuple[str, int]](), Counter[str]()
         self.keeps = {each.job_id: bool(each.waiting) or each.job_id == self._jobs.current_id for each in records}
-        # Jobs that never began come last and are counted separately, so that cancelling them removes no result.
-        for each in sorted(records, key=lambda each: each.has_begun)[::-1]:
-            if not self.keeps[each.job_id] and counts[each.key, each.has_begun] < most:
-                counts[each.key, each.has_begun] += 1
-                finished.append(each)
+        finished = [each for each in records if not self.keeps[each.job_id] and before.get(each.job_id, True)]
+        finished = sorted(finished, key=lambda each: each.worth)[::-1]
         for each, size in zip(finished, self._sizes(finished), strict=True):
-            # Each key's newest finished job keeps its files, whatever their size.
-            self.keeps[each.job_id] = each.key not in used or used[each.key] + size <= self.quota
-            used[each.key] += size
-        kept = [each for each in records if self.keeps[each.job_id]]
-        self._files.keep_only(kept)
-        self._outputs.keep_only({each.job_id for each in kept})
-        self._states.remove({(each.key, each.job_id) for each in records if not self.keeps[each.job_id]})
+            # Each key's newest result stays, whatever its size.
+            fits = each.key not in used or used[each.key] + size <= self.quota
+            if fits and counts[each.key, each.worth] < most:
+                self.keeps[each.job_id] = True
+                counts[each.key, each.worth] += 1
+                used[each.key] += size
+            elif each.steps and self._directory is not None:
+                limit = f"--keep-jobs {most}" if fits else f"--quota {self.quota / 1e9:g}"
+                log.info("the result of job %s of the key %s is not kept, because of %s", each.name, each.key, limit)
+        self._files.keep_only(each for each in records if self.keeps[each.job_id])
+        removed = {(each.key, each.job_id) for each in records if not self.keeps[each.job_id]}
+        self._states.remove(lambda state: (state.run.key, state.run.job_id) in removed)
+        self._publish()
         if self._directory is not None:
-            self._directory.keeps = self.keeps
             self._directory.remove_old()
 
-    def _is_active(self, record: JobRecord) -> bool:
-        return bool(record.waiting) or (record.job_id == self._jobs.current_id and not record.ended_at)
+    def _publish(self) -> None:
+        self._outputs.keep_only({job_id for job_id, is_kept in self.keeps.items() if is_kept})
+        if self._directory is not None:
+            self._directory.keeps = self.keeps
 
     def _sizes(self, records: list[JobRecord]) -> list[int]:
         """Return the bytes that each job has on disk, apart from the snapshots of the running one; 0 for `ROOT`."""
         if (directory := self._directory) is None or all(each.key == ROOT for each in records):
             return [0] * len(records)
-        results, states = directory.results(), self._states.files()
+        results = directory.results()
+        for state, of_state in self._states.files():
+            results.setdefault(state.run.job_id, []).extend(of_state)
 
         def files(job: JobRecord) -> Iterable[Path | None]:
-            yield from (*results.get(job.job_id, ()), *states.get(job.job_id, ()), self._outputs.file(job.job_id))
+            yield from (*results.get(job.job_id, ()), self._outputs.file(job.job_id))
             yield from (directory.path / waiting_name(checksum) for checksum in job.waiting)
             yield from (self._files.path(job.key, job.job_id, kind) for kind in ("project", "returned"))
 

@@ -48,8 +48,8 @@ class Guard(grpc.aio.ServerInterceptor):
         self._server_keys = accepted_keys()
         #: The tasks of the open calls.
         self._calls: dict[asyncio.Task[Any], _Call] = {}
-        #: The number of open calls of each named key, counted separately for `LARGE_CALLS` (True) and all others.
-        self._open = Counter[tuple[Holder, bool]]()
+        #: The number of open calls of each named key, counted separately for each of `LARGE_CALLS`.
+        self._open = Counter[tuple[Holder, str]]()
         #: The calls that were cancelled because of their key, and what their callers are told.
         self._ended: dict[asyncio.Task[Any], ParamserverError] = {}
 
@@ -134,18 +134,18 @@ class Guard(grpc.aio.ServerInterceptor):
         if holder is None:
             yield
             return
-        is_large = method.rpartition("/")[2] in LARGE_CALLS
-        if self._open[holder, is_large] >= (most := OPEN_LARGE_CALLS if is_large else OPEN_CALLS[holder.role]):
+        kind = f"{name} calls" if (name := method.rpartition("/")[2]) in LARGE_CALLS else "calls"
+        if self._open[holder, kind] >= (most := OPEN_LARGE_CALLS if name in LARGE_CALLS else OPEN_CALLS[holder.role]):
             # Clients and workers try again after this error.
             raise Unreachable(
-                f"the key {holder.name} has {most} {'transfers' if is_large else 'calls'} open, which is its limit: "
-                "wait until one has ended, or give each machine its own key"
+                f"the key {holder.name} has {most} {kind} open, which is its limit: wait until one has ended, or give "
+                "each machine its own key"
             )
-        self._open[holder, is_large] += 1
+        self._open[holder, kind] += 1
         try:
             yield
         finally:
-            self._open[holder, is_large] -= 1
+            self._open[holder, kind] -= 1
 
     def _end_invalid_calls(self) -> None:
         # An admin who revokes their own key still gets the answer.

@@ -88,8 +88,10 @@ class ScriptService(rpc.ScriptServiceServicer):
     ) -> None:
         self._arriving.clear()
         chunks = self._arriving = []
-        hasher, began, size, room = hashlib.sha256(), time.monotonic(), 0, self._jobs.quotas.room(run.owner)
+        hasher, began, size = hashlib.sha256(), time.monotonic(), 0
         try:
+            if run.loops.open is not None:
+                self._jobs.quotas.make_room(run.loops.open.run)
             while (
                 (message := await _next(rest)) and self._run(offer.caller, context) is run and chunks is self._arriving
             ):
@@ -97,7 +99,6 @@ class ScriptService(rpc.ScriptServiceServicer):
                 hasher.update(chunks[-1])
                 size, run.received_at = size + sys.getsizeof(chunks[-1]), time.monotonic()
                 self._jobs.quotas.check_state(run.owner, size)
-                self._jobs.quotas.check_room(run.owner, size, "the state of the script", room)
                 run.watch.note_waiting(offer.caller.process, run.received_at)
                 if message.last:
                     return run.save(offer, [*chunks], hasher.hexdigest(), time.monotonic() - began)

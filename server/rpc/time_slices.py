@@ -58,7 +58,7 @@ class TimeSlice:
                 error = thrown
 
     def receiver(self, take: Callable[[Data], None], channel: Callable[[], DataChannel]) -> Callable[[Data], None]:
-        """Return a function that passes the messages of a channel to `take`. The channel reads no more during a pause."""
+        """Return a function that passes the messages of a channel to `take`. A pause also stops the channel."""
         waiting = deque[Data]()
 
         def receive(data: Data) -> None:

@@ -57,9 +57,9 @@ class JobRecord(BaseModel, frozen=True):
     loss: float | None = None
 
     @property
-    def has_begun(self) -> bool:
-        """Whether the job has ever had its turn."""
-        return bool(self.started_at or self.steps)
+    def worth(self) -> int:
+        """2 if the job has trained, 1 if it has only begun, else 0. A job never pushes out one of a higher worth."""
+        return 2 if self.steps else int(self.started_at > 0)
 
 
 _LIST = TypeAdapter(list[JobRecord])

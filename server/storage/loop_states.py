@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -103,17 +103,16 @@ class LoopStates:
         await asyncio.to_thread(next, chunks := read())
         return chunks
 
-    def files(self) -> dict[str, list[Path]]:
-        """Return the files of the states, by the ids of their jobs."""
-        files: dict[str, list[Path]] = {}
+    def files(self) -> list[tuple[SavedState, list[Path]]]:
+        """Return each state with its files, the oldest first."""
+        files: dict[int, list[Path]] = {}
         for file in () if self._folder is None else self._folder.glob("[0-9]" * 10 + "*"):
-            if (state := self._states.get(int(file.name[:10]))) is not None:
-                files.setdefault(state.run.job_id, []).append(file)
-        return files
+            files.setdefault(int(file.name[:10]), []).append(file)
+        return [(state, files.get(serial, [])) for serial, state in self._states.items()]
 
-    def remove(self, jobs: Container[tuple[str, str]]) -> None:
-        """Remove the states of the jobs with these keys and ids."""
-        for serial in [serial for serial, each in self._states.items() if (each.run.key, each.run.job_id) in jobs]:
+    def remove(self, is_obsolete: Callable[[SavedState], bool]) -> None:
+        """Remove states."""
+        for serial in [serial for serial, each in self._states.items() if is_obsolete(each)]:
             del self._states[serial]
             self._unwritten.pop(serial, None)
             self._thread.submit(_remove_files, [self._file(serial)])

@@ -19,7 +19,7 @@ from paramserver.wire.tensors.layout import Layout
 
 #: These may hold any number, even NaN. All other numbers are counts or times.
 _ANY_NUMBER = {"loss", "value", "best_loss", "best_losses", "test", "best_test", "denominator", "scale", "keys"}
-_ANY_NUMBER |= {"labels", "label_mean", "label_deviation", "weight"}
+_ANY_NUMBER |= {"labels", "label_mean", "label_deviation", "weight", "features"}
 
 #: The schema of a job and `snapshot_transfer` check these.
 _CHECKED_ELSEWHERE = {"job", "train", "elapsed_s", "optimizer_state"}

@@ -78,7 +78,7 @@ def test_stalled_uploads_hold_up_only_their_own_key(cluster: Cluster, silence: A
     alice, bob = members(cluster, *start_servers(cluster, 1))
     stalled = [files(alice).WriteProject.future(silence()) for _ in range(limits.OPEN_LARGE_CALLS + 1)]
     (refused,) = until(lambda: [each for each in stalled if each.done()], "the refusal")
-    assert "has 4 transfers open" in refused.details()
+    assert "has 4 WriteProject calls open" in refused.details()
     upload(bob, "b", 10)
     assert alice.status().state == "idle"
 

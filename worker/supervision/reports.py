@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 import time
 from collections import deque
@@ -13,10 +14,12 @@ import grpc
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
-from paramserver.wire.errors import ParamserverError, Unreachable, from_rpc_error
+from paramserver.wire.errors import Busy, ParamserverError, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.transport.address import addresses_of
 from paramserver.wire.transport.grpc_channels import PINGS, open_channel
+
+log = logging.getLogger(__name__)
 
 #: Output that waits for the server. Beyond this, the oldest is dropped.
 _UNSENT_BYTES = 1 << 21
@@ -90,7 +93,10 @@ class Reports:
                 self._sent_at, self._due = now, float("inf")
                 self._send(report())
         except (grpc.RpcError, Unreachable) as error:
+            before = str(self.error)
             self.error = error if isinstance(error, Unreachable) else from_rpc_error(error, self.address)
+            if type(self.error) in (Busy, RequestError) and str(self.error) != before:
+                log.warning("the server refuses this worker's reports: %s", self.error)
             self._due = now + _RETRY_S
             # The server may come back with another address or key.
             self.close()

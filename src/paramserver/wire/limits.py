@@ -48,7 +48,7 @@ ENTRIES = {
     **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates"), ANY),
     **dict.fromkeys(("notes", "Scores.metrics", "ScoreSums.totals", "ScoreSums.left_out"), 4096),
     **dict.fromkeys(("ReportRequest.processes", "Connections.unreachable"), 1024),
-    **dict.fromkeys(("Loop.identity", "origin", "ReportRequest.output"), 1 << 14),
+    "ReportRequest.output": 1 << 14,
     **dict.fromkeys(("Join.features", "Invitation.hosts"), 128),
 }
 
@@ -66,7 +66,7 @@ VALUES: dict[str, float] = {
 #: The open calls of a named key, by its role. A worker needs two, and two more for each process of a script.
 OPEN_CALLS = {"viewer": 32, "member": 256, "admin": 256, "worker": 512}
 
-#: These calls hold a job, an archive or parameters in memory, so a named key may have only a few of them open.
+#: These calls hold a job, an archive or parameters in memory, so a named key may have only a few of each open.
 LARGE_CALLS, OPEN_LARGE_CALLS = {"Submit", "Resume", "Pull", "ReadSnapshot", "WriteProject", "WriteResults"}, 4
 
 #: Seconds for which the calls of a named key may keep all other calls waiting.
