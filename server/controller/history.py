@@ -24,8 +24,7 @@ T = TypeVar("T")
 #: Maximum number of points per reply, so that no message grows with the length of a run.
 POINTS_PER_REPLY = 10_000
 
-#: Maximum numbers of points (4 MB) and of validations. Only the older half is thinned out, so clients that watch the
-#: job miss none.
+#: As with the points, only the older half is thinned out, so clients that watch the job miss none.
 MAX_VALIDATIONS = 10_000
 
 #: The type of each column, see the module `array`.

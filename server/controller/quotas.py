@@ -49,7 +49,7 @@ class Quotas:
     ) -> None:
         self._directory, self._jobs, self._files, self._states, self._outputs = directory, jobs, files, states, outputs
         self.quota, self._memory = quota, physical_bytes()
-        #: Whether each job keeps its files, as of the last `remove_old`. Starting with lower limits removes nothing yet.
+        #: Whether each job keeps its files, as of the last `remove_old`. A start with lower limits removes none.
         self.keeps = {each.job_id: True for each in jobs.records}
         #: For each key, the names that it has used during this job with their sizes, and the sum of those.
         self._names, self._remembered = defaultdict[str, dict[int, int]](dict), Counter[str]()

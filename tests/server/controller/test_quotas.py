@@ -30,8 +30,7 @@ def test_neither_a_start_with_a_lower_limit_nor_jobs_without_a_step_remove_the_l
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:
             for job_id in "abc":
-                await jobs.queue.submit(job_id, job())
-                await ended(jobs)
+                await ended(jobs, job_id, job())
         async with limited(tmp_path) as jobs:
             assert jobs.directory is not None
             assert [*jobs.directory.results()] == ["a", "b"]
