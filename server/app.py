@@ -36,7 +36,7 @@ from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.methods import Loader, load_nothing
-from paramserver.wire.limits import QUOTA_GB
+from paramserver.wire.limits import CONNECTIONS, QUOTA_GB
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, own_key
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.address import (
@@ -76,7 +76,8 @@ OPTIONS = (
     ("grpc.max_receive_message_length", MAX_BYTES),
     # A connection without a TLS handshake costs a descriptor. By default gRPC keeps it for two minutes.
     ("grpc.server_handshake_timeout_ms", 5_000),
-    ("grpc.max_connection_idle_ms", 300_000),
+    # No compression, with which a small request could expand to the largest size.
+    ("grpc.compression_enabled_algorithms_bitset", 1),
     # The limits for calls belong to keys, see `Guard`. This one is for each connection.
     ("grpc.max_concurrent_streams", 1024),
     # By default, gRPC drops anybody's calls once a thousand wait for the guard.
@@ -140,7 +141,7 @@ async def serve(
             "that listens on host:port"
         )
     # gRPC may use half of the descriptors. The other half is for files and for the data port.
-    most_connections = ("grpc.max_allowed_incoming_connections", raise_descriptor_limit() // 2)
+    most_connections = ("grpc.max_allowed_incoming_connections", min(raise_descriptor_limit() // 2, CONNECTIONS))
     guard = Guard()
     server = grpc.aio.server(interceptors=[guard], options=(*OPTIONS, most_connections))
     # Bind before opening the state directory, so that a server that cannot listen leaves it unchanged.
@@ -191,7 +192,7 @@ async def serve(
     if leading is not None:
         # This task ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
-    guarding = asyncio.create_task(guard.follow_server_key())
+    guarding = asyncio.create_task(guard.watch(port, most_connections[1]))
     await stopped.wait()
     for task in filter(None, (calling, sharing, guarding)):
         task.cancel()

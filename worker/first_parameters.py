@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from fnmatch import fnmatchcase
 
 import numpy as np
 
@@ -61,7 +62,7 @@ def _check_settings(job: Job, model: Model, tables: dict[str, Table], initial: P
         )
     known = [*dict.fromkeys([*initial, *tables])]
     for group in job.optimizer.groups:
-        if not any(map(group.matches, known)):
+        if not any(fnmatchcase(name, pattern) for pattern in group.tensors for name in known):
             raise ModelError(
                 f"optimizer.groups: no tensor is named like {', '.join(group.tensors)}; found: {', '.join(known)}"
             )

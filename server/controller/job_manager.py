@@ -283,7 +283,9 @@ class JobManager(WorkerHost):
             raise NotReady(f"job {record.name} is waiting for its turn: {self.queue.why_waiting(job_id)}")
         if record is not None and record.end is not None:
             raise JobFailed(f"job {record.name} {record.end}")
-        if hint := did_you_mean(job_id, (each.name for each in self.job_list.records if each is not record)):
+        # Comparing two names takes cubic time at worst.
+        names = [each.name for each in self.job_list.records if each is not record and len(each.name) <= 32]
+        if hint := did_you_mean(job_id[:40], names[-100:]):
             raise JobLost(f"the server does not know job {job_id}{hint} `paramserver jobs` lists all jobs")
         raise JobLost(
             f"the server does not know job {job_id}: it may have been started without the state directory (--state) of "
@@ -634,8 +636,8 @@ class JobManager(WorkerHost):
         """
         older = self.sessions.get(session.name)
         if older is not None:
-            # A member must not keep a worker from another member's job by taking its name first.
-            yields = older.comes_back or (older.key != session.key and not older.key.computes_for(self.owner))
+            # `check` has decided about the worker of another member.
+            yields = older.comes_back or (older.key != session.key and older.key.role == "member")
             if not (yields or older.is_of_same_process(session)) and self._is_alive(session.name):
                 raise Busy(
                     f"worker name {session.name!r} is taken by process {older.join.pid} on host {older.join.host!r}, "

@@ -162,6 +162,7 @@ class JobQueue:
 
     def _new_record(self, job_id: str, job: Job, caller: Caller, name: str) -> JobRecord:
         run = self._host.run
+        self._host.quotas.check_job(caller.key.name, job)
         return self._list.new_record(job_id, job, caller, name, "" if run is None or run.engine.ended else run.job_id)
 
     async def _resume(

@@ -22,7 +22,8 @@ from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.state_directory import KEPT, KEPT_JOBS, StateDirectory
 from paramserver.system.memory import physical_bytes
 from paramserver.wire import limits
-from paramserver.wire.errors import Busy
+from paramserver.wire.errors import Busy, JobError
+from paramserver.wire.job.schema import Job
 from paramserver.wire.security.named_keys import ROOT
 
 log = logging.getLogger(__name__)
@@ -58,11 +59,17 @@ class Quotas:
     def _check_room(self, key: str, nbytes: int, what: str, taken: int = 0) -> None:
         room = self.quota - taken - sum(self._sizes([each for each in self._jobs.waiting if each.key == key]))
         if key != ROOT and nbytes > room:
+            way = "send less" if nbytes + taken > self.quota else "stop some of its waiting jobs"
             raise Busy(
                 f"{what} would take at least {nbytes / 1e6:,.1f} MB on the server, but the key {key} has only "
-                f"{max(room, 0) / 1e6:,.1f} MB left of its {self.quota / 1e9:g} GB: stop some of its waiting jobs, or "
+                f"{max(room, 0) / 1e6:,.1f} MB left of its {self.quota / 1e9:g} GB: {way}, or "
                 "ask for a higher `serve --quota`"
             )
+
+    def check_job(self, key: str, job: Job) -> None:
+        """Check that a key may submit a job; raise `JobError` if it has too many shards."""
+        if key != ROOT and (shards := max(job.data.shards, job.data.sites)) > limits.SHARDS:
+            raise JobError(f"the job has {shards} shards, but the key {key} is limited to {limits.SHARDS}: use fewer")
 
     def check_state(self, key: str, nbytes: int) -> None:
         """Check the size of a snapshot, or of the state of a script; raise `Busy` if it exceeds the key's limit."""

@@ -57,8 +57,7 @@ def receive_parameters(
         return Store(job, methods, draft.layout, draft.theta, total_steps, draft.tables)
     except (OSError, MemoryError) as error:
         return _no_room(session, error)
-    except ModelError as error:
-        # Raised by a user-defined method.
+    except (JobError, ModelError) as error:
         return ev.Broken(str(error), failure_kind(error))
     except Exception as error:
         # The parameters are fine. The usual cause is a numba version that is incompatible with other packages.

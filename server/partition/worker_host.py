@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import Busy, ProtocolError
+from paramserver.wire.errors import ProtocolError, Unreachable
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import Identity
 from paramserver.wire.tensors.partitions import Place
@@ -61,8 +61,12 @@ class WorkerHost(ABC):
         """Raise an error if the worker cannot join, for example because it expects another server."""
         self.place.check(join)
         older = self.sessions.get(join.worker)
-        if older is not None and older.key != key and not key.computes_for(self.owner):
-            raise Busy(f"worker name {join.worker!r} is taken by the key {older.key.name}; choose another name")
+        if older is None or older.key == key or "member" not in (key.role, older.key.role):
+            return
+        # The team's workers come first, and then those of the job's owner. The other worker tries again, so
+        # that taking a name neither ends another worker nor keeps it from a job.
+        if key.role == "member" and (older.key.role != "member" or key.name != self.owner):
+            raise Unreachable(f"worker name {join.worker!r} is taken by the key {older.key.name}; choose another name")
 
     def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Handle a message of a worker, unless a newer stream has its name."""

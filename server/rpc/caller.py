@@ -74,16 +74,20 @@ def caller(context: Context) -> str:
     return address if kind in ("ipv4", "ipv6") else "a process on this machine"
 
 
+def remote_end(peer: str) -> tuple[str, int]:
+    """Return the IP address and the port in gRPC's name of a peer; "" and 0 for a Unix socket."""
+    kind, _, address = unquote(peer).partition(":")
+    host, port = split_address(address) if kind in ("ipv4", "ipv6") else ("", 0)
+    return host and plain_ip(host), port
+
+
 def meter_of(context: Context) -> Meter:
     """Return a meter for what arrives on the caller's connection. Read it only during the RPC."""
 
     @cache
     def find() -> list[int]:
-        kind, _, address = unquote(context.peer()).partition(":")
-        if kind not in ("ipv4", "ipv6"):
-            return []
-        host, port = split_address(address)
-        return [end.descriptor for end in sockets((port,)) if end.host == plain_ip(host)]
+        host, port = remote_end(context.peer())
+        return [end.descriptor for end in sockets((port,)) if end.host == host] if port else []
 
     return Meter(find)
 

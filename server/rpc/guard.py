@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager, suppress
@@ -16,16 +17,20 @@ from typing import Any, NamedTuple
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from paramserver.server.rpc.caller import AbortOnError, Context, meter_of, named_key_of, next_message
+from paramserver.server.rpc.caller import AbortOnError, Context, meter_of, named_key_of, next_message, remote_end
 from paramserver.server.rpc.permissions import check_role
 from paramserver.server.rpc.time_slices import slice_of
 from paramserver.server.storage.key_list import KeyList
+from paramserver.system.linux.progress import End, connections, disconnect
 from paramserver.wire.errors import ParamserverError, RequestError, Unreachable, status_code
 from paramserver.wire.limits import LARGE_CALLS, OPEN_CALLS, OPEN_LARGE_CALLS
+from paramserver.wire.logs import warn_once
 from paramserver.wire.security.certificates import signing_key
 from paramserver.wire.security.keys import accepted_keys
 from paramserver.wire.security.named_keys import ROOT, Holder
 from paramserver.wire.transport.bounds import check_encoding, check_fields
+
+log = logging.getLogger(__name__)
 
 #: Seconds between checks of the server's key files. They are also checked at the start of every call.
 _LOOK_S = 0.5
@@ -33,6 +38,7 @@ _LOOK_S = 0.5
 
 class _Call(NamedTuple):
     method: str
+    peer: str
     #: None: the server's own key, or an earlier one.
     holder: Holder | None
     #: What the peer has presented in the handshake, in PEM format; empty with `--insecure`.
@@ -58,11 +64,21 @@ class Guard(grpc.aio.ServerInterceptor):
         self._keys = keys
         keys.on_change.append(self._end_invalid_calls)
 
-    async def follow_server_key(self) -> None:
-        """End the calls of an old server key as soon as it is deleted or expires. Runs until cancelled."""
+    async def watch(self, port: int, most_connections: int) -> None:
+        """Until cancelled, end the calls of a deleted server key, and keep room for new connections to a port.
+
+        A revoked key still passes the handshake. So if half of the connections are taken, those without a call end.
+        """
+        idle: set[End] = set()
         while self._server_keys:
             await asyncio.sleep(_LOOK_S)
             self._read_server_keys()
+            ends, before = connections(port, at_least=most_connections // 2), idle
+            used = {remote_end(call.peer) for task, call in self._calls.items() if ends and task not in self._ended}
+            idle = {end for end in ends if (end.host, end.port) not in used}
+            for end in idle & before:
+                warn_once(log, f"there are more than {most_connections // 2} connections, so idle ones are closed")
+                disconnect(end)
 
     def _read_server_keys(self) -> None:
         # If the key file is unusable, the server continues with the last keys, as in the handshake.
@@ -94,7 +110,7 @@ class Guard(grpc.aio.ServerInterceptor):
             # The first certificate is the one whose private key the peer has.
             shown = b"".join((*auth.get("x509_pem_cert", ()), *auth.get("x509_pem_cert_chain", ())))
             self._read_server_keys()
-            self._check(call := _Call(method, named_key_of(context), shown))
+            self._check(call := _Call(method, context.peer(), named_key_of(context), shown))
             with self._counted(call.holder, method):
                 self._calls[task] = call
                 try:

@@ -25,7 +25,10 @@ SILENT_S = 60.0
 #: If a worker was silent for more than `_GAP_S`, a client on its machine gets `_RECONNECT_S` to reconnect.
 _GAP_S, _RECONNECT_S = 5.0, 15.0
 
-#: Workers can add output for this many seconds after a job ends. A silent worker is remembered for the same time.
+#: Workers can add to the output of this many of the last jobs.
+LATE_JOBS = 3
+
+#: Seconds for which a silent worker is remembered.
 LATE_S = 600.0
 
 _ENDED = "done", "stopped", "failed"
@@ -73,10 +76,10 @@ class WorkerService(rpc.WorkerServiceServicer):
         return response
 
     def _may_print(self, job_id: str, key: Identity) -> bool:
-        if (record := self._jobs.job_list.get(job_id)) is None:
-            return False
-        is_recent = job_id == self._jobs.job_list.current_id or time.time() < record.ended_at + LATE_S
-        return key.computes_for(record.key) if is_recent else key.controls(record.key)
+        jobs = self._jobs.job_list
+        recent = sorted((each for each in jobs.records if each.started_at), key=lambda each: each.started_at)
+        records = *recent[-LATE_JOBS:], jobs.get(jobs.current_id)
+        return any(each and each.job_id == job_id and key.computes_for(each.key) for each in records)
 
     def _note_awareness(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
         now = time.monotonic()

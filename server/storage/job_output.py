@@ -60,7 +60,7 @@ class JobOutput:
         #: By `is_shown`, so that other processes cannot push out the lines of the main one.
         self._pieces = {True: deque[_Piece](), False: deque[_Piece]()}
         self._sizes = {True: 0, False: 0}
-        #: The size of all pieces in the file.
+        #: The bytes that were appended since the file was last rewritten.
         self._written = 0
         #: The last number that each worker has reported.
         self._reported: dict[str, int] = {}
@@ -70,6 +70,7 @@ class JobOutput:
         self.newest = 0
         with suppress(OSError):
             for line in () if file is None else file.read_bytes().splitlines():
+                self._written += len(line)
                 # A crash or a full disk leaves half a line.
                 with suppress(ValueError, TypeError):
                     self._keep(_Piece(*json.loads(line)))
@@ -99,21 +100,21 @@ class JobOutput:
             self._keep(pieces[-1])
         if self._file is None:
             return
-        if self._written > 4 * KEPT_BYTES:
-            pieces, mode, self._written = [*heapq.merge(*self._pieces.values())], "w", sum(self._sizes.values())
+        if self._written > 2 * KEPT_BYTES:
+            pieces, mode, self._written = [*heapq.merge(*self._pieces.values())], "w", 0
         with suppress(OSError):
             self._file.parent.mkdir(mode=0o700, exist_ok=True)
             if mode == "w":
                 # A backup may be reading the old file.
                 self._file.unlink(missing_ok=True)
             with self._file.open(mode, encoding="ascii") as file:
-                file.writelines(f"\n{json.dumps(each)}" for each in pieces)
+                written = file.write("".join(f"\n{json.dumps(each)}" for each in pieces))
+            self._written += written if mode == "a" else 0
 
     def _keep(self, piece: _Piece) -> None:
         self.newest, self._reported[piece.worker] = piece.number, piece.reported
         if piece.stream != pb.Output.STREAM_NOTICE:
             self._was_shown[piece.process] = piece.is_shown
-        self._written += piece.size
         self._sizes[piece.is_shown] += piece.size
         (pieces := self._pieces[piece.is_shown]).append(piece)
         while self._sizes[piece.is_shown] > KEPT_BYTES:
@@ -171,7 +172,8 @@ class Outputs:
                 file.parent.mkdir(mode=0o700, exist_ok=True)
                 # A backup may be reading the old file.
                 file.unlink(missing_ok=True)
-                file.write_bytes(curve.SerializeToString())
+                with file.open("wb") as opened:
+                    opened.write(curve.SerializeToString())
 
     def curve(self, job_id: str) -> pb.TimelineResponse:
         """Return the final curve of a job; empty if the job took no steps, or is too old."""

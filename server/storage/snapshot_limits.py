@@ -56,6 +56,7 @@ def check_values(snapshot: Snapshot) -> None:
     """
     _check(snapshot, ())
     if snapshot.stats is not None:
+        _at_most(snapshot.stats.features, int(limits.VALUES["ShardStats.features"]), "features")
         check_statistics(snapshot.stats, 0 if snapshot.moments is None else 2 * snapshot.moments.mean.nbytes)
     for column in (snapshot.history or {}).values():
         _at_most(column.size, limits.HISTORY_POINTS, "points in its history")

@@ -212,6 +212,8 @@ def test_no_setting_of_a_job_harms_the_server(team: tuple[Control, ...]) -> None
     extremes = (
         10**400,
         MOST_COUNT,
+        {"w": ["x" * 20_000, *[0] * 10_000]},
+        [{"tensors": [f"*{number}" for number in range(40_000)]}],
         65536,
         1.7e308,
         5e-324,

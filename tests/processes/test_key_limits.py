@@ -22,7 +22,7 @@ from paramserver.wire.transport.features import PROTOCOL
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.processes.gate import slow_model
 from tests.processes.raw_worker import RawWorker
-from tests.processes.test_roles import STATUS, _State, add, call, revoke, start_servers, using
+from tests.processes.test_roles import STATUS, _State, add, call, revoke, start_servers, status_with, using
 from tests.processes.test_training_processes import data, job
 
 
@@ -74,6 +74,43 @@ def test_calls_without_a_request_count_against_their_key_and_end_with_it(cluster
     assert all("was revoked" in each.exception(DEADLINE_S).details() for each in held)
 
 
+def test_idle_connections_of_a_revoked_key_cannot_take_all_places(cluster: Cluster) -> None:
+    limited = "import resource, runpy; resource.setrlimit(resource.RLIMIT_NOFILE, (200, 200)); "
+    address = f"127.0.0.1:{cluster.port()}"
+    options = "--listen", address, "--state", "state", "--address-file", "ready"
+    process = cluster.popen("-c", f"{limited}runpy.run_module('paramserver.server', run_name='__main__')", *options)
+    until((cluster.folder / "ready").exists, "the server")
+    cluster.controls.append(admin := Control(address, process))
+    key = add(admin, "old", "viewer")
+    revoke(admin, "old")
+    admin.submit(job())
+    next(watching := admin.watch())
+    for _ in range(120):
+        call(connect(cluster, admin, key).channel, STATUS)
+    until(lambda: status_with(keys.encoded_key(), address)[0] is grpc.StatusCode.OK, "a place for the admin")
+    with Client(address, DEADLINE_S) as client:
+        client.stop()
+    assert [*watching][-1].state == "stopped"
+
+
+def test_a_member_who_takes_the_name_of_a_worker_neither_ends_it_nor_keeps_it_from_its_job(cluster: Cluster) -> None:
+    data(cluster.folder)
+    (admin,) = start_servers(cluster, 1)
+    with using(key := add(admin, "alice", "member")):
+        cluster.workers(alice := connect(cluster, admin, key), "w")
+    with using(other := add(admin, "bob", "member")):
+        (bob := connect(cluster, admin, other)).submit(job(), "b")
+        thief = RawWorker(admin, "w")
+    with using(key):
+        (again := RawWorker(admin, "w", pb.Join())).send(join=pb.Join(protocol=PROTOCOL, worker="w"))
+    # A worker tries again after this status.
+    assert again.status_code()[0] is grpc.StatusCode.UNAVAILABLE
+    bob.stub.Stop(pb.StopRequest(job_id="b"))
+    alice.train(job(train__steps=2))
+    thief.close()
+    again.close()
+
+
 def test_stalled_uploads_hold_up_only_their_own_key(cluster: Cluster, silence: Any) -> None:
     alice, bob = members(cluster, *start_servers(cluster, 1))
     stalled = [files(alice).WriteProject.future(silence()) for _ in range(limits.OPEN_LARGE_CALLS + 1)]
@@ -91,6 +128,11 @@ def test_a_key_with_a_full_quota_or_queue_is_refused_and_others_are_not(cluster:
         with pytest.raises(grpc.RpcError, match=r"the key alice has only 0\.4 MB left of its 0\.001 GB"):
             upload(alice, "second", 600_000)
         alice.submit(job(), "a")
+    report = pb.ReportRequest(worker="w", job_id="a", output=[pb.Output(number=1, data=bytes(10**6))])
+    rpc.WorkerServiceStub(alice.channel).Report(report)  # type: ignore[no-untyped-call]
+    assert not [*cluster.folder.glob("state/output/*")]
+    with pytest.raises(grpc.RpcError, match="has 1025 shards, but the key alice is limited to 1024"):
+        alice.submit(job(data__shards=1025))
     upload(bob, "b", 600_000)
     upload(admin, "large", 2_000_000)
     alice.stub.Stop(pb.StopRequest(job_id="a"))

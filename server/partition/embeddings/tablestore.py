@@ -14,7 +14,6 @@ from paramserver.server.partition.optimizers.groups import optimizer_of
 from paramserver.server.partition.update import CHUNK_BYTES, mean_scale, update_scalars
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
-from paramserver.wire.job.optimizer_section import group_of
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, check_job, read_keys, read_rows
 from paramserver.wire.tensors.layout import Array, is_finite
@@ -45,8 +44,9 @@ class TableStore:
         self._rows: list[Rows] = []
         #: Each table's learning rate divided by the job's.
         self._rates: list[float] = []
+        groups = job.optimizer.groups_of(tables)
         for name, table in tables.items():
-            optimizer, rate = optimizer_of(job.optimizer, group_of(job.optimizer.groups, name))
+            optimizer, rate = optimizer_of(job.optimizer, groups[name])
             assert optimizer is not None
             self._rows.append(Rows(name, table, job.train.seed, self.dtype, optimizer, bounds))
             self._rates.append(rate)

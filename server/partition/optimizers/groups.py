@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Sequence
 from itertools import groupby
 from typing import NamedTuple
 
 from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, State, StepInfo, slice_state
-from paramserver.wire.job.optimizer_section import OptimizerSection, TensorGroup, group_of
+from paramserver.wire.job.optimizer_section import OptimizerSection, TensorGroup
 from paramserver.wire.tensors import kernels
 from paramserver.wire.tensors.layout import Layout
 
@@ -55,14 +56,15 @@ def parts_by_block(section: OptimizerSection, layout: Layout, blocks: Sequence[s
     """Return the parts of each block, or [] if all tensors have the same settings."""
     if not section.groups:
         return []
-    ranges = []
-    for group, tensors in groupby(layout.tensors, lambda tensor: group_of(section.groups, tensor.name)):
+    ranges, groups = [], section.groups_of([tensor.name for tensor in layout.tensors])
+    for group, tensors in groupby(layout.tensors, lambda tensor: groups[tensor.name]):
         same = [*tensors]
         ranges.append((same[0].place.start, same[-1].place.stop, optimizer_of(section, group, fuse)))
+    stops = [stop for _, stop, _ in ranges]
     return [
         [
             Part(slice(max(start, block.start) - block.start, min(stop, block.stop) - block.start), *settings)
-            for start, stop, settings in ranges
+            for start, stop, settings in ranges[bisect(stops, block.start) : bisect(stops, block.stop) + 1]
             if max(start, block.start) < min(stop, block.stop)
         ]
         for block in blocks

@@ -232,7 +232,7 @@ def backup(
     server: Server = DEFAULT_SERVER,
     timeout: Timeout = TIMEOUT_S,
 ) -> None:
-    """Copy a server's keys, jobs and results while training continues.
+    """Copy the keys, jobs and results of a running server.
 
     This needs the server's own key. To restore the server, start it with a copy of the folder as its --state.
     """

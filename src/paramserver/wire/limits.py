@@ -75,6 +75,15 @@ SLICE_S = 0.05
 #: Bytes of the statistics of all shards, if each were as large as the largest.
 STATISTICS_BYTES = 512 << 20
 
+#: Shards of a named key's job. Dealing them out takes quadratic time.
+SHARDS = 1024
+
+#: Characters of the patterns with wildcards in `optimizer.groups`, and their product with those of the tensors' names.
+PATTERN_TEXT, PATTERN_WORK = 10_000, 5 * 10**8
+
+#: Connections to the gRPC port, unless the limit for open files is lower.
+CONNECTIONS = 1 << 14
+
 #: The waiting jobs of a named key, and those of the server's own key.
 WAITING_JOBS, OWN_WAITING_JOBS = 100, 1000
 

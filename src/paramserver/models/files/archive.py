@@ -23,11 +23,12 @@ from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 _CODE = (
     *(".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml"),
     *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
+    *(".slurm", ".r", ".jl", ".c", ".cpp", ".cu", ".h"),
 )
 #: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file.
 _CODE_NAMES = re.compile(
     r"(gnu)?makefile|dockerfile|(docker-)?compose(\.\w+)?\.ya?ml|requirements.*\.txt|environment\.ya?ml|"
-    r"(setup|pyvenv)\.cfg|(tox|pytest)\.ini|entry_points\.txt|head"
+    r"(setup|pyvenv)\.cfg|(tox|pytest)\.ini|entry_points\.txt|head|snakefile|justfile|package\.json|cmakelists\.txt"
 )
 
 #: Bytes of a path and of each of its parts, and the number of parts. A temporary name adds 18 bytes to the last part.

@@ -65,6 +65,24 @@ def sockets(ports: Container[int], is_remote: bool = True) -> Iterator[End]:
                 yield End(descriptor, plain_ip(name.raw[4:8] if family == socket.AF_INET else name.raw[8:24]), port)
 
 
+def connections(port: int, at_least: int) -> set[End]:
+    """Return the remote ends of the connections that a port has accepted; none if there are fewer than `at_least`."""
+    with suppress(OSError):
+        if len(os.listdir("/proc/self/fd")) >= at_least:
+            accepted = {end.descriptor for end in sockets((port,), is_remote=False)}
+            return {end for end in sockets(range(1 << 16)) if end.descriptor in accepted and len(accepted) >= at_least}
+    return set()
+
+
+def disconnect(end: End) -> None:
+    """End one of `connections`. Its owner notices that, and closes the descriptor."""
+    # With a copy of the descriptor, its number cannot pass to another connection after the check.
+    with suppress(OSError, ValueError), socket.fromfd(end.descriptor, socket.AF_INET6, socket.SOCK_STREAM) as copy:
+        host, port, *_ = copy.getpeername()
+        if (plain_ip(host), port) == (end.host, end.port):
+            copy.shutdown(socket.SHUT_RDWR)
+
+
 def plain_ip(host: str | bytes) -> str:
     """Return an IP address without a zone. A dual-stack socket reports IPv4 addresses in IPv6 form."""
     address = ipaddress.ip_address(host.partition("%")[0] if isinstance(host, str) else host)

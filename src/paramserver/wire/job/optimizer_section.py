@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from fnmatch import fnmatchcase
+import re
+from collections.abc import Collection, Iterable
+from fnmatch import translate
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
+from paramserver.wire.errors import JobError
 from paramserver.wire.job.section import OR_CUSTOM, Section, is_custom
+from paramserver.wire.limits import PATTERN_TEXT, PATTERN_WORK
 
 #: The options of each optimizer besides the learning rate, its schedule and clipping.
 OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
@@ -41,15 +44,6 @@ class TensorGroup(Section):
         if self.average and (self.learning_rate is not None or self.weight_decay is not None):
             raise ValueError("average = true has no learning_rate and no weight_decay: the tensors are not optimised")
         return self
-
-    def matches(self, tensor: str) -> bool:
-        """Return whether a tensor's name matches this group. An earlier group that matches takes precedence."""
-        return any(fnmatchcase(tensor, pattern) for pattern in self.tensors)
-
-
-def group_of(groups: Sequence[TensorGroup], tensor: str) -> TensorGroup | None:
-    """Return the group that a tensor belongs to, which is the first that matches; None if there is none."""
-    return next((group for group in groups if group.matches(tensor)), None)
 
 
 class OptimizerSection(Section):
@@ -134,9 +128,32 @@ class OptimizerSection(Section):
             raise ValueError(f"groups{such} cannot be combined with {self.name}: use 'sgd' or 'adamw'")
         return self
 
+    def groups_of(self, tensors: Collection[str]) -> dict[str, TensorGroup | None]:
+        """Return the group of each tensor, which is the first that matches; None if none does.
+
+        Raises:
+            JobError: if matching could take more than about a second.
+        """
+        first = {name: number for number, group in [*enumerate(self.groups)][::-1] for name in group.tensors}
+        patterns = {name: first.pop(name) for name in [*first] if re.search(r"[*?[]", name)}
+        # Beginning a match costs about as much as 50 characters.
+        if (size := sum(map(len, patterns))) > PATTERN_TEXT or size * sum(
+            len(name) + 50 for name in tensors
+        ) > PATTERN_WORK:
+            raise JobError(
+                f"optimizer.groups has {len(patterns):,} patterns with wildcards, which are too many or too long for "
+                f"{len(tensors):,} tensors: use fewer, or list the exact names"
+            )
+        numbers = {name: first.get(name, len(self.groups)) for name in tensors}
+        for pattern, number in patterns.items():
+            for name in filter(re.compile(translate(pattern)).match, tensors):
+                numbers[name] = min(numbers[name], number)
+        groups = [*self.groups, None]
+        return {name: groups[number] for name, number in numbers.items()}
+
     def averaged(self, tensors: Iterable[str]) -> frozenset[str]:
         """Return the names of those tensors that are averaged."""
-        return frozenset(name for name in tensors if (group := group_of(self.groups, name)) and group.average)
+        return frozenset(name for name, group in self.groups_of([*tensors]).items() if group and group.average)
 
     @property
     def uses_line_search(self) -> bool:

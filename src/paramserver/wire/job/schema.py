@@ -701,7 +701,9 @@ def named_arrays(values: Mapping[Any, Any]) -> dict[str, NDArray[Any]]:
     arrays = {}
     for name, value in values.items():
         try:
-            array = np.asarray(value)
+            # With one string in a list, numpy would make every number a string of that length.
+            has_text = isinstance(value, list) and str in map(type, np.asarray(value, object).ravel())
+            array = np.asarray(None if has_text else value)
         except (ValueError, TypeError, RuntimeError):
             array = np.asarray(None)
         if array.dtype.kind not in "biuf" or not np.isfinite(array).all():
