@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 import time
-import traceback
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import cache
@@ -117,8 +116,7 @@ async def abort(context: Context, error: ParamserverError) -> None:
     # The text may quote a peer, and gRPC hangs if it is not UTF-8.
     text = str(error).encode(errors="backslashreplace")[:_LONGEST_ERROR].decode(errors="ignore")
     # The frames hold the request, and gRPC would keep them in a cycle until the next garbage collection.
-    traceback.clear_frames(error.__traceback__)
-    error.__context__ = None
+    error.__traceback__ = error.__context__ = None
     await context.abort(status_code(error), text)
 
 

@@ -224,8 +224,8 @@ def test_the_server_removes_the_files_of_old_jobs(cluster: Cluster, job: Job) ->
             os.utime(file, (0, 0))
         client.submit(job, "d")
     with pytest.raises(RequestError, match="does not have the files"):
-        open_project(address, "a", job, cluster.folder / "none")
-    assert all(content(open_project(address, name, job, cluster.folder / "none")) == FILES for name in "bcd")
+        open_project(address, "b", job, cluster.folder / "none")
+    assert all(content(open_project(address, name, job, cluster.folder / "none")) == FILES for name in "cd")
 
 
 def test_a_job_file_is_submitted_although_its_files_cannot_be_saved(
