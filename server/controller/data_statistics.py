@@ -351,6 +351,9 @@ def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
     for each in held:
         if each.moments is None:
             raise DataError(f"the job needs the means of {each}, which sent none")
+    # Only now is `features` known to be the length of something that has arrived.
+    for each in held:
+        assert each.moments is not None
         # In a sparse shard, all features after its last one are zero.
         missing = np.zeros(features - _moment_columns(each.stats))
         mean, m2 = (np.concatenate([part, missing]) for part in (each.moments.mean, each.moments.m2))

@@ -158,3 +158,12 @@ def test_values_whose_deviation_overflows_end_the_job_at_once(tmp_path: Path, la
     assert engine.phase == "failed"
     assert engine.reason.startswith("feature 1 has no finite deviation over all shards")
     assert f"its mean is {large:g} in one of them" in engine.reason
+
+
+def test_a_shard_that_claims_many_features_without_their_means_allocates_nothing() -> None:
+    collected = CollectedStats()
+    for shard, (features, payload) in enumerate(((1, bytes(16)), (2**50, b""))):
+        stats = pb.ShardStats(shard=shard, rows=1, features=features, sparse=True)
+        collected.receive("w", stats, memoryview(payload), needs_moments=True, is_expected=True)
+    with pytest.raises(DataError, match="which sent none"):
+        collected.combine(needs_moments=True)
