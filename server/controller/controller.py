@@ -167,6 +167,7 @@ class Controller:
         #: The arrival of the first parameters here, while they are missing on the remotes in `_uninitialised`.
         self._initial: ev.Initialised | None = None
         self._uninitialised = {remote.partition for remote in remotes if start.parameters is None}
+        self._layouts: set[bytes] = set()
         #: Gradients that the engine is deciding on, by shard and step.
         self._received: dict[tuple[int, int], Received] = {}
         #: Time of the event that is being handled.
@@ -248,7 +249,8 @@ class Controller:
             if self.job.privacy is not None:
                 started.sampling_key = derived_key(self.secret, "sampling")
             session.send(encode(pb.TrainResponse(job=started)))
-        accepts, site = frozenset(join.accepts) or None, printable(join.site)
+        shards, site = self.job.data.shards, printable(join.site)
+        accepts = frozenset([shard for shard in join.accepts if shard < shards] or join.accepts[:1]) or None
         self.feed(ev.Joined(session.name, accepts, site, failure, join.processes, join.bytes_per_s))
 
     def _why_unfit(self, join: pb.Join) -> str:
@@ -394,6 +396,7 @@ class Controller:
                     self.wal.reported(remote.partition, report.logged.safe, report.logged.error)
             case "initialised":
                 self._uninitialised.discard(remote.partition)
+                self._layouts.add(report.initialised.layout_digest)
                 self._start_if_initialised()
             case "bad":
                 bad = report.bad
@@ -495,6 +498,8 @@ class Controller:
     def _start_if_initialised(self) -> None:
         if self._initial is not None and not self._uninitialised:
             event, self._initial = self._initial, None
+            if self.store is not None and any(each not in (b"", self.store.layout_digest) for each in self._layouts):
+                self.feed(ev.Broken("the servers have received different models: give all workers the same", "model"))
             self._do(self._handle(event))
             self._release_pulls(event.worker)
 

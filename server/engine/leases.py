@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from paramserver.server.engine import events as ev
@@ -225,9 +225,9 @@ class Leases:
             for shard in free:
                 if readers := of_any + of_shard.get(shard, []):
                     self._lease(shard, min(readers, key=self._load), now)
-        while (move := self._next_move(busy=False)) is not None:
+        for move in self._moves(usable, busy=False):
             self.move(*move, "which has fewer shards", effects, now)
-        self.unbalanced = self._next_move(busy=True) is not None
+        self.unbalanced = any(self._moves(usable, busy=True))
 
     def move(self, shard: int, taker: str, why: str, effects: list[Effect], now: float) -> None:
         """Lease a shard to another worker; `why` completes the reason, as in "which has fewer shards"."""
@@ -275,27 +275,37 @@ class Leases:
         worker = self.workers.get(name) or self.left[name]
         return worker.accepts is None or shard in worker.accepts
 
-    def _next_move(self, busy: bool) -> tuple[int, str] | None:
-        """Return a shard to move and the worker to take it, or None. `busy` selects busy shards instead of idle ones.
+    def _moves(self, usable: dict[str, WorkerState], busy: bool) -> Iterator[tuple[int, str]]:
+        """Yield the next shard to move and its taker, after each move. `busy` selects busy shards instead of idle ones.
 
         A worker's load is its number of shards divided by its weight. The taker can read the shard, and even with it
         has a lower load than the holder has now. The most loaded holders are tried first.
         """
-        usable = {name: worker for name, worker in self.workers.items() if worker.usable}
-        loads = {name: len(worker.shards) / worker.weight / _EQUAL for name, worker in usable.items()}
-        # Loads are usually about equal, and sorting takes ten times as long as this check.
-        if min((len(worker.shards) + 1) / worker.weight for worker in usable.values()) >= max(loads.values()):
-            return None
-        takers = sorted(usable, key=self._load)
-        of_any, of_shard = _readers({name: usable[name] for name in takers})
-        for holder in sorted(usable, key=lambda name: (loads[name], usable[name].order), reverse=True):
+        readers = None
+        while True:
+            loads = {name: len(worker.shards) / worker.weight / _EQUAL for name, worker in usable.items()}
+            # Loads are usually about equal, and sorting takes ten times as long as this check.
+            if min((len(worker.shards) + 1) / worker.weight for worker in usable.values()) >= max(loads.values()):
+                return
+            readers = readers or _readers(usable)
+            if (move := self._next_move(loads, *readers, busy)) is None:
+                return
+            yield move
+
+    def _next_move(
+        self, loads: dict[str, float], of_any: list[str], of_shard: dict[int, list[str]], busy: bool
+    ) -> tuple[int, str] | None:
+        takers = sorted(loads, key=self._load)
+        rank = {name: place for place, name in enumerate(takers)}.__getitem__
+        of_any = sorted(of_any, key=rank)[:1]
+        for holder in sorted(loads, key=lambda name: (loads[name], self.workers[name].order), reverse=True):
             if self._load(takers[0])[0] >= loads[holder]:
                 break
-            for shard in sorted(usable[holder].shards, reverse=True):
-                state = self.shards[shard]
-                taker = min(of_any[:1] + of_shard.get(shard, [])[:1], key=self._load)
-                if (state.busy or state.is_reserved) == busy and self._load(taker)[0] < loads[holder]:
-                    return shard, taker
+            for shard in sorted(self.workers[holder].shards, reverse=True):
+                if ((state := self.shards[shard]).busy or state.is_reserved) == busy:
+                    taker = min(of_any + of_shard.get(shard, []), key=rank)
+                    if self._load(taker)[0] < loads[holder]:
+                        return shard, taker
         return None
 
     def _load(self, worker: str) -> tuple[float, int]:

@@ -188,9 +188,9 @@ class CommandRunner:
             self._fetch(session, pull.version, pull.number, pull.held if pull.HasField("held") else None)
         elif kind != "heartbeat":
             self.partition.take(session, kind, message, payload, self)
-        if kind == "initial" and self.engine.phase == "train":
+        if kind == "initial" and self.engine.phase == "train" and self.store is not None:
             # Report again if a new worker resends θ because the first died before the coordinator had its part.
-            self._send(pb.FollowResponse(initialised=pb.Initialised()))
+            self._send(pb.FollowResponse(initialised=pb.Initialised(layout_digest=self.store.layout_digest)))
 
     def _fetch(self, session: Session, version: int, number: int, held: int | None) -> None:
         if number >= session.number:

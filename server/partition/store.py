@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -259,6 +260,13 @@ class Store:
         if not reason and self.tables is not None and (name := self.tables.first_not_finite()):
             return f"table {name!r} holds values that are not finite"
         return reason
+
+    @property
+    def layout_digest(self) -> bytes:
+        """A hash of the names and shapes of all tensors and tables, which is the same on every server."""
+        tables = {} if self.tables is None else self.tables.tables
+        shapes = [(each.name, each.shape) for each in self.layout.whole.tensors]
+        return hashlib.sha256(ascii((shapes, [(name, table.dim) for name, table in tables.items()])).encode()).digest()
 
     def describe(self, memory: MemorySocket | None) -> pb.Layout:
         """Return the layout for a worker, and send θ on its memory socket if it has one."""

@@ -22,7 +22,9 @@ def why_refused(job: Job, access: Access) -> str:
 def _check(job: Job, access: Access) -> None:
     assert job.script is not None
     base, origin = access.base.resolve(), job.script.module or job.task.use
-    if job.script.module and job.task.use.endswith("/__main__.py"):
+    if job.script.module and (
+        job.task.use.endswith("/__main__.py") or base.joinpath(*origin.split("."), "__init__.py").exists()
+    ):
         origin += ".__main__"
     if origin.endswith(".py") == bool(job.script.module):
         raise ModelError(f"{origin} is no script: the name of a file must end with .py, and that of a module must not")

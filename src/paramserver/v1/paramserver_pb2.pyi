@@ -1941,8 +1941,10 @@ class Prepared(_message.Message):
     def __init__(self) -> None: ...
 
 class Initialised(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("layout_digest",)
+    LAYOUT_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    layout_digest: bytes
+    def __init__(self, layout_digest: _Optional[bytes] = ...) -> None: ...
 
 class Held(_message.Message):
     __slots__ = ("shard", "term", "step", "version", "rest")

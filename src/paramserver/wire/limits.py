@@ -81,6 +81,9 @@ SHARDS = 1024
 #: Characters of the patterns with wildcards in `optimizer.groups`, and their product with those of the tensors' names.
 PATTERN_TEXT, PATTERN_WORK = 10_000, 5 * 10**8
 
+#: Tensors whose values `task.start` gives in the job itself.
+START_TENSORS = 4096
+
 #: Connections to the gRPC port, unless the limit for open files is lower.
 CONNECTIONS = 1 << 14
 

@@ -12,7 +12,7 @@ import pytest
 
 from paramserver import Job, train
 from paramserver.models.loading.access import Access, Trust
-from paramserver.models.loading.file_versions import with_versions
+from paramserver.models.loading.file_versions import data_version, with_versions
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.loading.user_code import load_object
 from paramserver.system import supervisor
@@ -251,3 +251,22 @@ def test_the_error_that_a_worker_sends_does_not_quote_a_file_that_is_not_data(
     assert f"{name}: cannot be read as data: the worker's log says why" in reason
     assert "s3cret" not in reason
     assert "the next message is about this error" in caplog.text
+
+
+@pytest.mark.parametrize("module", ["cleanup.x", "env.cleanup.x", "env.site-packages.tool.{base}/x"])
+def test_a_file_cannot_be_run_as_the_parent_of_a_module(tmp_path: Path, module: str) -> None:
+    (tmp_path / "env/site-packages").mkdir(parents=True)
+    for name in ("cleanup.py", "env/cleanup.py", "env/site-packages/tool.py"):
+        (tmp_path / name).touch()
+    (access := Access(tmp_path, Trust.BASE)).check_code("env.cleanup", ModelError)
+    with pytest.raises(ModelError, match="may not import"):
+        access.check_code(module.format(base=tmp_path), ModelError)
+
+
+def test_a_pattern_reveals_nothing_outside_the_base(tmp_path: Path) -> None:
+    (base := tmp_path / "base").mkdir()
+    (tmp_path / "pin").write_text("1234")
+    (base / "link").symlink_to(tmp_path)
+    with pytest.raises(DataError, match="follows a wildcard"):
+        Access(base).data_path(f"{tmp_path}/*/../base/a.csv")
+    assert data_version("lin[k]/pin", Access(base)) == ""

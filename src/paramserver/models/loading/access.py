@@ -10,12 +10,15 @@ import importlib.util
 import inspect
 import logging
 import os
+import re
 import stat
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from glob import has_magic
 from importlib.machinery import ModuleSpec
+from itertools import dropwhile
 from pathlib import Path, PurePosixPath
 from typing import Any, Self
 
@@ -101,6 +104,8 @@ class Access:
             name = os.path.expanduser(name)
         path = path_rules.path_in_job(self.base, name)
         if self.is_restricted and not self.reads_any_file:
+            if ".." in dropwhile(lambda part: not has_magic(part), Path(name).parts):
+                raise DataError(f"this worker may not read {name}, because '..' follows a wildcard: leave it out")
             self._check_data(path)
         try:
             mode = path.stat().st_mode
@@ -218,6 +223,8 @@ class Access:
             return self._is_user_code(getattr(loaded, "__file__", None))
         # Looking for a submodule would import its parents.
         package, *inner = module.split(".")
+        if not all(re.fullmatch(r"[\w-]+", part) for part in inner):
+            return False
         try:
             spec = call_with(beside(self.base.resolve()), importlib.util.find_spec, package)
         except (ImportError, ValueError):
@@ -225,7 +232,14 @@ class Access:
         if spec is None:
             # The import will say that there is no such module.
             return True
-        places = [Path(folder, *inner) for folder in spec.submodule_search_locations or ()]
+        folders = [*(spec.submodule_search_locations or ())]
+        parents = [Path(folder, *inner[:end], "__init__.py") for folder in folders for end in range(1, len(inner))]
+        # Python runs each parent before it notices that one is a plain file.
+        if (inner and not folders) or any(
+            os.path.exists(f"{each.parent}.py") and not os.path.exists(each) for each in parents
+        ):
+            return False
+        places = [*parents, *(Path(folder, *inner) for folder in folders)]
         if spec.has_location and spec.origin is not None:
             places.append(Path(spec.origin))
         return bool(places) and all(map(self._is_user_code, places))

@@ -147,7 +147,14 @@ def data_version(name: str, access: Access) -> str:
     """Return the version of the file or folder of files with this name; empty if there is none."""
     if not name or is_url(name) or name.startswith((session_objects.PREFIX, "builtin:")):
         return ""
-    return _files_version(lambda: access.data_path(name))
+
+    def find() -> Path:
+        # A pattern may match links that lead out of the allowed folders.
+        for file in _files_at(path := access.data_path(name)):
+            access.data_path(str(file.absolute()))
+        return path
+
+    return _files_version(find)
 
 
 def _files_version(find: Callable[[], Path]) -> str:

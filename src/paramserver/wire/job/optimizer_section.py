@@ -136,6 +136,9 @@ class OptimizerSection(Section):
         """
         first = {name: number for number, group in [*enumerate(self.groups)][::-1] for name in group.tensors}
         patterns = {name: first.pop(name) for name in [*first] if re.search(r"[*?[]", name)}
+        # A range of characters takes time for each character in it.
+        if wide := next((name for name in patterns if "[" in name and not name.isascii()), None):
+            raise JobError(f"optimizer.groups: {wide!r:.80} has brackets, so it must be ASCII: use ? instead")
         # Beginning a match costs about as much as 50 characters.
         if (size := sum(map(len, patterns))) > PATTERN_TEXT or size * sum(
             len(name) + 50 for name in tensors

@@ -34,6 +34,7 @@ from paramserver.wire.job.privacy import REQUIRED, SCORES_PRIVATE_ROWS, PrivacyS
 from paramserver.wire.job.schema_errors import explain_faults
 from paramserver.wire.job.section import OR_CUSTOM, FileName, FileOrShare, Section, is_custom
 from paramserver.wire.job.watched import Watched
+from paramserver.wire.limits import START_TENSORS
 from paramserver.wire.statistics.labels import FEW_CATEGORIES, MAX_CATEGORIES, label_text
 
 #: The dtypes of all tensors of a job.
@@ -70,6 +71,8 @@ class TaskSection(Section):
     @classmethod
     def _name_or_values(cls, start: Any) -> Any:
         if isinstance(start, dict):
+            if len(start) > START_TENSORS:
+                raise ValueError(f"it has {len(start)} tensors, but the limit is {START_TENSORS}: name a file instead")
             return {name: values.tolist() for name, values in named_arrays(start).items()}
         if not isinstance(start, str):
             raise ValueError("the name of a folder or a file is expected, or values by name, such as { w = [0.0] }")
