@@ -83,3 +83,9 @@ def test_an_unknown_key_of_a_group_is_explained_without_a_job() -> None:
     with pytest.raises(ValidationError) as caught:
         TensorGroup.model_validate({"tensors": ["*"], "rate": 0.1})
     assert explain_fault(caught.value.errors()[0], TensorGroup).startswith("unknown key 'rate'")
+
+
+@pytest.mark.parametrize("patterns", [[f"*{number}" for number in range(5000)], ["[a-\uffff]"]])
+def test_patterns_that_would_take_long_to_match_are_refused(patterns: list[str]) -> None:
+    with pytest.raises(JobError, match=r"optimizer\.groups"):
+        OptimizerSection.model_validate({"groups": [{"tensors": patterns}]}).groups_of(["w"])

@@ -140,7 +140,8 @@ def _restore(directory: RunDirectory, job: Job, leader: Leader) -> None:
 
 def _save_output(client: Client, job_id: str, directory: RunDirectory) -> None:
     """Append what all processes have printed to `logs/output.log`."""
-    client.absent_s, after, process = 0, 0, ""
+    # The server may be gone, but this is also the time that it has for an answer.
+    client.absent_s, after, process = 3.0, 0, ""
     with suppress(ParamserverError, OSError), (directory.logs / "output.log").open("ab") as file:
         while pieces := client.output(job_id, after, True).output:
             for piece in pieces:
