@@ -46,10 +46,10 @@ def test_a_job_that_waits_in_a_run_directory_is_removed(tmp_path: Path, servers:
         files = JobRecords(directory)
         waiting = files.write_snapshots([Snapshot.first("other", make_job(task=task, server={"partitions": servers}))])
         files.write([JobRecord(job_id="other", name="other", key="admin", waiting=waiting)])
-    (state / "unknown").symlink_to(tmp_path, target_is_directory=True)
+    (state / "unknown").mkdir()
     assert train(10, run=run, workers=1, servers=servers).steps == 10
     assert not marker.exists()
-    assert not (state / "unknown").is_symlink()
+    assert not (state / "unknown").exists()
     assert not [*state.glob("waiting-*")]
 
 
@@ -59,7 +59,7 @@ def test_a_link_in_place_of_the_state_costs_no_files(tmp_path: Path) -> None:
     (tmp_path / "thesis/text.tex").touch()
     shutil.rmtree(tmp_path / "run/state")
     (tmp_path / "run/state").symlink_to(tmp_path / "thesis", target_is_directory=True)
-    with pytest.raises(ps.RequestError, match="not a state directory"):
+    with pytest.raises(ps.RequestError, match="state is a link"):
         train(10, run=tmp_path / "run", workers=0)
     assert (tmp_path / "thesis/text.tex").exists()
 

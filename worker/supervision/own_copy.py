@@ -23,7 +23,7 @@ def _check(job: Job, access: Access) -> None:
     assert job.script is not None
     base, origin = access.base.resolve(), job.script.module or job.task.use
     if job.script.module and (
-        job.task.use.endswith("/__main__.py") or base.joinpath(*origin.split("."), "__init__.py").exists()
+        job.task.use.endswith("/__main__.py") or base.joinpath(*origin.split("."), "__main__.py").exists()
     ):
         origin += ".__main__"
     if origin.endswith(".py") == bool(job.script.module):

@@ -190,3 +190,21 @@ def test_deeply_nested_json_counts_as_damage(tmp_path: Path, job: Job, name: str
     assert result_entry(tmp_path, "status") is None
     with pytest.raises(RequestError, match="cannot be read"):
         read_without_model(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["logs/worker-0.log", "state/server-1/a.safetensors", "history.jsonl"])
+def test_a_run_whose_own_files_are_links_is_refused(tmp_path: Path, job: Job, name: str) -> None:
+    with RunDirectory(tmp_path) as run:
+        run.begin(job, tmp_path, 0)
+    (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / name).symlink_to("elsewhere")
+    with pytest.raises(RequestError, match="is a link"):
+        RunDirectory(tmp_path)
+
+
+def test_the_first_length_of_a_run_cannot_name_code(tmp_path: Path, job: Job) -> None:
+    with RunDirectory(tmp_path) as run:
+        run.identity = run.identity._replace(first_length={"aggregate": "evil.py:X"})  # type: ignore[dict-item]
+        run.begin(job, tmp_path, 0)
+    with pytest.raises(RequestError, match="not a number of epochs or steps"):
+        RunDirectory(tmp_path)

@@ -25,10 +25,12 @@ _CODE = (
     *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
     *(".slurm", ".r", ".jl", ".c", ".cpp", ".cu", ".h"),
 )
-#: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file.
+#: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file. The last
+#: two names would make a folder a run or a state directory.
 _CODE_NAMES = re.compile(
     r"(gnu)?makefile|dockerfile|(docker-)?compose(\.\w+)?\.ya?ml|requirements.*\.txt|environment\.ya?ml|"
-    r"(setup|pyvenv)\.cfg|(tox|pytest)\.ini|entry_points\.txt|head|snakefile|justfile|package\.json|cmakelists\.txt"
+    r"(setup|pyvenv)\.cfg|(tox|pytest)\.ini|entry_points\.txt|head|snakefile|justfile|package\.json|cmakelists\.txt|"
+    r"(origin|server)\.json"
 )
 
 #: Bytes of a path and of each of its parts, and the number of parts. A temporary name adds 18 bytes to the last part.

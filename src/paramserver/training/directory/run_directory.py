@@ -9,6 +9,7 @@ import shutil
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -82,6 +83,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         self.history = HistoryFile(self.path / HISTORY)
         with writing(self.path):
             check_usable(self.path)
+            _refuse_links(self.path)
             self._made = missing_folders(self.logs)
             self._others = frozenset(self.logs.iterdir()) if self.logs.exists() else frozenset()
             make_private(self.path)
@@ -287,6 +289,17 @@ def check_usable(path: Path) -> None:
         raise RequestError(
             f"run directory {path} is not empty: it has {others[0]!r}, and no run. Choose an empty or a new one"
         )
+
+
+def _refuse_links(run: Path) -> None:
+    """Refuse a link or a pipe among a run's own files. It could lead anywhere, or show each process other content."""
+    own = (run / name for name in (*_FILES, LOCK, LOGS, STATE, DATA_FOLDER))
+    for path in chain(own, (run / LOGS).rglob("*"), (run / STATE).rglob("*")):
+        if path.is_symlink() or path.is_fifo():
+            raise RequestError(
+                f"{path} is a link or a pipe, which a run never has: remove it. To keep a run on another disk, move "
+                "its whole directory"
+            )
 
 
 def _origin(path: Path) -> RunOrigin | None:

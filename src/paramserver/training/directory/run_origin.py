@@ -77,6 +77,11 @@ def read_origin(run: Path) -> RunOrigin:
         fields = json.loads((run / ORIGIN).read_text(encoding="utf-8"))
         job, objects, length, name = Identity(**fields["identity"])
         identity = Identity(dict(job), dict(objects), dict(length), str(name))
+        # The length becomes part of the job even without a valid signature, and other keys could name code.
+        if not all(
+            key in ("epochs", "steps") and isinstance(n, int | float) for key, n in identity.first_length.items()
+        ):
+            raise ValueError("first_length is not a number of epochs or steps")
         return RunOrigin(**fields | {"identity": identity})
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from None

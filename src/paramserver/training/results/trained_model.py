@@ -67,8 +67,8 @@ _FILE = re.compile(
 )
 
 #: In JSON: the user and the password of a URL, and the query of a URL of a cloud storage, which may hold a token.
-_PASSWORD = re.compile(r'(?<=://)[^"/@:]*:[^"?\s]*@')
-_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?)://[^"?]*)\?\w+=[^"]*')
+_PASSWORD = re.compile(r'(?<=://)[^"/:]*:[^"?\s]*@')
+_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|fsspec\+\w+)://[^"?]*)\?\w+=[^"]*')
 
 
 class TrainedModel:
@@ -310,7 +310,7 @@ class TrainedModel:
         if self.privacy is not None:
             write_text(folder / PRIVACY, json.dumps(asdict(self.privacy), indent=2) + "\n")
         if self.job.task.use not in BUILT_IN:
-            write_origin(folder, RunOrigin(), job_text(saved.job))
+            write_origin(folder, RunOrigin(), _without_secrets(saved.job))
 
     def _call(self, method: str, x: Any) -> Iterator[NDArray[Any]]:
         """Yield what a method of the model returns for the rows, block by block."""
@@ -372,11 +372,15 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
         OSError, RequestError: if it cannot be written.
     """
     # A saved model is passed on to others.
-    write_text(folder / JOB, _QUERY.sub(r"\1", _PASSWORD.sub("", job_text(saved.job))))
+    write_text(folder / JOB, _without_secrets(saved.job))
     write_text(folder / DATA, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
     if arrays := saved.encoding.scaling_tensors:
         write_theta(folder / SCALING, arrays)
     write_theta(folder / THETA, saved.theta)
+
+
+def _without_secrets(job: Job) -> str:
+    return _QUERY.sub(r"\1", _PASSWORD.sub("", job_text(job)))
 
 
 def load(
