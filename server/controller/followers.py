@@ -11,11 +11,12 @@ import logging
 import os
 import random
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
 from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.quotas import Quotas
 from paramserver.server.controller.remote_partition import RemotePartition
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError, Unreachable
@@ -172,11 +173,11 @@ class Followers:
 
 async def begin_on_remotes(
     run: Controller,
-    keeps: Mapping[str, bool],
+    quotas: Quotas,
     version: int | None = None,
     source: pb.Begin.Source = pb.Begin.SOURCE_UNSPECIFIED,
 ) -> None:
-    """Begin a job on its remote partitions, from the start or from a version; for `keeps` see `Begin`.
+    """Begin a job on its remote partitions, from the start or from a version.
 
     Raises:
         StateError: if a follower cannot do so.
@@ -195,7 +196,8 @@ async def begin_on_remotes(
         total_steps=engine.total_steps,
         best=best,
         owner=run.owner,
-        keeps=keeps,
+        keeps=quotas.keeps,
+        most_state_bytes=quotas.most_state_bytes(run.owner),
     )
     answers = [remote.ask("begun", pb.FollowRequest(begin=begin)) for remote in run.remotes]
     reports = [(await answer).begun for answer in answers]

@@ -315,7 +315,7 @@ class JobManager(WorkerHost):
         elif run.store is not None and before is not None and before.engine.phase != "failed":
             source = pb.Begin.SOURCE_MEMORY
         try:
-            await begin_on_remotes(run, self.quotas.keeps, None if run.store is None else run.engine.version, source)
+            await begin_on_remotes(run, self.quotas, None if run.store is None else run.engine.version, source)
         except StateError as error:
             if before is not None and not before.engine.ended:
                 self.followers.reconnect(error)
@@ -562,7 +562,7 @@ class JobManager(WorkerHost):
         if directory is not None:
             # Later versions are removed, because their numbers will be used again.
             directory.continue_from(beginning, version)
-        await begin_on_remotes(run, self.quotas.keeps, version)
+        await begin_on_remotes(run, self.quotas, version)
         self._begin(run)
         if run.wal is not None:
             await run.wal.until_written()
@@ -701,8 +701,7 @@ class JobManager(WorkerHost):
             return
         self._measured_at = time.monotonic()
         try:
-            arriving = sum(each.initial.nbytes for each in self.sessions.values() if each.initial is not None)
-            self.quotas.check_state(run.owner, run.snapshot_bytes or arriving)
+            self.quotas.check_state(run.owner, run.snapshot_bytes or self.arriving_bytes)
         except Busy as error:
             run.feed(ev.Broken(str(error), "job"))
 

@@ -71,10 +71,14 @@ class Quotas:
         if key != ROOT and (shards := max(job.data.shards, job.data.sites)) > limits.SHARDS:
             raise JobError(f"the job has {shards} shards, but the key {key} is limited to {limits.SHARDS}: use fewer")
 
+    def most_state_bytes(self, key: str) -> int | None:
+        """Return the limit for a snapshot, or for the state of a script; None if the key has none."""
+        return None if key == ROOT else int(min(self.quota / KEPT, self._memory / 4))
+
     def check_state(self, key: str, nbytes: int) -> None:
         """Check the size of a snapshot, or of the state of a script; raise `Busy` if it exceeds the key's limit."""
-        if key != ROOT and nbytes > (most := min(self.quota / KEPT, self._memory / 4)):
-            why = "a quarter of the server's memory" if most < self.quota / KEPT else "half of `serve --quota`"
+        if (most := self.most_state_bytes(key)) is not None and nbytes > most:
+            why = "a quarter of the server's memory" if most < self.quota // KEPT else "half of `serve --quota`"
             raise Busy(
                 f"the job's state takes at least {nbytes / 1e6:,.1f} MB, but the key {key} is limited to "
                 f"{most / 1e6:,.1f} MB, {why}: use a smaller model, or ask the server's operator"

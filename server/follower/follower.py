@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -39,6 +40,7 @@ class Follower(WorkerHost):
         self._send: Send = lambda _: None
         self._end_lead: Callable[[], None] = lambda: None
         self._directory = directory
+        self._most_state_bytes = math.inf
         #: Collects a snapshot for the next `begin`.
         self._receiver = SnapshotReceiver(1, place.partition)
         #: None if gradients are not logged.
@@ -144,6 +146,7 @@ class Follower(WorkerHost):
         given = self._take_given(begin)
         # Free θ of the previous job first.
         self.run, self.owner = None, begin.owner
+        self._most_state_bytes = begin.most_state_bytes if begin.HasField("most_state_bytes") else math.inf
         await self._close_wal()
         if self._directory is not None:
             self._directory.keeps = dict(begin.keeps)
@@ -262,6 +265,12 @@ class Follower(WorkerHost):
     def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         if self.run is not None and session.key.computes_for(self.owner):
             self.run.take(session, message, payload)
+            # The coordinator checks only what it receives itself, and a worker can send another model here.
+            if session.initial is not None and (nbytes := self.arriving_bytes) > self._most_state_bytes:
+                session.initial = None
+                size = f"the first parameters take at least {nbytes / 1e6:,.1f} MB"
+                limit = f"the key {self.owner} is limited to {self._most_state_bytes / 1e6:,.1f} MB"
+                self.run.feed(ev.Broken(f"{size}, but {limit}: use a smaller model, or ask the server's operator"))
         else:
             answer_over(session, message)
 

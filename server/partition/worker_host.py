@@ -80,6 +80,11 @@ class WorkerHost(ABC):
                 self._note_transfer(session, 0.0)
             self._pass_to_run(session, message, payload)
 
+    @property
+    def arriving_bytes(self) -> int:
+        """The size of the first parameters that workers have begun to send."""
+        return sum(each.initial.nbytes for each in self.sessions.values() if each.initial is not None)
+
     def end_streams(self) -> None:
         """End the streams of all workers, which then try to reconnect."""
         for session in self.sessions.values():

@@ -17,7 +17,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire import limits
 from paramserver.wire.errors import ParamserverError
+from paramserver.wire.job.schema import Job
 from paramserver.wire.security import certificates, keys
+from paramserver.wire.tensors.layout import Layout
+from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.transport.features import PROTOCOL
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.processes.gate import slow_model
@@ -188,6 +191,42 @@ def test_a_model_or_a_state_beyond_the_quota_fails_its_job_with_the_reason(clust
         finally:
             own.leave()
     assert admin.status().state == "failed"
+
+
+@pytest.mark.parametrize(
+    ("size", "reason"), [(10**7, "the key alice is limited to 0.5 MB"), (5, "servers have received different models")]
+)
+def test_a_follower_refuses_another_model_than_the_coordinator_got(cluster: Cluster, size: int, reason: str) -> None:
+    follower = cluster.server("127.0.0.1:0", "--partition", "1/2", "--state", "other")
+    options = "--partition", "0/2", "--peers", follower.address, "--state", "state", "--quota", "0.001"
+    (admin := cluster.server("127.0.0.1:0", *options)).when_open()
+    alice, _ = members(cluster, admin)
+    alice.submit(small := job(server__partitions=2, data__shards=1))
+    streams = [RawWorker(server, "w", pb.Join()) for server in (admin, follower)]
+    for partition, stream in enumerate(streams):
+        stream.send(join=pb.Join(protocol=PROTOCOL, worker="w", partition=partition, partitions=2))
+        stream.expect("welcome")
+    streams[0].until("job")
+    streams[0].pull()
+    (lease,) = streams[0].shard_stats(1).assignments
+    for partition, elements in enumerate((4, size)):
+        tensors = [pb.Tensor(name="w", shape=[elements])]
+        part = partition_layouts(Layout.from_proto(tensors, "float64"), Job.from_dict(small))[partition]
+        # Of the large model, only the first chunk is sent.
+        streams[partition].send(bytes(8 * min(part.size, 100)), initial=pb.Initial(term=lease.term, tensors=tensors))
+    assert reason in alice.finish().reason
+    for stream in streams:
+        stream.close()
+
+
+def test_statistics_that_are_too_large_for_all_shards_fail_the_job_with_the_first(cluster: Cluster) -> None:
+    (admin := cluster.server()).submit(job(data__shards=1000))
+    (worker := RawWorker(admin, "w")).until("job")
+    worker.pull()
+    lease = worker.work()[0].assignments[0]
+    worker.send(shard_stats=pb.ShardStats(shard=lease.shard, term=lease.term, rows=1, features=1, names=["x" * 10**6]))
+    assert "too much for shards = 1000: use at most shards=536" in admin.finish().reason
+    worker.close()
 
 
 def test_a_key_cannot_make_the_server_remember_any_number_of_processes(cluster: Cluster) -> None:

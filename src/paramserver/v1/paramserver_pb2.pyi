@@ -1884,7 +1884,7 @@ class Following(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., versions: _Optional[_Iterable[int]] = ..., port: _Optional[int] = ..., token: _Optional[bytes] = ..., reaches: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("job_id", "job_json", "version", "term", "train_json", "total_steps", "best", "source", "owner", "keeps")
+    __slots__ = ("job_id", "job_json", "version", "term", "train_json", "total_steps", "best", "source", "owner", "keeps", "most_state_bytes")
     class Source(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         SOURCE_UNSPECIFIED: _ClassVar[Begin.Source]
@@ -1910,6 +1910,7 @@ class Begin(_message.Message):
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     KEEPS_FIELD_NUMBER: _ClassVar[int]
+    MOST_STATE_BYTES_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     version: int
@@ -1920,7 +1921,8 @@ class Begin(_message.Message):
     source: Begin.Source
     owner: str
     keeps: _containers.ScalarMap[str, bool]
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ...) -> None: ...
+    most_state_bytes: int
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ..., most_state_bytes: _Optional[int] = ...) -> None: ...
 
 class Begun(_message.Message):
     __slots__ = ("error", "best")
