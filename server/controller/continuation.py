@@ -21,7 +21,7 @@ from paramserver.server.storage.state_directory import keep_only_snapshots, rewr
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import differences, identity_of
 from paramserver.wire.job.methods import custom_methods
-from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.schema import LENGTH_KEYS, Job, TrainSection
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.job.states import Ending
 
@@ -127,7 +127,7 @@ def _continue_in(folder: Path, job: Job) -> None:
 def _policy_for(job: Job, train: TrainSection, before: Job) -> TrainSection:
     """Adapt a policy of the job `before`: use the length of `job`, and its names for methods that were not switched."""
     keys = [key for key in ("mode", "aggregate") if getattr(train, key) == getattr(before.train, key)]
-    return train.model_copy(update={key: getattr(job.train, key) for key in ("epochs", "steps", *keys)})
+    return train.model_copy(update={key: getattr(job.train, key) for key in (*LENGTH_KEYS, *keys)})
 
 
 def _check_length(snapshot: Snapshot, job: Job) -> None:

@@ -15,6 +15,7 @@ from typing import Any, Self, TypeVar
 import numpy as np
 
 from paramserver.server.engine.events import Progress, Validated
+from paramserver.server.storage.snapshot import HISTORY_COLUMNS
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.limits import HISTORY_POINTS
 from paramserver.wire.tensors.layout import Array
@@ -27,16 +28,13 @@ POINTS_PER_REPLY = 10_000
 #: As with the points, only the older half is thinned out, so clients that watch the job miss none.
 MAX_VALIDATIONS = 10_000
 
-#: The type of each column, see the module `array`.
-_TYPECODES = {"step": "Q", "version": "Q", "loss": "d", "samples": "Q", "seconds": "d"}
-
 
 class History:
     """One point for every step that all shards have completed, and the validations."""
 
     def __init__(self) -> None:
         #: Keyed by the field names of `pb.Point`.
-        self._columns: dict[str, array[Any]] = {name: array(code) for name, code in _TYPECODES.items()}
+        self._columns: dict[str, array[Any]] = {name: array(code) for name, code in HISTORY_COLUMNS.items()}
         self._steps = self._columns["step"]
         #: In the order of their versions.
         self.validations: list[pb.Validation] = []

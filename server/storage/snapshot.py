@@ -42,6 +42,9 @@ _MALFORMED = ValueError, KeyError, TypeError, RecursionError, StopIteration, Par
 
 _CODES = {np.dtype("<f4"): "F32", np.dtype("<f8"): "F64", np.dtype("<u8"): "U64", np.dtype("<i8"): "I64"}
 
+#: The columns of the loss history, with their type codes in the modules `array` and `numpy`.
+HISTORY_COLUMNS = {"step": "Q", "version": "Q", "loss": "d", "samples": "Q", "seconds": "d"}
+
 
 @dataclass(frozen=True, slots=True)
 class Parameters:

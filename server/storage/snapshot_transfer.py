@@ -10,12 +10,12 @@ import numpy as np
 
 from paramserver.server.partition.embeddings.rows import Contents
 from paramserver.server.partition.optimizers import make_optimizer
-from paramserver.server.storage.snapshot import Parameters, Snapshot, array_forms, parse
+from paramserver.server.storage.snapshot import HISTORY_COLUMNS, Parameters, Snapshot, array_forms, parse
 from paramserver.server.storage.snapshot_limits import check_header, check_values
 from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
-from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.schema import LENGTH_KEYS, MAX_STEPS, Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.limits import MOST_COUNT
 from paramserver.wire.tensors.embeddings import check_tables
@@ -26,9 +26,6 @@ CHUNK_BYTES = 1 << 20
 
 #: Keys of the train section that `SetPolicy` changes.
 _SWITCHED = {"mode", "backup_workers", "staleness", "max_delay"}
-
-#: The columns of `History`.
-_HISTORY = {"step": np.uint64, "version": np.uint64, "loss": np.float64, "samples": np.uint64, "seconds": np.float64}
 
 
 def chunks(snapshot: Snapshot, partition: int) -> Iterator[pb.SnapshotChunk]:
@@ -121,7 +118,7 @@ def _check(snapshot: Snapshot, partition: int) -> None:
     if snapshot.train is not None:
         Job.from_dict(job.model_dump() | {"train": snapshot.train.model_dump()})
         # A follower's policy has the length that the coordinator had when it was set.
-        ignored = _SWITCHED | ({"epochs", "steps"} if partition else set())
+        ignored = _SWITCHED | ({*LENGTH_KEYS} if partition else set())
         is_same = snapshot.train.model_dump(exclude=ignored) == job.train.model_dump(exclude=ignored)
         _require(is_same, "its policy differs from the job in keys that cannot be switched")
     _require(len(state.shards) == job.data.shards, f"it has {len(state.shards)} shards, its job {job.data.shards}")
@@ -146,7 +143,8 @@ def _check(snapshot: Snapshot, partition: int) -> None:
 
 def _check_history(snapshot: Snapshot) -> None:
     history = snapshot.history or {}
-    _require({name: column.dtype for name, column in history.items()} == _HISTORY, "its history has other columns")
+    dtypes = {name: column.dtype for name, column in history.items()}
+    _require(dtypes == HISTORY_COLUMNS, "its history has other columns")
     steps, seconds = history["step"], history["seconds"]
     _require(all(column.shape == (steps.size,) for column in history.values()), "its history is incomplete")
     _require(np.all(np.abs(seconds) <= MOST_COUNT), "a time in its history is out of bounds")

@@ -47,7 +47,7 @@ class Overview(View):
     #: The last restart or change of the job in a sentence, and when the page stops showing it.
     news: str = ""
     news_until: float = 0.0
-    #: Set on the page of one job, which shows the output in place of the workers.
+    #: Set only on the page of a single job. That page shows the job's output instead of the workers.
     opened: OpenedJob | None = None
 
     @property

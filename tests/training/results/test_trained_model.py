@@ -326,7 +326,8 @@ def test_unnamed_coefficients_are_numbered_by_column() -> None:
     ],
 )
 def test_a_saved_model_does_not_contain_the_password_of_a_url(tmp_path: Path, url: str, saved: str) -> None:
-    model = ps.train("linear_regression", "builtin:linear", steps=1, workers=0).model
+    # A model with its own code loads only if the signature matches the saved job.
+    model = ps.train(Constant(), "builtin:linear", steps=1, workers=0).model
     assert model is not None
     model.job = model.job.model_copy(update={"data": model.job.data.model_copy(update={"source": url, "test": url})})
     model.save(tmp_path / "model")

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from paramserver.system.new_files import write_text
 from paramserver.tabular.saved_model import JOB
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import LENGTH_KEYS, Job
 from paramserver.wire.security.keys import ensure_signing_key, is_signed, sign
 
 ORIGIN = "origin.json"
@@ -78,9 +78,7 @@ def read_origin(run: Path) -> RunOrigin:
         job, objects, length, name = Identity(**fields["identity"])
         identity = Identity(dict(job), dict(objects), dict(length), str(name))
         # The length becomes part of the job even without a valid signature, and other keys could name code.
-        if not all(
-            key in ("epochs", "steps") and isinstance(n, int | float) for key, n in identity.first_length.items()
-        ):
+        if not all(key in LENGTH_KEYS and isinstance(n, int | float) for key, n in identity.first_length.items()):
             raise ValueError("first_length is not a number of epochs or steps")
         return RunOrigin(**fields | {"identity": identity})
     except (TypeError, KeyError, AttributeError, RecursionError) as error:

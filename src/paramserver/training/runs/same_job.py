@@ -20,10 +20,10 @@ from paramserver.training.directory.run_origin import Identity, read_origin
 from paramserver.training.results.result import Result
 from paramserver.training.runs.resume import resumable_record
 from paramserver.training.runs.training_run import TrainingRun
-from paramserver.training.settings.arguments import LENGTH_KEYS, Arguments
+from paramserver.training.settings.arguments import Arguments
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import DIGEST, differences, identity_of
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import LENGTH_KEYS, Job
 
 log = logging.getLogger(__name__)
 

@@ -39,14 +39,12 @@ from paramserver.wire.errors import DataError, JobError, ModelError, did_you_mea
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.methods import METHODS
 from paramserver.wire.job.optimizer_section import ALL_OPTIONS
-from paramserver.wire.job.schema import SECTIONS, Job, named_arrays
+from paramserver.wire.job.schema import LENGTH_KEYS, SECTIONS, Job, named_arrays
 
 #: The keys of a job that `train` takes as separate arguments, not as settings.
 _ARGUMENTS = frozenset({"use", "options", "source", "test", "validation", "name"})
 #: The section of each key that `train` takes as a setting.
 SECTION_OF = {key: name for name, section in SECTIONS.items() for key in section.model_fields if key not in _ARGUMENTS}
-#: The keys of the section `train` that say how long it trains.
-LENGTH_KEYS = ("epochs", "steps")
 #: The server repeats the job in every status message, so the arrays of `start` in it must be small.
 MAX_START_VALUES = 20_000
 

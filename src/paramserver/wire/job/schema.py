@@ -50,6 +50,9 @@ DEFAULT_STEPS = 200
 #: Step numbers must fit in 64 bits, and in a double for languages without such integers.
 MAX_STEPS = 10**15
 
+#: The keys of the section `train` that say how long it trains.
+LENGTH_KEYS = ("epochs", "steps")
+
 
 class TaskSection(Section):
     """The model, and its first parameters."""
