@@ -73,8 +73,18 @@ services:
     command: [python, -m, paramserver.worker, --server, "server:50051", --base, folder, --accept-code]
     restart: unless-stopped
     depends_on:
+      worker-key: { condition: service_completed_successfully }
+    volumes: [*owner, "worker-key:/job/key:ro", *folder]
+
+  # The code of a job can read its worker's key. This makes a key that can only compute, and exits.
+  worker-key: &new-key
+    <<: *paramserver
+    attach: false
+    command: [paramserver, key, add, workers, --role, worker, --replace, --file, state/key, --server, "server:50051"]
+    restart: "no"
+    depends_on:
       server: { condition: service_healthy }
-    volumes: [*owner, "key:/job/key:ro", *folder]
+    volumes: [*owner, "key:/job/key:ro", "worker-key:/job/state"]
 
   client:
     <<: *paramserver
@@ -107,19 +117,16 @@ services:
 
   # Makes a key with which the dashboard can only read, and exits.
   viewer-key:
-    <<: *paramserver
+    <<: *new-key
     profiles: [dashboard]
-    attach: false
     command: [paramserver, key, add, dashboard, --role, viewer, --replace, --file, state/key, --server, "server:50051"]
-    restart: "no"
-    depends_on:
-      server: { condition: service_healthy }
     volumes: [*owner, "key:/job/key:ro", "viewer-key:/job/state"]
 
 volumes:
-  # What lets these processes, and no others, connect to each other.
+  # The server's own key, which the client has too.
   key:
   # Snapshots: a restarted server continues its job.
   state:
-  # The dashboard's key.
+  # The keys of the workers and of the dashboard.
+  worker-key:
   viewer-key:

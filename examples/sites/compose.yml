@@ -10,6 +10,9 @@ services:
     extends: { file: ../../docker-compose.yml, service: server }
     ports: !reset []
 
+  worker-key:
+    extends: { file: ../../docker-compose.yml, service: worker-key }
+
   north:
     extends: { file: ../../docker-compose.yml, service: worker }
     command: [paramserver, work, --server, "server:50051", --site, folder, --name, north]
@@ -32,3 +35,4 @@ services:
 volumes:
   key:
   state:
+  worker-key:

@@ -182,6 +182,18 @@ def test_a_script_and_a_job_file_wait_in_one_queue_and_end_like_local_runs(clone
     assert (returned / "best.pt").read_bytes() == (local / "best.pt").read_bytes()
 
 
+def test_the_code_of_a_job_finds_no_key_that_can_do_more_than_compute(clone: Shell) -> None:
+    clone.run("docker compose up --detach --build --wait --scale worker=2 server worker")
+    in_worker = "docker compose exec -T worker"
+    key = clone.run("docker compose exec -T server paramserver key").strip()
+    assert not clone.run(f"{in_worker} grep -rlF -e {key} /job /tmp", status=None)
+    assert "role worker" in clone.run(f"{in_worker} paramserver key list --server server:50051", status=None)
+    # Adding a worker must not revoke the key of the others.
+    before = clone.run(f"{in_worker} cat key/key")
+    clone.run("docker compose up --detach --scale worker=3 worker")
+    assert clone.run(f"{in_worker} cat key/key") == before
+
+
 def test_the_file_for_two_servers_trains_the_same_model(clone: Shell) -> None:
     page = (ROOT / "docs/compose.md").read_text(encoding="utf-8")
     ((text, name),) = re.findall(r"```yaml\n(# (\S+)\n.*?)```", page, re.DOTALL)
