@@ -21,7 +21,7 @@ from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.signals import exit_now
 from paramserver.system.sockets import run
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ParamserverError, exit_status
+from paramserver.wire.errors import ParamserverError, ProtocolError, exit_status
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import report_error
 from paramserver.wire.transport.address import addresses_of
@@ -74,13 +74,14 @@ class _OneJob(WorkerSession):
             os.chdir(folder)
         return await super()._begin_job(job_id, job)
 
-    def close(self) -> None:
-        """Release the files of the job, and tell the worker that the exit status is not that of the user's code."""
+    def close(self, is_deliberate: bool) -> None:
+        """Release the files of the job. Without `is_deliberate`, the worker takes this end for a crash of the job."""
         if self._project is not None:
             os.chdir(self._project[1].parent)
             if notice := close_project(self._arguments.server, *self._project, was_main=False, returns=False):
                 print(notice, file=sys.stderr)
-        self._tell_worker(ends=True)
+        if is_deliberate:
+            self._tell_worker(ends=True)
 
     async def _fail(self, error: Exception) -> None:
         if self._project is not None and (hint := why_missing(self._project[1], str(error))):
@@ -113,14 +114,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         # A dataset may open files by relative path while it is being read.
         os.chdir(access.base)
     keep_freed_memory()
-    session = _OneJob(arguments, access)
+    session, is_deliberate = _OneJob(arguments, access), True
     try:
         with only_the_main_thread_starts():
             run(work_until_signalled(lambda: addresses_of(arguments.server), session, arguments.connect_timeout))
     except ParamserverError as error:
         report_error(str(error))
         session.status = exit_status(error)
-    session.close()
+        # A job can cause a message that one side refuses. The worker must still be there for the next job.
+        is_deliberate = not isinstance(error, ProtocolError) or arguments.once or arguments.transport == "shm"
+    session.close(is_deliberate)
     return session.status
 
 

@@ -45,8 +45,8 @@ class Piped(Supervised):
         self._partial = b""
         #: Why the worker has killed the process; usually empty.
         self._why_killed = ""
-        self._is_collected = False
         super().start_again()
+        self._is_collected = False
         for stream, pipe in ((STDOUT, self.process.stdout), (STDERR, self.process.stderr)):
             assert pipe is not None
             self._pipes.register(pipe, selectors.EVENT_READ, (self, stream))

@@ -184,8 +184,12 @@ class Script:
                 self._folder = self._opening.result()
         if self.is_ending:
             return self._wind_down()
-        if self._folder is not None and self._closing is None:
-            self._keep_running(self._folder)
+        if self._folder is not None and self._closing is None and not self._refusal:
+            try:
+                self._keep_running(self._folder)
+            except (OSError, ValueError) as error:
+                # The system refuses some arguments, such as very long ones. That must not end the worker.
+                self._refusal = f"the script cannot be started: {error}"
         return True
 
     def _keep_running(self, folder: Path) -> None:

@@ -88,6 +88,8 @@ class Worker(AbstractContextManager["Worker"]):
         self._script: Script | None = None
         #: The last job and attempt that the server has named, and when it last named the job of the script.
         self._known, self._named_at = ("", 0.0), time.monotonic()
+        #: Why that job could not even be prepared; usually empty.
+        self._refusal = ""
         self._is_stopped = False
         #: The exit status; None until the worker has a reason to end.
         self._status: int | None = None
@@ -151,7 +153,7 @@ class Worker(AbstractContextManager["Worker"]):
             return pb.ReportRequest(job_id=self._job_process.job_id, attempt=self._job_process.attempt)
         if self._script is not None:
             return self._script.report()
-        return pb.ReportRequest(job_id=self._own_id or self._known[0], attempt=self._known[1])
+        return pb.ReportRequest(job_id=self._own_id or self._known[0], attempt=self._known[1], refusal=self._refusal)
 
     def _follow(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
         script = self._script
@@ -167,7 +169,13 @@ class Worker(AbstractContextManager["Worker"]):
             elif (is_over and request.job_id == script.job_id) or response.job_id:
                 script.end()
         elif response.job_json and self._own_id in ("", response.job_id):
-            self._begin(response)
+            try:
+                self._refusal = ""
+                self._begin(response)
+            except Exception as error:
+                # Whatever is wrong with one job, the worker must be there for the next.
+                self._known, self._refusal = (response.job_id, response.attempt), f"the job cannot start: {error!r}"
+                self._setting.log(f"job {response.job_id}: {self._refusal}")
 
     def _is_last_job(self, job_id: str) -> bool:
         """Return whether a worker with `--once` ends with this job. A job process that can, decides that itself."""

@@ -100,6 +100,14 @@ def test_a_process_that_dies_or_hangs_is_restarted(cluster: Cluster, action: str
     until(lambda: notice in logs(control), "the notice")
 
 
+def test_a_protocol_error_during_a_job_does_not_end_the_worker(cluster: Cluster) -> None:
+    cluster.worker(control := cluster.server(), "w")
+    action = "import paramserver.worker.session as s; take = s.WorkerSession.take_message; "
+    action += "s.WorkerSession.take_message = lambda self, _, data: take(self, s.pb.TrainResponse(), data)"
+    control.train(job(cluster, action))
+    assert "the server sent an empty message" in cluster.logs()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("once", [False, True])
 def test_stop_ends_code_that_hangs(cluster: Cluster, once: bool) -> None:
