@@ -187,7 +187,7 @@ def _is_marked(folder: Path) -> bool:
 
 def _may_be_key(path: Path) -> bool:
     own = key_file().resolve(), old_key_file().resolve()
-    return any(fnmatch(path.name.lower(), key) for key in _KEYS) or path.resolve() in own
+    return any(fnmatch(path.name.lower().removesuffix(".old"), key) for key in _KEYS) or path.resolve() in own
 
 
 def why_protected(folder: Path, name: str) -> str:
@@ -195,10 +195,12 @@ def why_protected(folder: Path, name: str) -> str:
     path, real = folder / name, folder.resolve()
     if any(_is_marked(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
         return "is in a Python environment, a run directory or a state directory"
+    # Even a new file counts: a server accepts the keys that it finds in `key.old`.
+    if _may_be_key(path):
+        return "has the name of a key"
     if not path.is_file():
         return ""
     if path.stat().st_size > MOST_BYTES:
         return f"would replace a file of more than {MOST_BYTES // 10**6} MB"
     with path.open("rb") as file:
-        is_program = file.read(4).startswith((b"#!", b"\x7fELF"))
-    return "would replace a program or a key" if is_program or _may_be_key(path) else ""
+        return "would replace a program" if file.read(4).startswith((b"#!", b"\x7fELF")) else ""

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import reduce
 from operator import getitem
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -21,7 +22,7 @@ from paramserver import Client
 from paramserver.cli.status_json import summary
 from paramserver.client.progress.live import render
 from paramserver.client.progress.view import View
-from paramserver.client.project import with_project
+from paramserver.client.project import why_protected, with_project
 from paramserver.client.script import fetch_results, run_script, script_job
 from paramserver.models.files.archive import pieces, unpack
 from paramserver.v1 import paramserver_pb2 as pb
@@ -137,3 +138,10 @@ def test_returned_code_reaches_neither_a_client_nor_another_worker(cluster: Clus
         assert code.startswith("print")
         assert "has left best.pt" in notice
         assert fetch_results(client, "job", job.folder) == []
+
+
+@pytest.mark.parametrize("name", ["key.old", "sub/server.key", "mine.old"])
+def test_a_worker_cannot_plant_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setenv("PARAMSERVER_KEY_FILE", str(tmp_path / "mine"))
+    assert why_protected(tmp_path, name) == "has the name of a key"
+    assert not why_protected(tmp_path, "model.old")
