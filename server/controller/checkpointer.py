@@ -9,9 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote_partition import Answer
+from paramserver.server.engine import events as ev
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Saved, StateDirectory
-from paramserver.wire.errors import NotReady, StateError
+from paramserver.wire.errors import JobError, NotReady, StateError
 from paramserver.wire.job.schema import Job
 
 log = logging.getLogger(__name__)
@@ -262,6 +263,9 @@ class Checkpointer:
             # The status shows how long snapshots have been failing. A line for every attempt would fill the log.
             if is_news:
                 log.error("%s%s", reason, self._describe_effect())
+            if isinstance(error, JobError):
+                # No later attempt would succeed, and the next job waits for this one to be saved.
+                self._run.feed(ev.Unusable(str(error), "job"))
         else:
             # Logging every snapshot at INFO would drown out the other lines.
             level = logging.INFO if self.error else logging.DEBUG

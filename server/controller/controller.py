@@ -229,6 +229,8 @@ class Controller:
         """Add a worker to the job, or tell it why it gets no work."""
         if self.takes_part(session):
             self._start(session)
+        else:
+            session.drop_tensors()
 
     def takes_part(self, session: Session) -> bool:
         """Return whether a connection is meant for this job. The processes of a script know only their own."""
@@ -404,7 +406,11 @@ class Controller:
                     self._forget(bad.shard, self.engine.shards[bad.shard].term, bad.step)
                 self.feed(ev.Misbehaved(bad.worker, bad.shard, bad.step, f"{remote.name}: {bad.reason}"))
             case "broken":
-                self.feed(ev.Broken(f"{remote.name}: {report.broken.reason}"))
+                # The result of a job that is done has its own check, see `_end`.
+                if self.engine.phase != "done":
+                    if self.store is not None:
+                        self.store.is_whole = False
+                    self.feed(ev.Unusable(f"{remote.name}: {report.broken.reason}"))
             case other:
                 raise ProtocolError(f"{remote.name} sent {other or 'an empty report'}, which is not allowed here")
 
@@ -499,6 +505,7 @@ class Controller:
         if self._initial is not None and not self._uninitialised:
             event, self._initial = self._initial, None
             if self.store is not None and any(each not in (b"", self.store.layout_digest) for each in self._layouts):
+                self.store.is_whole = False
                 self.feed(ev.Broken("the servers have received different models: give all workers the same", "model"))
             self._do(self._handle(event))
             self._release_pulls(event.worker)

@@ -11,15 +11,14 @@ import logging
 import os
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.quotas import Quotas
 from paramserver.server.controller.remote_partition import RemotePartition
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ParamserverError, StateError, Unreachable
+from paramserver.wire.errors import JobError, ParamserverError, StateError, Unreachable
 from paramserver.wire.tensors.partitions import Place, partition_layouts
 
 log = logging.getLogger(__name__)
@@ -173,14 +172,16 @@ class Followers:
 
 async def begin_on_remotes(
     run: Controller,
-    quotas: Quotas,
+    keeps: Mapping[str, bool],
+    most_state_bytes: int,
     version: int | None = None,
     source: pb.Begin.Source = pb.Begin.SOURCE_UNSPECIFIED,
 ) -> None:
-    """Begin a job on its remote partitions, from the start or from a version.
+    """Begin a job on its remote partitions, from the start or from a version; for the arguments see `Begin`.
 
     Raises:
-        StateError: if a follower cannot do so.
+        JobError: if a follower refuses the job or its snapshot.
+        StateError: if a follower cannot read or write its state.
         Unreachable: if one is lost.
     """
     engine = run.engine
@@ -196,14 +197,14 @@ async def begin_on_remotes(
         total_steps=engine.total_steps,
         best=best,
         owner=run.owner,
-        keeps=quotas.keeps,
-        most_state_bytes=quotas.most_state_bytes(run.owner),
+        keeps=keeps,
+        most_state_bytes=most_state_bytes,
     )
     answers = [remote.ask("begun", pb.FollowRequest(begin=begin)) for remote in run.remotes]
     reports = [(await answer).begun for answer in answers]
     for remote, begun in zip(run.remotes, reports, strict=True):
         if begun.error:
-            raise StateError(f"{remote.name}: {begun.error}")
+            raise (JobError if begun.is_invalid else StateError)(f"{remote.name}: {begun.error}")
         if begun.best != best:
             # The servers restored snapshots of different versions, so their parts of the best θ do not match.
             engine.validation.forget_best()

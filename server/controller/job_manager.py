@@ -33,13 +33,15 @@ from paramserver.server.storage.job_output import KEPT_POINTS, Outputs
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
-from paramserver.server.storage.state_directory import KEPT_JOBS, Reach, Saved, StateDirectory
+from paramserver.server.storage.state_directory import KEPT, KEPT_JOBS, Reach, Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import remove_segments
 from paramserver.system.linux.malloc import release_free_memory
+from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import (
     Busy,
+    JobError,
     JobFailed,
     JobLost,
     NotReady,
@@ -52,7 +54,7 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import QUOTA_GB
+from paramserver.wire.limits import LAST_STATE_S, QUOTA_GB
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import Identity
 from paramserver.wire.tensors.partitions import Place
@@ -116,6 +118,7 @@ class JobManager(WorkerHost):
         state = None if directory is None else directory.path
         self.outputs, self.files = Outputs(state), JobFiles(state)
         self.quotas = Quotas(directory, self.job_list, self.files, self.loop_states, self.outputs, quota_gb * 1e9)
+        self.most_state_bytes = int(min(self.quotas.quota / KEPT, physical_bytes() / 4))
         self.queue = JobQueue(self)
         #: None if the job is not saved to disk.
         self._checkpointer: Checkpointer | None = None
@@ -314,10 +317,11 @@ class JobManager(WorkerHost):
                 await remote.send_snapshot(snapshot)
         elif run.store is not None and before is not None and before.engine.phase != "failed":
             source = pb.Begin.SOURCE_MEMORY
+        version = None if run.store is None else run.engine.version
         try:
-            await begin_on_remotes(run, self.quotas, None if run.store is None else run.engine.version, source)
-        except StateError as error:
-            if before is not None and not before.engine.ended:
+            await begin_on_remotes(run, self.quotas.keeps, self.most_state_bytes, version, source)
+        except (JobError, StateError) as error:
+            if before is not None and (isinstance(error, JobError) or not before.engine.ended):
                 self.followers.reconnect(error)
             raise
         self.followers.check()
@@ -416,19 +420,22 @@ class JobManager(WorkerHost):
             if self.followers.cluster != cluster:
                 raise Unreachable(self.followers.why_not_open)
 
-    async def save_script(self) -> None:
-        """If a script is training, give it a few steps' time to save its state, because it is about to be stopped."""
+    async def save_script(self, stopped_by: str = ROOT) -> None:
+        """If a script is training, give it a few steps' time to save its state, because it is about to be stopped.
+
+        If the key `stopped_by` owns the job, a state that is still arriving gets more time.
+        """
         run = self.run
         if not isinstance(run, ScriptController) or (loop := run.loops.open) is None:
             return
         round, began, limit_s = loop.round, time.monotonic(), min(SAVE_S + 3 * run.watch.longest_round_s, 60.0)
-        is_said = False
+        is_said, latest = False, began + (LAST_STATE_S if stopped_by == run.owner else limit_s)
         # An earlier state may still be arriving.
         while (
             (loop.saved is None or loop.saved.round <= round)
             and not loop.is_finished
             and run.loops.present
-            and time.monotonic() < max(began, run.received_at) + limit_s
+            and time.monotonic() < min(max(began, run.received_at) + limit_s, latest)
         ):
             run.save_at = -math.inf
             if not is_said and (is_said := run.received_at > began + SAVE_S):
@@ -562,7 +569,7 @@ class JobManager(WorkerHost):
         if directory is not None:
             # Later versions are removed, because their numbers will be used again.
             directory.continue_from(beginning, version)
-        await begin_on_remotes(run, self.quotas, version)
+        await begin_on_remotes(run, self.quotas.keeps, self.most_state_bytes, version)
         self._begin(run)
         if run.wal is not None:
             await run.wal.until_written()
@@ -696,14 +703,18 @@ class JobManager(WorkerHost):
             self.run.feed(ev.Transferred(session.name, time.monotonic() - idle_s))
 
     def _check_size(self) -> None:
-        """Fail a job whose parameters are too large for its owner's quota, even while they are arriving."""
+        """Fail a job whose parameters are too large for its owner's quota."""
         if (run := self.run) is None or run.engine.ended:
             return
         self._measured_at = time.monotonic()
         try:
-            self.quotas.check_state(run.owner, run.snapshot_bytes or self.arriving_bytes)
+            self.check_state(run.owner, run.snapshot_bytes)
         except Busy as error:
-            run.feed(ev.Broken(str(error), "job"))
+            self._fail_job(str(error))
+
+    def _fail_job(self, reason: str) -> None:
+        if self.run is not None:
+            self.run.feed(ev.Broken(reason, "job"))
 
     def _after_event(self) -> None:
         phase = self._phase if self.run is None else self.run.engine.phase

@@ -18,7 +18,7 @@ from paramserver.server.controller.quotas import Quotas
 from paramserver.server.engine import events as ev
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.server.storage.snapshot import Snapshot
-from paramserver.wire.errors import Busy, NotReady, ParamserverError, RequestError, StateError, Unreachable
+from paramserver.wire.errors import Busy, JobError, NotReady, ParamserverError, RequestError, StateError, Unreachable
 from paramserver.wire.job.identity import differences, identity_of
 from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import TEXT
@@ -294,9 +294,9 @@ class JobQueue:
             host.check_job(snapshots[0].current_job)
             run, passing = host.controller(snapshots[0], record), (ParamserverError, OSError)
             await host.start(run, snapshots[0], snapshots, record)
-        except passing:
-            raise
         except Exception as error:
+            if isinstance(error, passing) and not isinstance(error, JobError):
+                raise
             if not (is_expected := isinstance(error, ParamserverError)):
                 log.exception("job %s cannot start", record.job_id)
             end = End("failed", f"the job could not start: {error if is_expected else repr(error)}"[:TEXT], "job")

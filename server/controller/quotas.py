@@ -19,8 +19,7 @@ from paramserver.server.storage.job_files import UNCLAIMED_S, JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord, waiting_name
 from paramserver.server.storage.loop_states import LoopStates
-from paramserver.server.storage.state_directory import KEPT, KEPT_JOBS, StateDirectory
-from paramserver.system.memory import physical_bytes
+from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
 from paramserver.wire import limits
 from paramserver.wire.errors import Busy, JobError
 from paramserver.wire.job.schema import Job
@@ -49,7 +48,7 @@ class Quotas:
         quota: float,
     ) -> None:
         self._directory, self._jobs, self._files, self._states, self._outputs = directory, jobs, files, states, outputs
-        self.quota, self._memory = quota, physical_bytes()
+        self.quota = quota
         #: Whether each job keeps its files, as of the last `remove_old`. A start with lower limits removes none.
         self.keeps = {each.job_id: True for each in jobs.records}
         #: For each key, the names that it has used during this job with their sizes, and the sum of those.
@@ -71,22 +70,9 @@ class Quotas:
         if key != ROOT and (shards := max(job.data.shards, job.data.sites)) > limits.SHARDS:
             raise JobError(f"the job has {shards} shards, but the key {key} is limited to {limits.SHARDS}: use fewer")
 
-    def most_state_bytes(self, key: str) -> int | None:
-        """Return the limit for a snapshot, or for the state of a script; None if the key has none."""
-        return None if key == ROOT else int(min(self.quota / KEPT, self._memory / 4))
-
-    def check_state(self, key: str, nbytes: int) -> None:
-        """Check the size of a snapshot, or of the state of a script; raise `Busy` if it exceeds the key's limit."""
-        if (most := self.most_state_bytes(key)) is not None and nbytes > most:
-            why = "a quarter of the server's memory" if most < self.quota // KEPT else "half of `serve --quota`"
-            raise Busy(
-                f"the job's state takes at least {nbytes / 1e6:,.1f} MB, but the key {key} is limited to "
-                f"{most / 1e6:,.1f} MB, {why}: use a smaller model, or ask the server's operator"
-            )
-
-    def make_room(self, run: Run) -> None:
+    def make_room(self, key: str, run: Run) -> None:
         """Before a script saves a state, remove its oldest ones beyond the quota; raise `Busy` if it needs them all."""
-        if run.key == ROOT:
+        if key == ROOT:
             return
         states = [(state, _size(files)) for state, files in self._states.files() if state.run.job_id == run.job_id]
         used, newest = sum(size for _, size in states), {state.run.loop: state for state, _ in states}
@@ -96,7 +82,7 @@ class Quotas:
                 used -= size
         if used > self.quota:
             raise Busy(
-                f"the states of the script's loops take {used / 1e6:,.1f} MB, but the key {run.key} is limited to "
+                f"the states of the script's loops take {used / 1e6:,.1f} MB, but the key {key} is limited to "
                 f"{self.quota / 1e9:g} GB: divide the loops among several scripts, or ask for a higher `serve --quota`"
             )
 
@@ -155,12 +141,17 @@ class Quotas:
         self.keeps = {each.job_id: bool(each.waiting) or each.job_id == self._jobs.current_id for each in records}
         finished = [each for each in records if not self.keeps[each.job_id] and before.get(each.job_id, True)]
         finished = sorted(finished, key=lambda each: each.worth)[::-1]
+        numbered = []
         for each, size in zip(finished, self._sizes(finished), strict=True):
-            # Each key's newest result stays, whatever its size.
-            fits = each.key not in used or used[each.key] + size <= self.quota
-            if fits and counts[each.key, each.worth] < most:
+            counts[each.key, each.worth] += 1
+            numbered.append((each, size, counts[each.key, each.worth]))
+        # Each key's newest result stays, whatever its size.
+        newest = {each.key: each for each in reversed(finished)}
+        # Very large results get only the room that is left, so that one job cannot push out all others.
+        for each, size, number in sorted(numbered, key=lambda entry: entry[1] > self.quota / 2):
+            fits = each is newest[each.key] or used[each.key] + size <= self.quota
+            if fits and number <= most:
                 self.keeps[each.job_id] = True
-                counts[each.key, each.worth] += 1
                 used[each.key] += size
             elif each.steps and self._directory is not None:
                 limit = f"--keep-jobs {most}" if fits else f"--quota {self.quota / 1e9:g}"

@@ -268,7 +268,7 @@ class Engine:
                 self._settle(effects)
                 self.cause = cause
                 self._end("stopped", reason, effects, now)
-            case ev.Broken(reason, kind):
+            case ev.Broken(reason, kind) | ev.Unusable(reason, kind):
                 self._end("failed", reason, effects, now, kind)
             case ev.Tick():
                 self._tick(effects, now)
@@ -391,7 +391,7 @@ class Engine:
             # The last update counts if the job is made longer.
             self._stop_rule.after_update(event.gradient_norm)
         effects: list[Effect] = []
-        if isinstance(event, ev.Unusable) and self.phase == "done":
+        if isinstance(event, ev.Unusable) and self.phase != "failed":
             is_diverged = event.kind == "not_finite"
             reason = explain_divergence(self._job, self.version, event.reason) if is_diverged else event.reason
             self._end("failed", reason, effects, self.ended_at, event.kind)

@@ -262,7 +262,7 @@ class Broken(NamedTuple):
 
 
 class Unusable(NamedTuple):
-    """The final θ is unusable, so a job that was done fails instead. Its end has not been announced yet."""
+    """θ is unusable or can never be saved. The job fails, even if it is done or stopped already."""
 
     reason: str
     #: As in `Failed`.

@@ -38,8 +38,7 @@ Send = Callable[[pb.FollowResponse], None]
 class CommandRunner:
     """Owns the `Partition` of one job on a follower, on behalf of the controller; `save` writes a snapshot.
 
-    A command may arrive before the gradients that it names, so `FollowerEngine` says when its turn has come. Every
-    command that asks for an answer gets one, even after a failure, because the controller waits for it.
+    Every command that asks for an answer gets one, even after a failure, because the controller waits for it.
     """
 
     def __init__(
@@ -161,7 +160,7 @@ class CommandRunner:
         self._handed_out.pop(number, None)
 
     def command(self, command: Command) -> None:
-        """Carry out a command of the coordinator when its turn has come."""
+        """Carry out a command of the coordinator."""
         self._carry_out(self.engine.command(command))
 
     def switch_policy(self, train: TrainSection) -> None:
@@ -240,7 +239,7 @@ class CommandRunner:
                 self._answer_with_fault(effect)
 
     def _answer_with_fault(self, effect: Effect) -> bool:
-        """Answer a command after a failure; return whether it is one that has an answer."""
+        """Answer a command after a failure; return whether that settles it."""
         match effect:
             case Measure():
                 self._send(pb.FollowResponse(sums=pb.Sums(fault=self._fault)))
@@ -249,7 +248,7 @@ class CommandRunner:
             case pb.Save():
                 self._send(pb.FollowResponse(saved=pb.Saved(error=self._fault)))
             case _:
-                return False
+                return isinstance(effect, ev.Apply | ev.Broken)
         return True
 
     def _carry_out_one(self, effect: Effect, received: Received | None) -> None:
@@ -257,6 +256,9 @@ class CommandRunner:
         match effect:
             case ev.Refuse():
                 self._refuse(effect)
+            case ev.Broken(reason):
+                self._fault = reason
+                self.feed(effect)
             case ev.SwitchPolicy(train):
                 # Unlike on the coordinator, gradients that are held here may still be part of an update.
                 partition.switch_policy(train, keeps_gradients=True)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 from paramserver.server.controller.checkpointer import why_no_snapshot
 from paramserver.server.engine import events as ev
@@ -19,7 +19,7 @@ from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, belon
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ParamserverError, ProtocolError, StateError, Unreachable
+from paramserver.wire.errors import JobError, ParamserverError, ProtocolError, StateError, Unreachable
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.security.ownership import Identity
 from paramserver.wire.tensors.partitions import Place
@@ -40,7 +40,6 @@ class Follower(WorkerHost):
         self._send: Send = lambda _: None
         self._end_lead: Callable[[], None] = lambda: None
         self._directory = directory
-        self._most_state_bytes = math.inf
         #: Collects a snapshot for the next `begin`.
         self._receiver = SnapshotReceiver(1, place.partition)
         #: None if gradients are not logged.
@@ -101,13 +100,13 @@ class Follower(WorkerHost):
 
     async def begin(self, begin: pb.Begin) -> None:
         """Begin a job. This is the only command that takes time, so later commands wait for it."""
-        error, best, send = "", 0, self._send
+        # Reply to the coordinator that asked, even if another takes over meanwhile.
+        send = self._send
         try:
-            best = await self._begin(begin)
-        except ParamserverError as failure:
-            error = str(failure)
-        # Reply to the coordinator that asked, even if another has taken over meanwhile.
-        send(pb.FollowResponse(begun=pb.Begun(error=error, best=best)))
+            begun = pb.Begun(best=await self._begin(begin))
+        except ParamserverError as error:
+            begun = pb.Begun(error=str(error), is_invalid=isinstance(error, JobError))
+        send(pb.FollowResponse(begun=begun))
 
     def carry_out(self, command: pb.FollowRequest) -> None:
         """Carry out any command except `begin`, in order of arrival.
@@ -146,7 +145,7 @@ class Follower(WorkerHost):
         given = self._take_given(begin)
         # Free θ of the previous job first.
         self.run, self.owner = None, begin.owner
-        self._most_state_bytes = begin.most_state_bytes if begin.HasField("most_state_bytes") else math.inf
+        self.most_state_bytes = begin.most_state_bytes
         await self._close_wal()
         if self._directory is not None:
             self._directory.keeps = dict(begin.keeps)
@@ -155,7 +154,8 @@ class Follower(WorkerHost):
         run = CommandRunner(begin.job_id, job, self.sessions, self.place.partition, self._send, self._save, begin.term)
         loop, cluster = asyncio.get_running_loop(), self.cluster
         if given is not None:
-            run.restore(given, begin.total_steps)
+            with _as_job_error():
+                run.restore(given, begin.total_steps)
         elif begin.HasField("version"):
             run.restore_version(self._directory, begin.version, begin.total_steps)
         if begin.HasField("best"):
@@ -184,7 +184,8 @@ class Follower(WorkerHost):
         """Return the snapshot at which a job begins, unless it is on disk or there is none."""
         receiver, self._receiver = self._receiver, SnapshotReceiver(1, self.place.partition)
         if begin.source == pb.Begin.SOURCE_SENT:
-            return receiver.snapshots()[0]
+            with _as_job_error():
+                return receiver.snapshots()[0]
         if begin.source != pb.Begin.SOURCE_MEMORY:
             return None
         run = self.run
@@ -265,19 +266,25 @@ class Follower(WorkerHost):
     def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         if self.run is not None and session.key.computes_for(self.owner):
             self.run.take(session, message, payload)
-            # The coordinator checks only what it receives itself, and a worker can send another model here.
-            if session.initial is not None and (nbytes := self.arriving_bytes) > self._most_state_bytes:
-                session.initial = None
-                size = f"the first parameters take at least {nbytes / 1e6:,.1f} MB"
-                limit = f"the key {self.owner} is limited to {self._most_state_bytes / 1e6:,.1f} MB"
-                self.run.feed(ev.Broken(f"{size}, but {limit}: use a smaller model, or ask the server's operator"))
         else:
             answer_over(session, message)
+
+    def _fail_job(self, reason: str) -> None:
+        self._send(pb.FollowResponse(broken=pb.Failure(reason=reason)))
 
     async def close(self) -> None:
         """Finish writing before the process ends."""
         await asyncio.get_running_loop().run_in_executor(None, self._thread.shutdown)
         await self._close_wal()
+
+
+@contextmanager
+def _as_job_error() -> Iterator[None]:
+    """Blame the job for any error in its snapshot. Trying again would only hold up the queue."""
+    try:
+        yield
+    except Exception as error:
+        raise JobError(str(error) if isinstance(error, ParamserverError) else repr(error)) from None
 
 
 def read_apply(apply: pb.Apply) -> ev.Apply:

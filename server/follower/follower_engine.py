@@ -9,7 +9,6 @@ This module imports no grpc, no threading, no time and no random.
 
 from __future__ import annotations
 
-from collections import deque
 from typing import NamedTuple
 
 from paramserver.server.controller.arrivals import GradientId
@@ -47,7 +46,7 @@ class SendParameters(NamedTuple):
     worker: str
 
 
-Effect = Command | ev.Accept | ev.Refuse | SendParameters
+Effect = Command | ev.Accept | ev.Refuse | ev.Broken | SendParameters
 
 
 class FollowerEngine:
@@ -65,7 +64,6 @@ class FollowerEngine:
         #: The newest unapplied gradient of each subtree. No update refers to an older one. Subtrees may overlap,
         #: because only the coordinator knows which of them count.
         self._held: dict[Node, GradientHeader] = {}
-        self._commands: deque[Command] = deque()
         #: Workers that wait for a later version.
         self._fetches: dict[str, Fetch] = {}
 
@@ -98,7 +96,7 @@ class FollowerEngine:
     def start_training(self) -> list[Effect]:
         """Accept gradients, since the first parameters have arrived."""
         self.phase = "train"
-        return self._proceed()
+        return self._answer_fetches()
 
     def push(self, c: GradientHeader) -> list[Effect]:
         """Hold a gradient that has arrived, or refuse it."""
@@ -110,7 +108,7 @@ class FollowerEngine:
         for each in (c, *c.rest):
             self._fences[each.shard] = each.term
         self._held[c.node] = c
-        return [ev.Accept(c.shard, c.step), *self._proceed()]
+        return [ev.Accept(c.shard, c.step)]
 
     def fetch(self, fetch: Fetch) -> list[Effect]:
         """Answer a worker once θ has the version that it waits for."""
@@ -118,16 +116,30 @@ class FollowerEngine:
         # A duplicate of an earlier fetch may arrive later.
         if waiting is None or waiting.number <= fetch.number:
             self._fetches[fetch.worker] = fetch
-        return self._proceed()
+        return self._answer_fetches()
 
     def leave(self, worker: str) -> None:
         """Forget a worker."""
         self._fetches.pop(worker, None)
 
     def command(self, command: Command) -> list[Effect]:
-        """Carry out a command once its turn has come and its gradients have arrived."""
-        self._commands.append(command)
-        return self._proceed()
+        """Carry out a command. If it names a gradient that is not here, `Broken` precedes it."""
+        if not self._is_complete(command):
+            # The coordinator names only gradients that this server has reported, so waiting would never end.
+            return [ev.Broken("a worker has replaced a gradient that was already counted"), command]
+        match command:
+            case ev.Apply(version, _, gradients):
+                self.version = version
+                for c in (applied := ev.addends(gradients)):
+                    self.clocks[c.shard] = c.step + 1
+                if len(applied) > 1:
+                    # No gradient outlives its round.
+                    self._held.clear()
+                else:
+                    del self._held[applied[0].node]
+            case ev.End(_status, reason):
+                self.phase, self.reason = "done", reason
+        return [command, *self._answer_fetches()]
 
     def replay(self, c: GradientHeader) -> None:
         """Hold a gradient of the write-ahead log, which is applied next."""
@@ -162,24 +174,9 @@ class FollowerEngine:
             return None
         return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason)
 
-    def _proceed(self) -> list[Effect]:
-        """Carry out commands until one lacks a gradient, then answer the workers whose version is ready."""
+    def _answer_fetches(self) -> list[Effect]:
+        """Answer the workers whose version is ready."""
         effects: list[Effect] = []
-        while self._commands and self._is_complete(self._commands[0]):
-            command = self._commands.popleft()
-            effects.append(command)
-            match command:
-                case ev.Apply(version, _, gradients):
-                    self.version = version
-                    for c in (applied := ev.addends(gradients)):
-                        self.clocks[c.shard] = c.step + 1
-                    if len(applied) > 1:
-                        # No gradient outlives its round.
-                        self._held.clear()
-                    else:
-                        del self._held[applied[0].node]
-                case ev.End(_status, reason):
-                    self.phase, self.reason = "done", reason
         if self.phase in ("train", "done"):
             for worker in [name for name, fetch in self._fetches.items() if fetch.version <= self.version]:
                 del self._fetches[worker]

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ProtocolError, Unreachable
+from paramserver.wire.errors import Busy, ProtocolError, Unreachable
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import Identity
 from paramserver.wire.tensors.partitions import Place
@@ -34,6 +34,8 @@ class WorkerHost(ABC):
         self.totals = Totals()
         #: The key to which the current job belongs.
         self.owner = ROOT
+        #: The limit of `check_state`. A follower gets it from its coordinator.
+        self.most_state_bytes = 0
         #: Why the last workers of another protocol version were refused, by name.
         self.refusals: dict[str, str] = {}
 
@@ -79,11 +81,26 @@ class WorkerHost(ABC):
             if kind == "heartbeat" and message.heartbeat.transfers:
                 self._note_transfer(session, 0.0)
             self._pass_to_run(session, message, payload)
+            if kind == "initial" and session.initial is not None and session.key.computes_for(self.owner):
+                self._check_arriving(session)
 
-    @property
-    def arriving_bytes(self) -> int:
-        """The size of the first parameters that workers have begun to send."""
-        return sum(each.initial.nbytes for each in self.sessions.values() if each.initial is not None)
+    def _check_arriving(self, session: Session) -> None:
+        """Fail the job if the first parameters that workers have begun to send are too large."""
+        nbytes = sum(each.initial.nbytes for each in self.sessions.values() if each.initial is not None)
+        try:
+            self.check_state(session.key.limited_as(self.owner), nbytes)
+        except Busy as error:
+            session.initial = None
+            self._fail_job(str(error))
+
+    def check_state(self, key: str, nbytes: int) -> None:
+        """Check the size of a snapshot, or of the state of a script; raise `Busy` if it exceeds the key's limit."""
+        if key != ROOT and nbytes > self.most_state_bytes:
+            raise Busy(
+                f"the job's state takes at least {nbytes / 1e6:,.1f} MB, but the key {key} is limited to "
+                f"{self.most_state_bytes / 1e6:,.1f} MB, half of `serve --quota` or a quarter of the server's memory: "
+                "use a smaller model, or ask the server's operator"
+            )
 
     def end_streams(self) -> None:
         """End the streams of all workers, which then try to reconnect."""
@@ -107,3 +124,6 @@ class WorkerHost(ABC):
 
     @abstractmethod
     def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None: ...
+
+    @abstractmethod
+    def _fail_job(self, reason: str) -> None: ...

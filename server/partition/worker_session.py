@@ -289,12 +289,15 @@ class Session:
             await self._waiting
         return queue.popleft()
 
+    def drop_tensors(self) -> None:
+        """Free what the worker has sent for an earlier job."""
+        self.push = self.initial = None
+        self.rows, self.slots = ArrivingRows(), {}
+
     def start_job(self) -> None:
         """Forget what belonged to an earlier job."""
-        self.push = self.discarding = self.held = None
-        self.initial = None
-        self.rows = ArrivingRows()
-        self.slots = {}
+        self.drop_tensors()
+        self.discarding = self.held = None
         self.knows_stats = self.knows_layout = False
         self.has_begun, self.has_worked = not self.has_worked, True
         self.is_refused = False

@@ -123,7 +123,7 @@ class ControlService(rpc.ControlServiceServicer):
         receiver.take(first.chunk)
         while (message := await next_message(others, meter)) is not None:
             receiver.take(message.chunk)
-            self._jobs.quotas.check_state(key, receiver.nbytes)
+            self._jobs.check_state(key, receiver.nbytes)
         return await completed(asyncio.get_running_loop().run_in_executor(None, receiver.snapshots))
 
     async def ReadSnapshot(
@@ -254,7 +254,7 @@ class ControlService(rpc.ControlServiceServicer):
             if not self._jobs.job_list.is_waiting(job_id) and self._jobs.current_job(job_id) is None:
                 raise NotReady("no job is running")
             if not self._jobs.job_list.is_waiting(job_id):
-                await self._jobs.save_script()
+                await self._jobs.save_script(who.key.name)
             version = await completed(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))
             if self._jobs.run is not None and self._jobs.run.job_id == job_id:
                 # The answer must stay true after a restart.

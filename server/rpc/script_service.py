@@ -89,16 +89,17 @@ class ScriptService(rpc.ScriptServiceServicer):
         self._arriving.clear()
         chunks = self._arriving = []
         hasher, began, size = hashlib.sha256(), time.monotonic(), 0
+        key = identity_of(context).limited_as(run.owner)
         try:
             if run.loops.open is not None:
-                self._jobs.quotas.make_room(run.loops.open.run)
+                self._jobs.quotas.make_room(key, run.loops.open.run)
             while (
                 (message := await _next(rest)) and self._run(offer.caller, context) is run and chunks is self._arriving
             ):
                 chunks.append(message.payload)
                 hasher.update(chunks[-1])
                 size, run.received_at = size + sys.getsizeof(chunks[-1]), time.monotonic()
-                self._jobs.quotas.check_state(run.owner, size)
+                self._jobs.check_state(key, size)
                 run.watch.note_waiting(offer.caller.process, run.received_at)
                 if message.last:
                     return run.save(offer, [*chunks], hasher.hexdigest(), time.monotonic() - began)

@@ -30,6 +30,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.limits import READABLE_HEADER
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
@@ -148,7 +149,11 @@ class Snapshot:
         return "" if p is None else theta_sha256(theta_by_name(p.layout, p.theta, p.tables))
 
     def pieces(self, theta_hash: str) -> Iterator[memoryview]:
-        """Yield the bytes of the file without copying arrays; `theta_hash` is the snapshot's `theta_sha256`."""
+        """Yield the bytes of the file without copying arrays; `theta_hash` is the snapshot's `theta_sha256`.
+
+        Raises:
+            JobError: if the header would be too large to be read again.
+        """
         arrays = self._arrays()
         record = self._record() | {"theta_sha256": theta_hash}
         header: dict[str, Any] = {"__metadata__": {"format": str(FORMAT), "snapshot": json.dumps(record)}}
@@ -163,6 +168,11 @@ class Snapshot:
         text = json.dumps(header).encode()
         # Spaces after the header align the data to 8 bytes.
         text += b" " * (-len(text) % 8)
+        if len(text) > READABLE_HEADER:
+            raise JobError(
+                f"the job's statistics and scores take {len(text) / 1e6:,.0f} MB, but a snapshot has room for "
+                f"{READABLE_HEADER / 1e6:,.0f} MB: use fewer columns, categories or metrics"
+            )
         yield memoryview(struct.pack("<Q", len(text)) + text)
         for array in arrays.values():
             if array.size:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -18,7 +19,7 @@ from paramserver.wire.errors import ParamserverError, StateError
 from paramserver.wire.job.schema import LENGTH_KEYS, MAX_STEPS, Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.limits import MOST_COUNT
-from paramserver.wire.tensors.embeddings import check_tables
+from paramserver.wire.tensors.embeddings import Table, check_tables
 from paramserver.wire.tensors.partitions import partition_layouts
 
 #: Maximum number of bytes in a chunk.
@@ -88,10 +89,12 @@ class SnapshotReceiver:
         if len(self._complete) != len(self._partitions):
             raise StateError(f"the snapshots of {len(self._complete)} of {len(self._partitions)} servers have arrived")
         try:
-            parsed = []
+            parsed: list[Snapshot] = []
             for partition in self._partitions:
                 check_header(self._complete[0], None if self._partitions.start else len(self._partitions))
-                parsed.append(parse(self._complete.pop(0)))
+                part = parse(self._complete.pop(0))
+                # Followers get the job from the coordinator, so their parts must fit that one.
+                parsed.append(replace(part, job=parsed[0].job, train=parsed[0].train) if parsed else part)
                 _check(parsed[-1], partition)
             _check_same_version(parsed)
         except ParamserverError as error:
@@ -157,8 +160,8 @@ def _check_history(snapshot: Snapshot) -> None:
 def _check_parameters(parameters: Parameters, job: Job, partition: int) -> None:
     layout, part = parameters.layout, partition_layouts(parameters.layout.whole, job)[partition]
     _require((layout.start, layout.size) == (part.start, part.size), f"it is not that of partition {partition}")
-    tables = {name: contents.table for name, contents in parameters.tables.items()}
-    check_tables(tables, (tensor.name for tensor in layout.whole.tensors))
+    _require(layout.dtype == job.train.dtype, f"its parameters are {layout.dtype}, its job's {job.train.dtype}")
+    check_tables(dict(_tables_of(parameters)), (tensor.name for tensor in layout.whole.tensors))
     for each in (parameters, parameters.best, parameters.former_best):
         if each is None:
             continue
@@ -170,6 +173,10 @@ def _check_parameters(parameters: Parameters, job: Job, partition: int) -> None:
         _require(array_forms(parameters.optimizer_state) == array_forms(fresh), "its optimizer's state does not fit")
         for name, contents in parameters.tables.items():
             _require(contents.state.keys() == fresh.keys(), f"the optimizer's state of table {name!r} does not fit")
+
+
+def _tables_of(parameters: Parameters) -> list[tuple[str, Table]]:
+    return [(name, contents.table) for name, contents in parameters.tables.items()]
 
 
 def _is_whole(contents: Contents, dtype: np.dtype[np.generic]) -> bool:
@@ -188,6 +195,7 @@ def _check_same_version(snapshots: Sequence[Snapshot]) -> None:
     for other in others:
         assert other.parameters is not None
         _require(other.parameters.layout.whole.tensors == first.parameters.layout.whole.tensors, "its layouts differ")
+        _require(_tables_of(other.parameters) == _tables_of(first.parameters), "its tables differ")
         is_same = other.job_id == first.job_id and belongs_to(other.version, first.version, first.job)
         _require(is_same, f"it mixes versions {first.version} and {other.version}, or different jobs")
 

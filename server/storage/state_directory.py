@@ -38,7 +38,7 @@ from paramserver.server.storage.snapshot import FORMAT, Snapshot, parse, read_me
 from paramserver.server.storage.snapshot_transfer import belongs_to
 from paramserver.server.storage.wal_reader import policy_of, reach, remove_segments, segments, with_policy
 from paramserver.system import disk
-from paramserver.system.new_files import PRIVATE, create
+from paramserver.system.new_files import PRIVATE, create, make_private
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import TrainSection
 
@@ -56,6 +56,7 @@ KEPT_JOBS = 100
 FINISHED = "finished"
 _MARK = "server.json"
 _PARTIAL = "snapshot.partial"
+_GIVE_UP = "to give up this job and keep the others, move the directory's *.safetensors and *.log files away"
 _NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
 #: What `rewrite` makes safe, the directories of several servers, and the states of scripts, which hold only values.
 _HARMLESS = re.compile(rf"{_NAME.pattern}|[0-9a-f-]+\.log|{_MARK}|{disk.FOLDER_LOCK}|server-\d+|loops")
@@ -403,7 +404,10 @@ class StateDirectory:
         files = [file for file in files if _tag_of(file) == self.tag]
         damaged: dict[Path, str] = {}
         while files:
-            snapshot, fault = _read(files[-1])
+            try:
+                snapshot, fault = _read(files[-1])
+            except StateError as error:
+                raise StateError(f"{error}\n{_GIVE_UP}") from None
             if snapshot is not None:
                 # Lost parameters and a damaged log must be found before any file here changes.
                 # The snapshots of a script never have parameters.
@@ -423,8 +427,7 @@ class StateDirectory:
                 return snapshot
             damaged[files.pop()] = fault
         raise StateError(
-            f"state directory {self.path}: every snapshot is damaged; move the directory away to start again\n  "
-            + "\n  ".join(damaged.values())
+            f"state directory {self.path}: every snapshot is damaged; {_GIVE_UP}\n  " + "\n  ".join(damaged.values())
         )
 
     def _open(self) -> int:
@@ -441,6 +444,8 @@ class StateDirectory:
         starts = _read_mark(mark) if names else 0
         self._serial = max((int(file.name[:10]) for file in _snapshots(self.path)), default=0)
         self._newest = self._load()
+        if not names:
+            make_private(self.path)
         text = _mark_text(starts + 1).encode()
         try:
             self.write_file(_MARK, [memoryview(text)])

@@ -17,10 +17,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire import limits
 from paramserver.wire.errors import ParamserverError
-from paramserver.wire.job.schema import Job
 from paramserver.wire.security import certificates, keys
-from paramserver.wire.tensors.layout import Layout
-from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.transport.features import PROTOCOL
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.processes.gate import slow_model
@@ -166,6 +163,18 @@ def test_new_results_push_out_only_those_of_the_same_key(cluster: Cluster, count
     assert [job_id for job_id, owner in jobs.items() if has_result(owner, job_id)] == ["a", "b3", "b4"]
 
 
+def test_one_very_large_result_pushes_out_no_others(cluster: Cluster) -> None:
+    data(cluster.folder)
+    cluster.worker(admin := cluster.server("127.0.0.1:0", "--state", "state", "--quota", "0.001"), "w")
+    alice, _ = members(cluster, admin)
+    for job_id in ("old", "large", "new"):
+        upload(alice, job_id, 999_000 if job_id == "large" else 0)
+        alice.submit(job(train__steps=2), job_id)
+        alice.finish()
+        alice.bits()
+    assert has_result(alice, "old")
+
+
 def test_a_model_or_a_state_beyond_the_quota_fails_its_job_with_the_reason(cluster: Cluster) -> None:
     data(cluster.folder)
     admin = cluster.server("127.0.0.1:0", "--state", "state", "--quota", "0.001")
@@ -191,32 +200,6 @@ def test_a_model_or_a_state_beyond_the_quota_fails_its_job_with_the_reason(clust
         finally:
             own.leave()
     assert admin.status().state == "failed"
-
-
-@pytest.mark.parametrize(
-    ("size", "reason"), [(10**7, "the key alice is limited to 0.5 MB"), (5, "servers have received different models")]
-)
-def test_a_follower_refuses_another_model_than_the_coordinator_got(cluster: Cluster, size: int, reason: str) -> None:
-    follower = cluster.server("127.0.0.1:0", "--partition", "1/2", "--state", "other")
-    options = "--partition", "0/2", "--peers", follower.address, "--state", "state", "--quota", "0.001"
-    (admin := cluster.server("127.0.0.1:0", *options)).when_open()
-    alice, _ = members(cluster, admin)
-    alice.submit(small := job(server__partitions=2, data__shards=1))
-    streams = [RawWorker(server, "w", pb.Join()) for server in (admin, follower)]
-    for partition, stream in enumerate(streams):
-        stream.send(join=pb.Join(protocol=PROTOCOL, worker="w", partition=partition, partitions=2))
-        stream.expect("welcome")
-    streams[0].until("job")
-    streams[0].pull()
-    (lease,) = streams[0].shard_stats(1).assignments
-    for partition, elements in enumerate((4, size)):
-        tensors = [pb.Tensor(name="w", shape=[elements])]
-        part = partition_layouts(Layout.from_proto(tensors, "float64"), Job.from_dict(small))[partition]
-        # Of the large model, only the first chunk is sent.
-        streams[partition].send(bytes(8 * min(part.size, 100)), initial=pb.Initial(term=lease.term, tensors=tensors))
-    assert reason in alice.finish().reason
-    for stream in streams:
-        stream.close()
 
 
 def test_statistics_that_are_too_large_for_all_shards_fail_the_job_with_the_first(cluster: Cluster) -> None:

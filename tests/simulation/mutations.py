@@ -574,7 +574,7 @@ MUTATIONS = (
     ),
     Mutation(
         "serve any version of a follower's range",
-        "server.follower.follower_engine:FollowerEngine._proceed",
+        "server.follower.follower_engine:FollowerEngine._answer_fetches",
         "if fetch.version <= self.version",
         "if True",
         SERVERS_WITH_UNEVEN_SPEEDS,

@@ -1925,12 +1925,14 @@ class Begin(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ..., most_state_bytes: _Optional[int] = ...) -> None: ...
 
 class Begun(_message.Message):
-    __slots__ = ("error", "best")
+    __slots__ = ("error", "best", "is_invalid")
     ERROR_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
+    IS_INVALID_FIELD_NUMBER: _ClassVar[int]
     error: str
     best: int
-    def __init__(self, error: _Optional[str] = ..., best: _Optional[int] = ...) -> None: ...
+    is_invalid: bool
+    def __init__(self, error: _Optional[str] = ..., best: _Optional[int] = ..., is_invalid: bool = ...) -> None: ...
 
 class Prepare(_message.Message):
     __slots__ = ("total_steps",)

@@ -72,6 +72,9 @@ LARGE_CALLS, OPEN_LARGE_CALLS = {"Submit", "Resume", "Pull", "ReadSnapshot", "Wr
 #: Seconds for which the calls of a named key may keep all other calls waiting.
 SLICE_S = 0.05
 
+#: Seconds for which a script that its owner has stopped may keep sending its state.
+LAST_STATE_S = 600.0
+
 #: Bytes of the statistics of all shards, if each were as large as the largest.
 STATISTICS_BYTES = 512 << 20
 
@@ -105,6 +108,12 @@ REMEMBERED_BYTES, NAME_BYTES = 64 << 20, 8 << 10
 
 #: Bytes of the header of a snapshot, the JSON values in it, and the levels of its nested records.
 SNAPSHOT_HEADER, SNAPSHOT_VALUES, SNAPSHOT_DEPTH = 32 << 20, 1 << 20, 8
+
+#: Bytes of the largest header that the safetensors library reads.
+READABLE_HEADER = 10**8
+
+#: Characters of the names of all tensors, as JSON. A snapshot's header has each name several times.
+TENSOR_NAMES = 6 << 20
 
 #: Bytes of each part of a snapshot that appears in every status.
 SNAPSHOT_SUMMARY = 1 << 20

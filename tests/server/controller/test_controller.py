@@ -9,7 +9,6 @@ import pytest
 
 from paramserver.server.controller.controller import Action, Controller
 from paramserver.server.controller.followers import begin_on_remotes
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.validation import ValidationState
 from paramserver.server.storage.snapshot import Snapshot
@@ -110,5 +109,5 @@ def test_the_best_theta_is_discarded_if_the_servers_hold_different_versions_of_i
 ) -> None:
     run = controller(*(Remote(partition, version) for partition, version in enumerate(kept, start=1)))
     run.engine.validation.state = ValidationState(step=6, version=6, best_version=5, best_loss=0.1)
-    asyncio.run(begin_on_remotes(run, JobManager().quotas, 8))
+    asyncio.run(begin_on_remotes(run, {}, 0, 8))
     assert run.engine.validation.state.best_version == best

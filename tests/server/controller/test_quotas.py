@@ -48,7 +48,7 @@ def test_the_states_of_earlier_edits_make_room_but_those_of_earlier_loops_do_not
 
             async def save(edit: int, loop: int) -> None:
                 run = Run(key="alice", series="", job_id="a", attempt=edit, loop=loop, identity={"file": str(edit)})
-                jobs.quotas.make_room(run)
+                jobs.quotas.make_room("alice", run)
                 await jobs.loop_states.add(SavedState(run=run, round=1, is_last=False, digest=""), [bytes(450_000)])
 
             for edit in sorted([*range(6)] * 3):

@@ -62,18 +62,11 @@ def test_an_applied_gradient_is_refused_as_a_duplicate() -> None:
     assert refused(push(engine, header(step=1, version=2))) is Code.INVALID
 
 
-def test_an_update_waits_for_its_gradients_and_blocks_later_commands() -> None:
-    engine = make_engine()
-    first, second = header(shard=0), header(shard=1)
-    apply = ev.Apply(1, 1, (first, second))
-    engine.fetch(Fetch("w", 1))
-    push(engine, first)
-    assert engine.command(apply) == []
-    assert engine.command(pb.Save()) == []
-    # This gradient has another version, so its values may differ.
-    assert engine.version == 0
-    effects = push(engine, second)
-    assert effects == [ev.Accept(1, 0), apply, pb.Save(), SendParameters("w")]
+def test_an_update_whose_gradient_was_replaced_fails_and_blocks_no_later_command() -> None:
+    engine = make_engine(shards=1)
+    push(engine, c := header(), header(term=2))
+    assert isinstance(engine.command(ev.Apply(1, 1, (c,)))[0], ev.Broken)
+    assert (engine.version, engine.command(pb.Save())) == (0, [pb.Save()])
 
 
 def test_an_update_uses_only_the_exact_gradient_that_was_ordered() -> None:
@@ -85,9 +78,9 @@ def test_an_update_uses_only_the_exact_gradient_that_was_ordered() -> None:
     stale, fresh = header(step=2, version=1), header(step=2, version=2)
     push(engine, stale)
     apply = ev.Apply(3, 1, (fresh,))
-    assert engine.command(Measure(apply)) == []
-    assert engine.command(apply) == []
-    assert push(engine, fresh) == [ev.Accept(0, 2), Measure(apply), apply]
+    assert isinstance(engine.command(Measure(apply))[0], ev.Broken)
+    push(engine, fresh)
+    assert engine.command(apply) == [apply]
 
 
 def test_a_pull_is_answered_when_its_version_is_reached() -> None:
@@ -118,7 +111,7 @@ def test_a_push_for_an_unknown_shard_is_invalid() -> None:
 
 @given(seed=st.integers(0, 2**32), shards=st.integers(1, 4), rounds=st.integers(1, 5))
 def test_in_any_order_of_arrival_the_updates_are_those_of_the_coordinator(seed: int, shards: int, rounds: int) -> None:
-    """Commands arrive in order, and gradients in any order. Some gradients are repeated under a higher term."""
+    """An update follows its gradients, which arrive in any order. Some are repeated under a lower term."""
     chance = random.Random(seed)
     engine = make_engine(shards)
     applied: list[ev.Apply] = []
@@ -132,7 +125,7 @@ def test_in_any_order_of_arrival_the_updates_are_those_of_the_coordinator(seed: 
         zombies = [c._replace(term=c.term - 1, worker="zombie") for c in round_ if chance.random() < 0.3]
         events += zombies
         chance.shuffle(events)
-        events.insert(chance.randint(0, len(events)), orders[-1])
+        events.insert(chance.randint(1 + max(map(events.index, round_)), len(events)), orders[-1])
         for event in events:
             effects = engine.push(event) if isinstance(event, GradientHeader) else engine.command(event)
             applied += [e for e in effects if isinstance(e, ev.Apply)]

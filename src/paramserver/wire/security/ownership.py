@@ -21,6 +21,10 @@ class Identity(NamedTuple):
         """Return whether this key may take part in a running job of the key `owner`."""
         return self.role == "worker" or self.controls(owner)
 
+    def limited_as(self, owner: str) -> str:
+        """Return the key whose limits apply to what this key sends for a job. The server's own key has none."""
+        return self.name if owner == ROOT else owner
+
 
 #: The server's own key.
 ADMIN = Identity(ROOT, "admin")

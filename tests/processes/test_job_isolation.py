@@ -1,0 +1,242 @@
+"""Whatever a member's job or worker does, it fails alone: servers and workers are there for the next job."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import grpc
+import numpy as np
+import pytest
+
+from paramserver.client.script import script_job
+from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Layout
+from paramserver.wire.tensors.partitions import partition_layouts
+from paramserver.wire.transport.features import PROTOCOL
+from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.processes.raw_worker import RawWorker
+from tests.processes.test_key_limits import connect, files, has_result, members
+from tests.processes.test_roles import add, start_servers, using
+from tests.processes.test_training_processes import data, job
+
+SMALL_QUOTA = "--state", "state", "--quota", "0.001"
+
+
+def changed_server(cluster: Cluster, change: str, *options: str) -> Control:
+    """Start a server after running the statement `change` in its process."""
+    address, code = f"127.0.0.1:{cluster.port()}", "runpy.run_module('paramserver.server', run_name='__main__')"
+    options += "--listen", address, "--address-file", "ready"
+    process = cluster.popen("-c", f"import runpy; {change}; {code}", *options)
+    until((cluster.folder / "ready").exists, "the server")
+    cluster.controls.append(Control(address, process))
+    return cluster.controls[-1]
+
+
+def with_coordinator(cluster: Cluster, follower: Control) -> list[Control]:
+    admin = cluster.server("127.0.0.1:0", "--partition", "0/2", "--peers", follower.address, *SMALL_QUOTA)
+    admin.when_open()
+    return [admin, follower]
+
+
+def send_models(servers: list[Control], wanted: dict[str, Any], *sizes: int) -> list[RawWorker]:
+    """Join the running job, and send each server the first chunk of a model with this many parameters."""
+    streams = [RawWorker(server, "w", pb.Join()) for server in servers]
+    for partition, stream in enumerate(streams):
+        stream.send(join=pb.Join(protocol=PROTOCOL, worker="w", partition=partition, partitions=len(servers)))
+        stream.expect("welcome")
+    streams[0].until("job")
+    streams[0].pull()
+    (lease,) = streams[0].shard_stats(1).assignments
+    for partition, size in enumerate(sizes):
+        tensors = [pb.Tensor(name="w", shape=[size])]
+        part = partition_layouts(Layout.from_proto(tensors, "float64"), Job.from_dict(wanted))[partition]
+        streams[partition].send(bytes(8 * min(part.size, 100)), initial=pb.Initial(term=lease.term, tensors=tensors))
+    return streams
+
+
+def until_handled(stream: RawWorker) -> None:
+    stream.send(move=pb.Move())
+    stream.until("moved")
+
+
+@pytest.mark.parametrize(
+    ("size", "reason"),
+    [(10**7, "alice is limited to 0.5 MB"), (5, "received different models"), (4, "has replaced a gradient")],
+)
+def test_a_worker_that_tells_a_follower_something_else_fails_its_job(cluster: Cluster, size: int, reason: str) -> None:
+    servers = with_coordinator(cluster, cluster.server("127.0.0.1:0", "--partition", "1/2", "--state", "other"))
+    alice, bob = members(cluster, servers[0])
+    alice.submit(small := job(server__partitions=2, data__shards=1))
+    first, second = send_models(servers, small, 4, size)
+    if size == 4:
+        first.pull()
+        work, theta = first.work()
+        for later in (0, 1):
+            second.push(work, 0, np.ones(4 - len(theta) // 8), term=work.assignments[0].term + later)
+        until_handled(second)
+        first.push(work, 0, np.ones(len(theta) // 8))
+    assert reason in alice.finish().reason
+    with pytest.raises(grpc.RpcError, match=r"not initialised|failed halfway"):
+        alice.theta()
+    bob.submit(small, "next")
+    assert bob.status().job_id == "next"
+    first.close()
+    second.close()
+
+
+def test_parameters_that_a_member_has_begun_to_send_do_not_count_for_the_next_job(cluster: Cluster) -> None:
+    admin, streams = cluster.server("127.0.0.1:0", *SMALL_QUOTA), []
+    for name in ("alice", "bob"):
+        (owner := connect(cluster, admin, key := add(admin, name, "member"))).submit(job(data__shards=1))
+        with using(key):
+            streams.append(stream := RawWorker(admin, name))
+        stream.until("job")
+        stream.pull()
+        term = stream.shard_stats(1).assignments[0].term
+        stream.send(bytes(8), initial=pb.Initial(term=term, tensors=[pb.Tensor(name="w", shape=[50_000])]))
+        until_handled(stream)
+        assert owner.status().state == "initialise"
+        owner.stub.Stop(pb.StopRequest())
+    for stream in streams:
+        stream.close()
+
+
+def test_a_workers_key_has_its_limit_in_the_jobs_of_the_servers_own_key_too(cluster: Cluster) -> None:
+    (admin := cluster.server("127.0.0.1:0", *SMALL_QUOTA)).submit(small := job(data__shards=1))
+    with using(add(admin, "lent", "worker")):
+        (stream,) = send_models([admin], small, 10**7)
+    assert "the key lent is limited to 0.5 MB" in admin.finish_across_restarts().reason
+    stream.close()
+    admin.submit(job(script__name="x"), "script")
+    with saving(cluster, admin, add(admin, "other", "worker"), iter([bytes(600_000)])):
+        assert "the key other is limited to 0.5 MB" in admin.finish_across_restarts().reason
+
+
+@contextmanager
+def saving(cluster: Cluster, server: Control, key: str, payloads: Iterator[bytes]) -> Iterator[None]:
+    """Become the main process of the job "script", and send a state."""
+    channel, main = connect(cluster, server, key).channel, pb.ProcessReport(name="p", is_main=True)
+    report = rpc.WorkerServiceStub(channel).Report  # type: ignore[no-untyped-call]
+    attempt = report(pb.ReportRequest()).attempt
+    report(pb.ReportRequest(worker="w", job_id="script", attempt=attempt, planned=1, processes=[main]))
+    with using(key), closing(RawWorker(server, "p", pb.Join())) as stream:
+        loop = pb.Loop(job_id="script", shards=1, codec="full", save_every_s=60)
+        stream.send(join=pb.Join(protocol=PROTOCOL, worker="p", loop=loop))
+        stream.until("job")
+        offer = pb.SaveStateRequest(caller=pb.Caller(job_id="script", process="p"))
+        requests = chain([offer], (pb.SaveStateRequest(payload=each) for each in payloads))
+        call = rpc.ScriptServiceStub(channel).SaveState(requests)  # type: ignore[no-untyped-call]
+        assert next(call).send
+        yield
+        call.cancel()
+
+
+def test_a_state_that_never_ends_does_not_keep_an_admin_from_stopping_the_script(cluster: Cluster) -> None:
+    change = "from paramserver.server.controller import job_manager; job_manager.SAVE_S = 0.5"
+    admin, ended = changed_server(cluster, change, "--state", "state"), threading.Event()
+    endless = job(script__name="x", server__lease_s=10 * DEADLINE_S)
+    connect(cluster, admin, key := add(admin, "alice", "member")).submit(endless, "script")
+    with saving(cluster, admin, key, (b"x" for _ in iter(lambda: ended.wait(0.05), True))):
+        admin.stub.Stop(pb.StopRequest(job_id="script"), timeout=DEADLINE_S)
+        ended.set()
+    assert admin.status().state == "stopped"
+
+
+def test_the_returned_files_of_a_job_that_is_not_kept_are_removed_at_once(cluster: Cluster) -> None:
+    alice, _ = members(cluster, cluster.server("127.0.0.1:0", *SMALL_QUOTA))
+    for job_id in "abcde":
+        alice.submit(job(), job_id)
+        files(alice).WriteResults(iter([pb.WriteResultsRequest(job_id=job_id, payload=bytes(10**6), last=True)]))
+        alice.stub.Stop(pb.StopRequest())
+    assert len([*cluster.folder.glob("state/files/*")]) == 2
+
+
+def test_a_snapshot_whose_part_does_not_suit_a_follower_does_not_hold_up_the_queue(cluster: Cluster) -> None:
+    data(cluster.folder)
+    # No known snapshot passes the coordinator's checks and fails here, so this follower refuses all that it is sent.
+    change = "from paramserver.server.storage.snapshot_transfer import SnapshotReceiver; del SnapshotReceiver.snapshots"
+    admin, follower = with_coordinator(cluster, changed_server(cluster, change, "--partition=1/2", "--state=other"))
+    worker = cluster.start("worker", "--server", f"{admin.address},{follower.address}")
+    short = partial(job, server__partitions=2, train__steps=2)
+
+    def trained(**changes: Any) -> list[Snapshot]:
+        admin.train(short(**changes))
+        receiver = SnapshotReceiver(2)
+        for reply in admin.stub.ReadSnapshot(pb.ReadSnapshotRequest()):
+            receiver.take(reply.chunk)
+        return [replace(each, job_id="sent") for each in receiver.snapshots()]
+
+    def resume(*parts: Snapshot) -> None:
+        first = pb.ResumeRequest(job=pb.SubmitRequest(job_id="sent", job_json=json.dumps(short(train__steps=3))))
+        rest = (pb.ResumeRequest(chunk=chunk) for number, part in enumerate(parts) for chunk in chunks(part, number))
+        admin.stub.Resume(chain([first], rest), timeout=DEADLINE_S)
+
+    own = trained()
+    for changes in ({"train__dtype": "float32"}, {"optimizer__name": "adagrad"}):
+        with pytest.raises(grpc.RpcError, match="the snapshot is invalid"):
+            resume(own[0], trained(**changes)[1])
+    worker.terminate()
+    admin.submit(short(train__steps=10**9), "before")
+    resume(*own)
+    admin.submit(short(), "after")
+    admin.stub.Stop(pb.StopRequest(job_id="before"))
+    until(lambda: admin.status().job_id == "after", "the next job")
+    assert "the job could not start: partition 1" in cluster.logs()
+
+
+def test_a_job_whose_snapshot_could_not_be_read_again_fails(cluster: Cluster) -> None:
+    change = "from paramserver.wire import limits; limits.READABLE_HEADER = 10_000"
+    (admin := changed_server(cluster, change, "--state", "state")).submit(job(data__shards=1))
+    with closing(RawWorker(admin, "w")) as worker:
+        worker.until("job")
+        worker.pull()
+        tensors = [pb.Tensor(name=f"{number:200}", shape=[1]) for number in range(100)]
+        worker.send(bytes(800), initial=pb.Initial(term=worker.shard_stats(1).assignments[0].term, tensors=tensors))
+        assert "but a snapshot has room for" in admin.finish_across_restarts().reason
+    assert all(file.stat().st_size < 10_000 for file in cluster.folder.glob("state/*.safetensors"))
+    admin.submit(job(), "next")
+    assert admin.status().job_id == "next"
+
+
+def test_an_operator_can_give_up_an_unreadable_job_and_keep_keys_queue_and_results(cluster: Cluster) -> None:
+    data(cluster.folder)
+    (admin,) = start_servers(cluster, 1)
+    cluster.worker(admin, "w")
+    alice = connect(cluster, admin, key := add(admin, "alice", "member"))
+    for job_id, steps in (("done", 2), ("unreadable", 10**9), ("waiting", 2)):
+        alice.submit(job(train__steps=steps), job_id)
+    until(lambda: admin.status().job_id == "unreadable", "the second job")
+    admin.process.kill()
+    admin.process.wait()
+    for file in (snapshots := [*cluster.folder.glob("state/*.safetensors")]):
+        file.write_bytes(b"")
+    assert "move the directory's *.safetensors" in cluster.run("server", "--state=state", "--listen=127.0.0.1:0")[1]
+    for file in snapshots:
+        file.unlink()
+    alice = connect(cluster, cluster.server(admin.address, "--state", "state"), key)
+    until(lambda: alice.status().job_id == "waiting", "the third job")
+    assert alice.finish().state == "done"
+    assert has_result(alice, "done")
+
+
+def test_a_worker_outlives_scripts_that_cannot_start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    data(cluster.folder)
+    monkeypatch.chdir(cluster.folder)
+    (cluster.folder / "train.py").write_text("import paramserver")
+    cluster.workers(admin := cluster.server(), "w")
+    scripts = [json.loads(script_job("train.py", [argument]).to_json()) for argument in ("\0", "x" * 200_000)]
+    for script in (*scripts, job(task__use="a\0.py", script__name="a")):
+        admin.submit(script)
+        assert "worker w: the " in admin.finish_across_restarts().reason
+    admin.train(job(train__steps=2))
