@@ -158,3 +158,26 @@ def test_the_bits_are_those_of_one_process(running: Running, codecs: tuple[str, 
 @pytest.mark.parametrize("codecs", [FULL, ("bf16", "bf16"), SMALLEST], ids="-".join)
 def test_a_kill_does_not_change_the_bits(running: Running, codecs: tuple[str, str], victim: str) -> None:
     check_kill(running, codecs, victim)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("running", [ONE_SERVER, SERVER_ON_EACH], indirect=True, ids=str)
+def test_a_backup_from_another_machine_replaces_the_disks_of_all_servers(running: Running) -> None:
+    deployment, last, job = running.deployment, running.machines[-1], running.job(FULL)
+    trapped, backup = last.home / "trapped", last.home / "backup"
+
+    def restore(_update: object) -> None:
+        if backup.exists() or not trapped.exists():
+            return
+        assert last.start(["paramserver", "backup", backup, "--server", deployment.addresses[0]]).wait() == 0
+        for machine in running.machines:
+            deployment.kill_machine(machine)
+        for machine, part in zip(running.machines, sorted(backup.glob("server-*")) or [backup], strict=False):
+            shutil.rmtree(machine.home / "state")
+            shutil.copytree(part, machine.home / "state")
+        deployment.restart()
+
+    (last.home / "trap").write_text("wait")
+    assert running.train(job, restore) == running.in_process(job)
+    trapped.unlink()
+    assert backup.exists()
