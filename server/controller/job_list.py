@@ -35,6 +35,8 @@ class Caller(NamedTuple):
     user: str = ""
     key: Identity = ADMIN
     address: str = ""
+    #: False if the job's settings are those that the server has saved.
+    sends_job: bool = True
 
     def __str__(self) -> str:
         return ", ".join(filter(None, (self.user, self.address, f"key {self.key.name}")))
@@ -103,6 +105,22 @@ class JobList:
         raise NotAllowed(
             f"job {record.name} belongs to the key {record.key}, and yours is {key.name} with the role {key.role}: ask "
             "its owner or an admin"
+        )
+
+    def writable(self, job_id: str, key: Identity) -> JobRecord | None:
+        """Return a job's record, or None. The key must be allowed to send settings, files and snapshots for it.
+
+        Even an admin cannot do so for another named key's job. If the server has lost an admin's job, a member could
+        otherwise take its id, and would own whatever the admin's command sends next.
+
+        Raises:
+            NotAllowed: if the job belongs to another key.
+        """
+        if (record := self.owned(job_id, key)) is None or record.key in (key.name, ROOT):
+            return record
+        raise NotAllowed(
+            f"job {record.name} ({job_id}) belongs to the key {record.key}, so only that key can send its settings and "
+            "files. Continue it as it is with `paramserver resume`, or give your job another name or run directory"
         )
 
     def id_of(self, job: str) -> str:

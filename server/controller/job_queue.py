@@ -87,7 +87,7 @@ class JobQueue:
         host = self._host
         host.followers.check()
         async with self._lock:
-            self._list.owned(job_id, caller.key)
+            self._check_owner(job_id, caller)
             self._check_only_job(job_id, job)
             if await self._has(job_id, job):
                 return
@@ -96,6 +96,9 @@ class JobQueue:
             record = self._new_record(job_id, job, caller, name)
             await host.earlier.remove(job_id)
             await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
+
+    def _check_owner(self, job_id: str, caller: Caller) -> None:
+        (self._list.writable if caller.sends_job else self._list.owned)(job_id, caller.key)
 
     async def _has(self, job_id: str, job: Job) -> bool:
         """Return whether a submission changes nothing. A script is known by its id, and runs again if it has ended."""
@@ -152,12 +155,12 @@ class JobQueue:
             if not sent:
                 return False
             _checked(sent[0], job)
-            self._list.owned(job_id, caller.key)
+            self._check_owner(job_id, caller)
             # Without a job, the next attempt to lead the followers succeeds. This job then waits like any other.
             host.run, host.lacks_state = None, False
             await host.followers.wait_briefly()
         async with self._lock:
-            self._list.owned(job_id, caller.key)
+            self._check_owner(job_id, caller)
             return await self._resume(job_id, job, caller, steps, sent, name)
 
     def _new_record(self, job_id: str, job: Job, caller: Caller, name: str) -> JobRecord:

@@ -18,7 +18,7 @@ from paramserver.server.script.saved_state import Run
 from paramserver.server.storage.job_files import UNCLAIMED_S, JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord, waiting_name
-from paramserver.server.storage.loop_states import LoopStates
+from paramserver.server.storage.loop_states import LOOPS, LoopStates
 from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
 from paramserver.wire import limits
 from paramserver.wire.errors import Busy, JobError
@@ -188,5 +188,5 @@ def _size(files: Iterable[Path | None]) -> int:
     total = 0
     for file in filter(None, files):
         with suppress(OSError):
-            total += file.stat().st_size
+            total += file.stat().st_size * (limits.DESCRIPTION_WEIGHT if file.match(f"{LOOPS}/*.json") else 1)
     return total

@@ -81,16 +81,17 @@ class WorkerHost(ABC):
             if kind == "heartbeat" and message.heartbeat.transfers:
                 self._note_transfer(session, 0.0)
             self._pass_to_run(session, message, payload)
-            if kind == "initial" and session.initial is not None and session.key.computes_for(self.owner):
+            if kind in ("initial", "push_rows") and session.key.computes_for(self.owner):
                 self._check_arriving(session)
 
     def _check_arriving(self, session: Session) -> None:
-        """Fail the job if the first parameters that workers have begun to send are too large."""
-        nbytes = sum(each.initial.nbytes for each in self.sessions.values() if each.initial is not None)
+        """Fail the job if the first parameters, or the rows of gradients that a worker is sending, are too large."""
+        drafts = () if session.initial is None else (each.initial for each in self.sessions.values())
+        nbytes = session.rows.nbytes + sum(draft.nbytes for draft in drafts if draft is not None)
         try:
             self.check_state(session.key.limited_as(self.owner), nbytes)
         except Busy as error:
-            session.initial = None
+            session.drop_tensors()
             self._fail_job(str(error))
 
     def check_state(self, key: str, nbytes: int) -> None:

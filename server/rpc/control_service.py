@@ -100,7 +100,7 @@ class ControlService(rpc.ControlServiceServicer):
         return pb.ResumeResponse(resumed=resumed)
 
     async def _resume_as_saved(self, job_id: str, who: Caller) -> bool:
-        jobs, record = self._jobs, self._jobs.job_list.get(job_id)
+        jobs, record, who = self._jobs, self._jobs.job_list.get(job_id), who._replace(sends_job=False)
         if record is not None and record.waiting:
             return True
         if record is None or not record.job_json or (record.steps and not Job.from_json(record.job_json).is_script):

@@ -35,7 +35,7 @@ class FileService(rpc.FileServiceServicer):
         jobs, key = self._jobs, identity_of(context)
         async with AbortOnError(context), self._uploading[key.name]:
             job_id, data = await _receive(requests, context)
-            record = jobs.job_list.owned(job_id := jobs.job_list.id_of(job_id), key)
+            record = jobs.job_list.writable(job_id := jobs.job_list.id_of(job_id), key)
             file = jobs.files.path(owner := key.name if record is None else record.key, job_id, "project")
             is_frozen = self._is_running(job_id) or jobs.job_list.is_waiting(job_id)
             if not (is_frozen and file.exists()):

@@ -26,7 +26,7 @@ from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.transport.features import PROTOCOL
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.processes.raw_worker import RawWorker
-from tests.processes.test_key_limits import connect, files, has_result, members
+from tests.processes.test_key_limits import connect, files, has_result, members, upload
 from tests.processes.test_roles import add, start_servers, using
 from tests.processes.test_training_processes import data, job
 
@@ -49,19 +49,24 @@ def with_coordinator(cluster: Cluster, follower: Control) -> list[Control]:
     return [admin, follower]
 
 
+def initial_term(worker: RawWorker) -> int:
+    """Take a job with one shard to its first parameters, and return the term with which to send them."""
+    worker.until("job")
+    worker.pull()
+    return worker.shard_stats(1).assignments[0].term
+
+
 def send_models(servers: list[Control], wanted: dict[str, Any], *sizes: int) -> list[RawWorker]:
     """Join the running job, and send each server the first chunk of a model with this many parameters."""
     streams = [RawWorker(server, "w", pb.Join()) for server in servers]
     for partition, stream in enumerate(streams):
         stream.send(join=pb.Join(protocol=PROTOCOL, worker="w", partition=partition, partitions=len(servers)))
         stream.expect("welcome")
-    streams[0].until("job")
-    streams[0].pull()
-    (lease,) = streams[0].shard_stats(1).assignments
+    term = initial_term(streams[0])
     for partition, size in enumerate(sizes):
         tensors = [pb.Tensor(name="w", shape=[size])]
         part = partition_layouts(Layout.from_proto(tensors, "float64"), Job.from_dict(wanted))[partition]
-        streams[partition].send(bytes(8 * min(part.size, 100)), initial=pb.Initial(term=lease.term, tensors=tensors))
+        streams[partition].send(bytes(8 * min(part.size, 100)), initial=pb.Initial(term=term, tensors=tensors))
     return streams
 
 
@@ -101,9 +106,7 @@ def test_parameters_that_a_member_has_begun_to_send_do_not_count_for_the_next_jo
         (owner := connect(cluster, admin, key := add(admin, name, "member"))).submit(job(data__shards=1))
         with using(key):
             streams.append(stream := RawWorker(admin, name))
-        stream.until("job")
-        stream.pull()
-        term = stream.shard_stats(1).assignments[0].term
+        term = initial_term(stream)
         stream.send(bytes(8), initial=pb.Initial(term=term, tensors=[pb.Tensor(name="w", shape=[50_000])]))
         until_handled(stream)
         assert owner.status().state == "initialise"
@@ -153,6 +156,33 @@ def test_a_state_that_never_ends_does_not_keep_an_admin_from_stopping_the_script
     assert admin.status().state == "stopped"
 
 
+def test_a_member_who_takes_the_id_of_an_admins_job_gets_nothing_that_the_admin_sends(cluster: Cluster) -> None:
+    alice, _ = members(cluster, admin := start_servers(cluster, 1)[0])
+    alice.submit(job(), "lost")
+    alice.stub.Stop(pb.StopRequest())
+    request = pb.SubmitRequest(job_id="lost", job_json=json.dumps(job()))
+    for send in (
+        partial(upload, admin, "lost", 10),
+        partial(admin.stub.Submit, request),
+        partial(admin.stub.Resume, iter([pb.ResumeRequest(job=request)])),
+    ):
+        with pytest.raises(grpc.RpcError, match="belongs to the key alice, so only that key"):
+            send()
+    assert admin.stub.Resume(iter([pb.ResumeRequest(job=pb.SubmitRequest(job_id="lost"))])).resumed
+
+
+def test_the_rows_of_gradients_count_as_state_while_they_arrive(cluster: Cluster) -> None:
+    alice, _ = members(cluster, admin := cluster.server("127.0.0.1:0", *SMALL_QUOTA))
+    alice.submit(job(data__shards=1))
+    with closing(RawWorker(admin, "w")) as worker:
+        term, tables = initial_term(worker), [pb.Table(name="t", dim=40_000, scale=0.1)]
+        worker.send(bytes(8), initial=pb.Initial(term=term, tensors=[pb.Tensor(name="w", shape=[1])], tables=tables))
+        worker.pull()
+        worker.work()
+        worker.send(np.arange(2).tobytes() + bytes(640_000), push_rows=pb.PushRows(term=term, count=2))
+        assert "takes at least 0.6 MB, but the key alice" in alice.finish().reason
+
+
 def test_the_returned_files_of_a_job_that_is_not_kept_are_removed_at_once(cluster: Cluster) -> None:
     alice, _ = members(cluster, cluster.server("127.0.0.1:0", *SMALL_QUOTA))
     for job_id in "abcde":
@@ -199,10 +229,8 @@ def test_a_job_whose_snapshot_could_not_be_read_again_fails(cluster: Cluster) ->
     change = "from paramserver.wire import limits; limits.READABLE_HEADER = 10_000"
     (admin := changed_server(cluster, change, "--state", "state")).submit(job(data__shards=1))
     with closing(RawWorker(admin, "w")) as worker:
-        worker.until("job")
-        worker.pull()
         tensors = [pb.Tensor(name=f"{number:200}", shape=[1]) for number in range(100)]
-        worker.send(bytes(800), initial=pb.Initial(term=worker.shard_stats(1).assignments[0].term, tensors=tensors))
+        worker.send(bytes(800), initial=pb.Initial(term=initial_term(worker), tensors=tensors))
         assert "but a snapshot has room for" in admin.finish_across_restarts().reason
     assert all(file.stat().st_size < 10_000 for file in cluster.folder.glob("state/*.safetensors"))
     admin.submit(job(), "next")

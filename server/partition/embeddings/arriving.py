@@ -58,6 +58,11 @@ class ArrivingRows:
     def __init__(self) -> None:
         self._arriving: dict[int, Arriving] = {}
 
+    @property
+    def nbytes(self) -> int:
+        """The size of all rows."""
+        return sum(each.nbytes for each in self._arriving.values())
+
     def add(self, push: pb.PushRows, payload: memoryview, tables: TableStore) -> None:
         """Add the rows of one message for a shard that is assigned to the worker."""
         arriving = self._arriving.get(push.shard)

@@ -99,6 +99,9 @@ LISTED_TEXT = 4 * JOB_TEXT
 #: The default of `serve --quota`, in GB.
 QUOTA_GB = 10.0
 
+#: The description of a script's state stays in memory, so each of its bytes counts as this many in the quota.
+DESCRIPTION_WEIGHT = 100
+
 #: Bytes that a named key has uploaded for jobs that it has not submitted.
 UNCLAIMED_BYTES = 300 * 10**6
 

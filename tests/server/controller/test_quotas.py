@@ -60,3 +60,14 @@ def test_the_states_of_earlier_edits_make_room_but_those_of_earlier_loops_do_not
                 await save(5, 3)
 
     asyncio.run(scenario())
+
+
+def test_the_description_of_a_state_counts_for_more_than_its_bytes_on_disk(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with limited(tmp_path) as jobs:
+            run = Run(key="alice", series="", job_id="a", attempt=0, origin={"file": "x" * 20_000})
+            await jobs.loop_states.add(SavedState(run=run, round=1, is_last=True, digest=""), [b""])
+            with pytest.raises(Busy, match="the key alice is limited"):
+                jobs.quotas.make_room("alice", run)
+
+    asyncio.run(scenario())
