@@ -381,17 +381,7 @@ class Controller:
         """
         match report.WhichOneof("kind"):
             case "held":
-                held, shards = report.held, self.engine.shards
-                name = GradientId(held.shard, held.term, held.step, held.version, held.rest)
-                if held.shard >= len(shards) or held.term != shards[held.shard].term:
-                    return
-                # Ignore a gradient that was refused here, for example because its round closed without it.
-                is_stale = 0 < self.engine.policy.max_delay < self.engine.version - held.version
-                is_late = is_stale or held.step < self.engine.clocks[held.shard]
-                is_needed = not is_late or self._arrivals.is_here(name)
-                if is_needed and (complete := self._arrivals.reported(name, remote.partition)):
-                    self._do(self._decide([complete], pull=False))
-                    self._release_pulls()
+                self._take_held(remote, report.held)
             case "logged":
                 # There is no log while the servers roll back to an earlier version.
                 if self.wal is not None:
@@ -413,6 +403,26 @@ class Controller:
                     self.feed(ev.Unusable(f"{remote.name}: {report.broken.reason}"))
             case other:
                 raise ProtocolError(f"{remote.name} sent {other or 'an empty report'}, which is not allowed here")
+
+    def _take_held(self, remote: RemotePartition, held: pb.Held) -> None:
+        shards, terms = self.engine.shards, [held.term, *held.rest_terms]
+        if any(
+            term > each.term for term, each in zip(terms, shards[held.shard : held.shard + len(terms)], strict=False)
+        ):
+            # From now on, that server refuses the true holder of the shard.
+            self.feed(
+                ev.Broken(f"{remote.name}: a worker has sent a lease that it never got. Resume the job without it")
+            )
+        name = GradientId(held.shard, held.term, held.step, held.version, len(held.rest_terms))
+        if held.shard >= len(shards) or held.term != shards[held.shard].term:
+            return
+        # Ignore a gradient that was refused here, for example because its round closed without it.
+        is_stale = 0 < self.engine.policy.max_delay < self.engine.version - held.version
+        is_late = is_stale or held.step < self.engine.clocks[held.shard]
+        is_needed = not is_late or self._arrivals.is_here(name)
+        if is_needed and (complete := self._arrivals.reported(name, remote.partition)):
+            self._do(self._decide([complete], pull=False))
+            self._release_pulls()
 
     def set_policy(self, changes: Mapping[str, str | int]) -> None:
         """Continue under another policy; `changes` are keys of the job's train section.

@@ -276,7 +276,9 @@ class CommandRunner:
                 assert received is not None
                 partition.hold(received)
                 c = received.header
-                held = pb.Held(shard=shard, term=c.term, step=step, version=c.version, rest=len(c.rest))
+                held = pb.Held(
+                    shard=shard, term=c.term, step=step, version=c.version, rest_terms=[each.term for each in c.rest]
+                )
                 self._send(pb.FollowResponse(held=held))
             case Measure(update):
                 part, rows = partition.measure(update)

@@ -166,7 +166,7 @@ class StateDirectory:
                 sha256 = self._write(partial, snapshot.pieces(theta))
                 # Never reuse a serial: if the sync fails after the rename, a file with this number remains.
                 self._serial += 1
-                tag = self.tag if snapshot.job_id == self._job_id else _new_tag(snapshot.job_id, self._serial)
+                tag = self.tag if snapshot.job_id == self._job_id else _new_tag(snapshot.job_id, self._serial, self.tag)
                 file = self.path / f"{self._serial:010d}-{tag}-{sha256}.safetensors"
                 disk.replace(partial, file)
                 os.fsync(self._lock)
@@ -533,8 +533,10 @@ def _tag_of(file: Path) -> str:
     return file.name.split("-")[1]
 
 
-def _new_tag(job_id: str, serial: int) -> str:
-    return hashlib.sha256(f"{serial} {job_id}".encode()).hexdigest()[:8]
+def _new_tag(job_id: str, serial: int, before: str = "") -> str:
+    tag = hashlib.sha256(f"{serial} {job_id}".encode()).hexdigest()[:8]
+    # A member can search for an id that gives the last job's tag, and with it that job's log.
+    return tag if tag != before else _new_tag(job_id, serial + 1, before)
 
 
 def _mark_text(starts: int, written: int = FORMAT) -> str:

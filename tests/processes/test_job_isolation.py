@@ -76,24 +76,32 @@ def until_handled(stream: RawWorker) -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "reason"),
-    [(10**7, "alice is limited to 0.5 MB"), (5, "received different models"), (4, "has replaced a gradient")],
+    ("size", "changed", "reason"),
+    [
+        (10**7, {}, "alice is limited to 0.5 MB"),
+        (5, {}, "received different models"),
+        (4, {"step": 1}, "has replaced a gradient"),
+        (4, {"term": 2**53}, "a lease that it never got"),
+    ],
 )
-def test_a_worker_that_tells_a_follower_something_else_fails_its_job(cluster: Cluster, size: int, reason: str) -> None:
+def test_a_worker_that_tells_a_follower_something_else_fails_its_job(
+    cluster: Cluster, size: int, changed: dict[str, Any], reason: str
+) -> None:
     servers = with_coordinator(cluster, cluster.server("127.0.0.1:0", "--partition", "1/2", "--state", "other"))
     alice, bob = members(cluster, servers[0])
     alice.submit(small := job(server__partitions=2, data__shards=1))
     first, second = send_models(servers, small, 4, size)
-    if size == 4:
+    if changed:
         first.pull()
         work, theta = first.work()
-        for later in (0, 1):
-            second.push(work, 0, np.ones(4 - len(theta) // 8), term=work.assignments[0].term + later)
+        for fields in ({}, changed):
+            second.push(work, 0, np.ones(4 - len(theta) // 8), **fields)
         until_handled(second)
         first.push(work, 0, np.ones(len(theta) // 8))
     assert reason in alice.finish().reason
-    with pytest.raises(grpc.RpcError, match=r"not initialised|failed halfway"):
-        alice.theta()
+    if "term" not in changed:
+        with pytest.raises(grpc.RpcError, match=r"not initialised|failed halfway"):
+            alice.theta()
     bob.submit(small, "next")
     assert bob.status().job_id == "next"
     first.close()

@@ -1951,18 +1951,18 @@ class Initialised(_message.Message):
     def __init__(self, layout_digest: _Optional[bytes] = ...) -> None: ...
 
 class Held(_message.Message):
-    __slots__ = ("shard", "term", "step", "version", "rest")
+    __slots__ = ("shard", "term", "step", "version", "rest_terms")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    REST_FIELD_NUMBER: _ClassVar[int]
+    REST_TERMS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     step: int
     version: int
-    rest: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., rest: _Optional[int] = ...) -> None: ...
+    rest_terms: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ..., version: _Optional[int] = ..., rest_terms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Bad(_message.Message):
     __slots__ = ("worker", "shard", "step", "reason")

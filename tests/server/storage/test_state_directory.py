@@ -485,3 +485,17 @@ def test_a_link_at_the_path_of_the_next_snapshot_is_not_followed(tmp_path: Path)
         directory.save(snapshot(6))
     assert precious.read_text() == "thesis"
     assert reopened(tmp_path) is not None
+
+
+def test_a_job_whose_id_gives_the_tag_of_the_last_job_gets_none_of_its_files(tmp_path: Path) -> None:
+    directory = StateDirectory(tmp_path)
+    # With the serial numbers 1 and 2, the hashes of these ids begin with the same 32 bits.
+    files = [directory.begin(snapshot(job_id=job_id)).file for job_id in ("85898", "35519")]
+    directory.close()
+    assert [*tmp_path.glob("*.safetensors")] == files[1:]
+
+
+def test_an_existing_folder_becomes_private(tmp_path: Path) -> None:
+    tmp_path.chmod(0o755)
+    StateDirectory(tmp_path).close()
+    assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o700
