@@ -20,6 +20,7 @@ from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.partitions import partition_layouts
@@ -264,6 +265,12 @@ def test_an_operator_can_give_up_an_unreadable_job_and_keep_keys_queue_and_resul
     until(lambda: alice.status().job_id == "waiting", "the third job")
     assert alice.finish().state == "done"
     assert has_result(alice, "done")
+
+
+@pytest.mark.parametrize("key", ["task__use", "data__test", "train__aggregate", "script__module"])
+def test_a_name_that_would_take_minutes_to_look_up_is_refused(key: str) -> None:
+    with pytest.raises(JobError, match="the limit is 4,096"):
+        Job.from_dict(job(**{key: f"json{'.a' * 100_000}:X"}))
 
 
 def test_a_worker_outlives_scripts_that_cannot_start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,8 @@ from paramserver.worker.supervision.setting import Setting
 #: A process that has not ended this long after its job, or after SIGTERM, is killed.
 GRACE_S = 2.0
 
-_NOTE = re.compile(rb"\0paramserver (\{.*\})\n")
+#: Holds the random word that begins a note, so that a model which prints a job's options cannot print a note.
+_WORD = "PARAMSERVER_NOTE"
 
 #: Routine lines of the log, in both formats. They stay on the worker, because they may quote files, see `error_text`.
 _OWN_LINE = re.compile(rb' (INFO|WARNING) paramserver\.|"level": "(info|warning)", "logger": "paramserver\.')
@@ -30,7 +31,7 @@ _OWN_LINE = re.compile(rb' (INFO|WARNING) paramserver\.|"level": "(info|warning)
 
 def note_line(note: dict[str, object]) -> bytes:
     """Return what a job process writes to stdout to tell its worker its `job`, or that it `ends`."""
-    return f"\0paramserver {json.dumps(note)}\n".encode()
+    return f"\0{os.environ[_WORD]} {json.dumps(note)}\n".encode()
 
 
 class JobProcess(Piped):
@@ -49,7 +50,9 @@ class JobProcess(Piped):
         #: When the process is killed, because its job is over.
         self._deadline = math.inf
         arguments = setting.command_line.arguments or ()
-        options = self._options(os.environ | setting.environment)
+        word = os.urandom(8).hex()
+        self._note = re.compile(rb"\0%b (\{.*\})\n" % word.encode())
+        options = self._options(os.environ | setting.environment | {_WORD: word})
         return start_module("paramserver.worker.job_process", *arguments, f"--child-of={setting.name}", **options)
 
     @property
@@ -108,10 +111,10 @@ class JobProcess(Piped):
         self._deadline = min(self._deadline, time.monotonic() + GRACE_S)
 
     def _take_stdout(self, data: bytes) -> None:
-        for note in _NOTE.findall(data):
+        for note in self._note.findall(data):
             self._notes |= json.loads(note)
             self._setting.reports.hurry()
-        data = _NOTE.sub(b"", data)
+        data = self._note.sub(b"", data)
         self._pass_on(STDOUT, data, data)
 
     def _take_lines(self, lines: list[bytes]) -> None:

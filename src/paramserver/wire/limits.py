@@ -19,6 +19,9 @@ MOST_ENTRIES = 1 << 16
 #: Characters of a job as JSON.
 JOB_TEXT = 1 << 20
 
+#: Characters of a job's key that is a single text, such as the name of a file, and the dots in a module's name.
+JOB_VALUE, MODULE_DEPTH = 4096, 32
+
 #: Fields of a message, and messages within it, at any depth. Decoding takes about 100 bytes for each of the latter.
 MOST_FIELDS, MOST_NESTED = 1 << 21, 1 << 18
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import importlib
 import itertools
 import logging
 import math
@@ -283,6 +284,22 @@ def test_a_state_restores_later_layers_and_keeps_the_scripts_references() -> Non
     model.adapter = nn.LSTM(3, 3)
     with pytest.raises(StateError, match=r"model.adapter \(LSTM\) was added .* before join"):
         second.load(first.save()[1])
+
+
+class OwnLayer(nn.Identity):
+    pass
+
+
+def test_a_state_creates_the_users_layers_but_none_that_could_run_its_attributes() -> None:
+    objects = join(*model_and_optimizer())._loop.state.objects
+
+    def restore(kind: type) -> None:
+        objects.layers.restore(objects.layers.state() | {"model.new": ([kind.__module__, kind.__name__], {}, {})})
+
+    restore(OwnLayer)
+    for kind in (importlib.import_module("torch.export.unflatten").InterpreterModule, torch.fx.GraphModule):
+        with pytest.raises(ValueError, match="cannot be created from a saved state"):
+            restore(kind)
 
 
 def test_a_state_keeps_moments_that_are_more_precise_than_their_parameter() -> None:

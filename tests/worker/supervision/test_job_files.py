@@ -108,6 +108,12 @@ def test_a_protocol_error_during_a_job_does_not_end_the_worker(cluster: Cluster)
     assert "the server sent an empty message" in cluster.logs()
 
 
+def test_what_a_model_prints_is_never_taken_for_a_note_to_its_worker(cluster: Cluster) -> None:
+    cluster.worker(control := cluster.server(), "w")
+    control.train(job(cluster, r"print('\0paramserver {x}', flush=True)"))
+    until(lambda: "paramserver {x}" in logs(control), "the output")
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("once", [False, True])
 def test_stop_ends_code_that_hangs(cluster: Cluster, once: bool) -> None:

@@ -26,6 +26,7 @@ from paramserver.models.loading import path_rules
 from paramserver.models.loading.import_path import beside, call_with, is_installed
 from paramserver.models.loading.imported_files import defined_names
 from paramserver.wire.errors import DataError, RequestError, did_you_mean
+from paramserver.wire.limits import MODULE_DEPTH
 
 log = logging.getLogger(__name__)
 
@@ -223,7 +224,7 @@ class Access:
             return self._is_user_code(getattr(loaded, "__file__", None))
         # Looking for a submodule would import its parents.
         package, *inner = module.split(".")
-        if not all(re.fullmatch(r"[\w-]+", part) for part in inner):
+        if len(inner) > MODULE_DEPTH or not all(re.fullmatch(r"[\w-]+", part) for part in inner):
             return False
         try:
             spec = call_with(beside(self.base.resolve()), importlib.util.find_spec, package)

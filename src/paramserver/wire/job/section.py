@@ -17,7 +17,7 @@ from pydantic import (
 from pydantic_core import PydanticKnownError
 
 from paramserver.wire.job.file_names import with_slashes, without_drive
-from paramserver.wire.limits import MOST_COUNT
+from paramserver.wire.limits import JOB_VALUE, MOST_COUNT
 
 
 def is_custom(name: str) -> bool:
@@ -61,6 +61,8 @@ class Section(BaseModel):
     def _fits_in_messages(cls, value: Any) -> Any:
         if isinstance(value, int) and abs(value) > MOST_COUNT:
             raise ValueError(f"the number is too large; the limit is {MOST_COUNT:,}")
+        if isinstance(value, str) and len(value) > JOB_VALUE:
+            raise ValueError(f"the text has {len(value):,} characters; the limit is {JOB_VALUE:,}")
         return value
 
     def __eq__(self, other: object) -> bool:

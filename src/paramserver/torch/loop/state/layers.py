@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
+from paramserver.models.loading.import_path import is_installed
 from paramserver.torch.loop.state.digest import checksum
 from paramserver.torch.loop.state.state_file import dumps
 
@@ -114,7 +116,7 @@ class Layers:
                 for name, value in attributes.items():
                     vars(layer)[name] = _filled(first[name][0], *value) if isinstance(value, list) else value
             elif id(layer := now.get(path)) in self._first_paths or type(layer).__qualname__ != origin[1]:
-                layer = _create(path, origin, attributes is not None)
+                layer = _create(path, origin, attributes is not None, {*map(type, self._first.values())})
             layers.setdefault(path, layer).__dict__.update({} if isinstance(origin, str) else attributes or {})
         for path, (_, children, _) in state.items():
             wanted = {name: layers.get(child) for name, child in children.items()}
@@ -146,10 +148,22 @@ def _all_attributes(layer: nn.Module) -> dict[str, Any] | None:
     return None if has_code else attributes | absent
 
 
-def _create(path: str, origin: list[str], has_attributes: bool) -> nn.Module:
+def _may_create(kind: type, known: set[type]) -> bool:
+    """Return whether a class is a standard layer, one that the model had at `join`, or one of the user's own.
+
+    Libraries have layers that run their attributes as a program, such as `InterpreterModule` in `torch.export`.
+    """
+    if kind in known or kind.__module__.startswith("torch.nn.modules."):
+        return True
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    is_own = file is not None and not kind.__module__.startswith("torch.") and not is_installed(Path(file))
+    return is_own or kind.__module__ == "__main__"
+
+
+def _create(path: str, origin: list[str], has_attributes: bool, known: set[type]) -> nn.Module:
     """Return an empty layer. A state must not run code, so nothing is imported, and no constructor is called."""
     kind = getattr(sys.modules.get(origin[0]), "__dict__", {}).get(origin[1])
-    if not (has_attributes and isinstance(kind, type) and issubclass(kind, nn.Module)):
+    if not (has_attributes and isinstance(kind, type) and issubclass(kind, nn.Module) and _may_create(kind, known)):
         raise ValueError(f"{path} ({origin[1]}) was added during the loop, and cannot be created from a saved state")
     layer: nn.Module = object.__new__(kind)
     nn.Module.__init__(layer)
