@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from paramserver import Client, RequestError
 from paramserver.cli.app import app
+from paramserver.cli.output import print_json
 
 
 @pytest.mark.parametrize("timeout_s", [-1.0, math.nan])
@@ -36,3 +37,8 @@ def test_an_absurdly_large_number_is_refused_before_anything_starts(
     assert isinstance(error, RequestError)
     assert re.search(r"allowed are (up|1) to", str(error))
     assert [entry.name for entry in tmp_path.iterdir()] == ["job.toml"]
+
+
+def test_json_has_null_for_a_number_that_is_not_finite(capsys: pytest.CaptureFixture[str]) -> None:
+    print_json({"losses": [0.1, float("nan"), float("inf")]})
+    assert capsys.readouterr().out == '{"losses": [0.1, null, null]}\n'

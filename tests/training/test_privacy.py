@@ -287,3 +287,9 @@ def test_the_secret_is_erased_from_the_archive_and_after_a_crash(tmp_path: Path)
         file.write_bytes(content)
     StateDirectory(tmp_path).close()
     assert not files_with_secret()
+
+
+def test_a_billion_steps_get_the_bound_that_is_quick_to_compute() -> None:
+    dp = pytest.importorskip("dp_accounting")
+    event = dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(0.001, dp.GaussianDpEvent(1000)), 10**9)
+    assert epsilon_of(0.001, 1000, 10**9, 1e-5) == dp.rdp.RdpAccountant().compose(event).get_epsilon(1e-5)

@@ -24,13 +24,16 @@ MOST_TERMS = 5
 
 
 def print_json(record: Mapping[str, Any]) -> None:
-    """Print a JSON object on one line."""
-    print(json.dumps(record), flush=True)
+    """Print a JSON object on one line. JSON has no NaN and no infinity, so these become null."""
+    print(json.dumps(json.loads(json.dumps(record), parse_constant=lambda _: None)), flush=True)
 
 
 def print_answer(as_json: bool, record: Mapping[str, Any], *lines: object) -> None:
     """Print the record for programs, or else the lines for people."""
-    print(json.dumps(record) if as_json else "\n".join(map(str, lines)), flush=True)
+    if as_json:
+        print_json(record)
+    else:
+        print(*lines, sep="\n", flush=True)
 
 
 def print_result(result: Result) -> None:

@@ -114,6 +114,17 @@ def test_what_a_model_prints_is_never_taken_for_a_note_to_its_worker(cluster: Cl
     until(lambda: "paramserver {x}" in logs(control), "the output")
 
 
+def test_a_row_that_cannot_be_read_stays_on_the_worker(cluster: Cluster) -> None:
+    (cluster.folder / "rows.csv").write_text("a,y\n1,2\nsecret,3,4\n")
+    worker = cluster.worker(control := cluster.server(), "w")
+    control.submit(job(cluster, "pass", data={"source": "rows.csv", "label": "y", "shards": 1}))
+    assert "3 cells found" in control.finish().reason
+    worker.terminate()
+    worker.wait(30)
+    assert "3 cells found" in (shown := logs(control))
+    assert "secret" not in shown
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("once", [False, True])
 def test_stop_ends_code_that_hangs(cluster: Cluster, once: bool) -> None:

@@ -69,8 +69,9 @@ def line_of(error: BaseException) -> str:
     for frame in reversed(frames):
         if frame.filename == _SENT_CODE:
             return f" ({frame.name}, line {frame.lineno})"
-        if not (frame.filename.startswith("<") or is_installed(Path(frame.filename))):
-            return f" ({Path(frame.filename).name}, line {frame.lineno})"
+        # Compiled libraries name their sources by relative paths, such as pyarrow/_csv.pyx.
+        if ((file := Path(frame.filename)).is_absolute() or file.suffix == ".py") and not is_installed(file):
+            return f" ({file.name}, line {frame.lineno})"
     return ""
 
 
