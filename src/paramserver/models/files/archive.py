@@ -23,14 +23,14 @@ from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 _CODE = (
     *(".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml"),
     *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
-    *(".slurm", ".r", ".jl", ".c", ".cpp", ".cu", ".h"),
+    *(".slurm", ".r", ".jl", ".c", ".cpp", ".cu", ".h", ".pyx", ".whl"),
 )
 #: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file. The last
 #: two names would make a folder a run or a state directory.
 _CODE_NAMES = re.compile(
     r"(gnu)?makefile|dockerfile|(docker-)?compose(\.\w+)?\.ya?ml|requirements.*\.txt|environment\.ya?ml|"
     r"(setup|pyvenv)\.cfg|(tox|pytest)\.ini|entry_points\.txt|head|snakefile|justfile|package\.json|cmakelists\.txt|"
-    r"(origin|server)\.json"
+    r"pipfile|(pipfile|uv|poetry)\.lock|(origin|server)\.json"
 )
 
 #: Bytes of a path and of each of its parts, and the number of parts. A temporary name adds 18 bytes to the last part.
