@@ -658,14 +658,14 @@ MUTATIONS = (
     ),
     Mutation(
         "keep gradients that closed rounds left out",
-        "server.controller.controller:Controller.take_report",
+        "server.controller.controller:Controller._take_held",
         "held.step < self.engine.clocks[held.shard]",
         "False",
         BACKUPS,
     ),
     Mutation(
         "keep gradients that were refused as too old",
-        "server.controller.controller:Controller.take_report",
+        "server.controller.controller:Controller._take_held",
         "is_stale or ",
         "",
         Focus(
