@@ -76,7 +76,7 @@ services:
       worker-key: { condition: service_completed_successfully }
     volumes: [*owner, "worker-key:/job/key:ro", *folder]
 
-  # The code of a job can read its worker's key. This makes a key that can only compute, and exits.
+  # The code of a job can read its worker's key. This service creates a key that can only compute, and then exits.
   worker-key: &new-key
     <<: *paramserver
     attach: false

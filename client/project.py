@@ -195,9 +195,9 @@ def why_protected(folder: Path, name: str) -> str:
     path, real = folder / name, folder.resolve()
     if any(_is_marked(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
         return "is in a Python environment, a run directory or a state directory"
-    # Even a new file counts: a server accepts the keys that it finds in `key.old`.
-    if _may_be_key(path):
-        return "has the name of a key"
+    # Even a new file counts, because a server accepts the keys that it finds in `key.old`.
+    if _may_be_key(path) and (path.exists() or (path.suffix.lower() == ".old" and path.with_suffix("").exists())):
+        return "would replace or add a key"
     if not path.is_file():
         return ""
     if path.stat().st_size > MOST_BYTES:

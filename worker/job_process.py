@@ -75,7 +75,7 @@ class _OneJob(WorkerSession):
         return await super()._begin_job(job_id, job)
 
     def close(self, is_deliberate: bool) -> None:
-        """Release the files of the job. Without `is_deliberate`, the worker takes this end for a crash of the job."""
+        """Release the files of the job. Unless `is_deliberate`, the worker treats the exit as a crash."""
         if self._project is not None:
             os.chdir(self._project[1].parent)
             if notice := close_project(self._arguments.server, *self._project, was_main=False, returns=False):

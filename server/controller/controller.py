@@ -411,7 +411,7 @@ class Controller:
         ):
             # From now on, that server refuses the true holder of the shard.
             self.feed(
-                ev.Broken(f"{remote.name}: a worker has sent a lease that it never got. Resume the job without it")
+                ev.Broken(f"{remote.name}: a worker used a lease that it was never granted. Remove it and resume")
             )
         name = GradientId(held.shard, held.term, held.step, held.version, len(held.rest_terms))
         if held.shard >= len(shards) or held.term != shards[held.shard].term:

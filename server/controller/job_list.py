@@ -108,7 +108,7 @@ class JobList:
         )
 
     def writable(self, job_id: str, key: Identity) -> JobRecord | None:
-        """Return a job's record, or None. The key must be allowed to send settings, files and snapshots for it.
+        """Return a job's record, or None, after checking that the key may send its settings, files and snapshots.
 
         Even an admin cannot do so for another named key's job. If the server has lost an admin's job, a member could
         otherwise take its id, and would own whatever the admin's command sends next.

@@ -54,7 +54,7 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import LAST_STATE_S, QUOTA_GB
+from paramserver.wire.limits import FOREIGN_STATE_S, LAST_STATE_S, QUOTA_GB
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import Identity
 from paramserver.wire.tensors.partitions import Place
@@ -420,16 +420,16 @@ class JobManager(WorkerHost):
             if self.followers.cluster != cluster:
                 raise Unreachable(self.followers.why_not_open)
 
-    async def save_script(self, stopped_by: str = ROOT) -> None:
+    async def save_script(self, stopped_by: str = "") -> None:
         """If a script is training, give it a few steps' time to save its state, because it is about to be stopped.
 
-        If the key `stopped_by` owns the job, a state that is still arriving gets more time.
+        A state that is still arriving gets more time. `stopped_by` is a key's name, or empty if the server is ending.
         """
         run = self.run
         if not isinstance(run, ScriptController) or (loop := run.loops.open) is None:
             return
         round, began, limit_s = loop.round, time.monotonic(), min(SAVE_S + 3 * run.watch.longest_round_s, 60.0)
-        is_said, latest = False, began + (LAST_STATE_S if stopped_by == run.owner else limit_s)
+        is_said, latest = False, began + (LAST_STATE_S if stopped_by in ("", run.owner) else FOREIGN_STATE_S)
         # An earlier state may still be arriving.
         while (
             (loop.saved is None or loop.saved.round <= round)

@@ -99,8 +99,8 @@ class WorkerHost(ABC):
         if key != ROOT and nbytes > self.most_state_bytes:
             raise Busy(
                 f"the job's state takes at least {nbytes / 1e6:,.1f} MB, but the key {key} is limited to "
-                f"{self.most_state_bytes / 1e6:,.1f} MB, half of `serve --quota` or a quarter of the server's memory: "
-                "use a smaller model, or ask the server's operator"
+                f"{self.most_state_bytes / 1e6:,.1f} MB, half of `serve --quota` or a quarter of the server's memory, "
+                "whichever is less. Use a smaller model, or the server's own key for the job and its workers"
             )
 
     def end_streams(self) -> None:

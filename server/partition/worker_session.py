@@ -290,7 +290,7 @@ class Session:
         return queue.popleft()
 
     def drop_tensors(self) -> None:
-        """Free what the worker has sent for an earlier job."""
+        """Free the tensors that the worker has sent."""
         self.push = self.initial = None
         self.rows, self.slots = ArrivingRows(), {}
 

@@ -46,7 +46,7 @@ class JobFiles:
         return [file for file in files if file.stem not in stems]
 
     def keep_only(self, kept: Iterable[JobRecord]) -> None:
-        """Remove the files of all other jobs, unless they are new and may be for a submission."""
+        """Remove the files of all other jobs, except recent uploads whose job may still be submitted."""
         for file in self.unclaimed(kept):
             with suppress(OSError):
                 if file.suffix in (".returned", ".fetched") or time.time() - file.stat().st_mtime > UNCLAIMED_S:

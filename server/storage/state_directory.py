@@ -56,7 +56,7 @@ KEPT_JOBS = 100
 FINISHED = "finished"
 _MARK = "server.json"
 _PARTIAL = "snapshot.partial"
-_GIVE_UP = "to give up this job and keep the others, move the directory's *.safetensors and *.log files away"
+_GIVE_UP = "to abandon this job and keep the others, move the directory's *.safetensors and *.log files elsewhere"
 _NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
 #: What `rewrite` makes safe, the directories of several servers, and the states of scripts, which hold only values.
 _HARMLESS = re.compile(rf"{_NAME.pattern}|[0-9a-f-]+\.log|{_MARK}|{disk.FOLDER_LOCK}|server-\d+|loops")
@@ -158,6 +158,7 @@ class StateDirectory:
 
         Raises:
             StateError: if it cannot be written. Earlier snapshots stay.
+            JobError: see `Snapshot.pieces`.
         """
         partial = self.path / _PARTIAL
         theta = snapshot.theta_sha256
@@ -445,7 +446,9 @@ class StateDirectory:
         self._serial = max((int(file.name[:10]) for file in _snapshots(self.path)), default=0)
         self._newest = self._load()
         if not names:
-            make_private(self.path)
+            # Some file systems have no permissions.
+            with suppress(OSError):
+                make_private(self.path)
         text = _mark_text(starts + 1).encode()
         try:
             self.write_file(_MARK, [memoryview(text)])

@@ -140,8 +140,9 @@ def test_returned_code_reaches_neither_a_client_nor_another_worker(cluster: Clus
         assert fetch_results(client, "job", job.folder) == []
 
 
-@pytest.mark.parametrize("name", ["key.old", "sub/server.key", "mine.old"])
+@pytest.mark.parametrize("name", ["key.old", "server.key", "mine.old"])
 def test_a_worker_cannot_plant_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setenv("PARAMSERVER_KEY_FILE", str(tmp_path / "mine"))
-    assert why_protected(tmp_path, name) == "has the name of a key"
-    assert not why_protected(tmp_path, "model.old")
+    assert not why_protected(tmp_path, name)
+    (tmp_path / name.removesuffix(".old")).touch()
+    assert why_protected(tmp_path, name) == "would replace or add a key"

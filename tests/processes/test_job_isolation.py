@@ -82,10 +82,10 @@ def until_handled(stream: RawWorker) -> None:
         (10**7, {}, "alice is limited to 0.5 MB"),
         (5, {}, "received different models"),
         (4, {"step": 1}, "has replaced a gradient"),
-        (4, {"term": 2**53}, "a lease that it never got"),
+        (4, {"term": 2**53}, "a lease that it was never granted"),
     ],
 )
-def test_a_worker_that_tells_a_follower_something_else_fails_its_job(
+def test_a_worker_that_sends_servers_conflicting_data_fails_its_job(
     cluster: Cluster, size: int, changed: dict[str, Any], reason: str
 ) -> None:
     servers = with_coordinator(cluster, cluster.server("127.0.0.1:0", "--partition", "1/2", "--state", "other"))
@@ -124,7 +124,7 @@ def test_parameters_that_a_member_has_begun_to_send_do_not_count_for_the_next_jo
         stream.close()
 
 
-def test_a_workers_key_has_its_limit_in_the_jobs_of_the_servers_own_key_too(cluster: Cluster) -> None:
+def test_a_worker_key_is_limited_even_in_jobs_of_the_server_key(cluster: Cluster) -> None:
     (admin := cluster.server("127.0.0.1:0", *SMALL_QUOTA)).submit(small := job(data__shards=1))
     with using(add(admin, "lent", "worker")):
         (stream,) = send_models([admin], small, 10**7)
@@ -155,7 +155,7 @@ def saving(cluster: Cluster, server: Control, key: str, payloads: Iterator[bytes
 
 
 def test_a_state_that_never_ends_does_not_keep_an_admin_from_stopping_the_script(cluster: Cluster) -> None:
-    change = "from paramserver.server.controller import job_manager; job_manager.SAVE_S = 0.5"
+    change = "from paramserver.server.controller import job_manager; job_manager.FOREIGN_STATE_S = 0.5"
     admin, ended = changed_server(cluster, change, "--state", "state"), threading.Event()
     endless = job(script__name="x", server__lease_s=10 * DEADLINE_S)
     connect(cluster, admin, key := add(admin, "alice", "member")).submit(endless, "script")
@@ -201,7 +201,7 @@ def test_the_returned_files_of_a_job_that_is_not_kept_are_removed_at_once(cluste
     assert len([*cluster.folder.glob("state/files/*")]) == 2
 
 
-def test_a_snapshot_whose_part_does_not_suit_a_follower_does_not_hold_up_the_queue(cluster: Cluster) -> None:
+def test_a_snapshot_that_a_follower_rejects_does_not_block_the_queue(cluster: Cluster) -> None:
     data(cluster.folder)
     # No known snapshot passes the coordinator's checks and fails here, so this follower refuses all that it is sent.
     change = "from paramserver.server.storage.snapshot_transfer import SnapshotReceiver; del SnapshotReceiver.snapshots"

@@ -202,7 +202,7 @@ def test_a_model_or_a_state_beyond_the_quota_fails_its_job_with_the_reason(clust
     assert admin.status().state == "failed"
 
 
-def test_statistics_that_are_too_large_for_all_shards_fail_the_job_with_the_first(cluster: Cluster) -> None:
+def test_oversized_statistics_fail_the_job_at_the_first_shard(cluster: Cluster) -> None:
     (admin := cluster.server()).submit(job(data__shards=1000))
     (worker := RawWorker(admin, "w")).until("job")
     worker.pull()

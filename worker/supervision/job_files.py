@@ -22,7 +22,7 @@ from paramserver.worker.supervision.setting import Setting
 #: A process that has not ended this long after its job, or after SIGTERM, is killed.
 GRACE_S = 2.0
 
-#: Holds the random word that begins a note, so that a model which prints a job's options cannot print a note.
+#: The environment variable with the random prefix of notes. It keeps a model's output from being mistaken for one.
 _WORD = "PARAMSERVER_NOTE"
 
 #: Routine lines of the log, in both formats. They stay on the worker, because they may quote files, see `error_text`.
@@ -31,7 +31,7 @@ _OWN_LINE = re.compile(rb' (INFO|WARNING) paramserver\.|"level": "(info|warning)
 
 def note_line(note: dict[str, object]) -> bytes:
     """Return what a job process writes to stdout to tell its worker its `job`, or that it `ends`."""
-    return f"\0{os.environ[_WORD]} {json.dumps(note)}\n".encode()
+    return f"\0paramserver {os.environ[_WORD]} {json.dumps(note)}\n".encode()
 
 
 class JobProcess(Piped):
@@ -51,7 +51,7 @@ class JobProcess(Piped):
         self._deadline = math.inf
         arguments = setting.command_line.arguments or ()
         word = os.urandom(8).hex()
-        self._note = re.compile(rb"\0%b (\{.*\})\n" % word.encode())
+        self._note = re.compile(rb"\0paramserver %b (\{.*\})\n" % word.encode())
         options = self._options(os.environ | setting.environment | {_WORD: word})
         return start_module("paramserver.worker.job_process", *arguments, f"--child-of={setting.name}", **options)
 

@@ -189,7 +189,12 @@ class Script:
                 self._keep_running(self._folder)
             except (OSError, ValueError) as error:
                 # The system refuses some arguments, such as very long ones. That must not end the worker.
-                self._refusal = f"the script cannot be started: {error}"
+                if self._places:
+                    # The worker begins again with a new `Script`, instead of leaving the others unsupervised.
+                    self._setting.notify(self.job_id, f"a process cannot be started: {error}")
+                    self.end()
+                else:
+                    self._refusal = f"the script cannot be started: {error}"
         return True
 
     def _keep_running(self, folder: Path) -> None:

@@ -19,8 +19,11 @@ MOST_ENTRIES = 1 << 16
 #: Characters of a job as JSON.
 JOB_TEXT = 1 << 20
 
-#: Characters of a job's key that is a single text, such as the name of a file, and the dots in a module's name.
-JOB_VALUE, MODULE_DEPTH = 4096, 32
+#: Characters of a setting that is a string, such as the name of a file.
+JOB_VALUE = 4096
+
+#: Dots in the name of a module.
+MODULE_DEPTH = 32
 
 #: Fields of a message, and messages within it, at any depth. Decoding takes about 100 bytes for each of the latter.
 MOST_FIELDS, MOST_NESTED = 1 << 21, 1 << 18
@@ -75,8 +78,8 @@ LARGE_CALLS, OPEN_LARGE_CALLS = {"Submit", "Resume", "Pull", "ReadSnapshot", "Wr
 #: Seconds for which the calls of a named key may keep all other calls waiting.
 SLICE_S = 0.05
 
-#: Seconds for which a script that its owner has stopped may keep sending its state.
-LAST_STATE_S = 600.0
+#: Seconds for which a stopped script may keep sending its state, and the same if an admin stops another key's script.
+LAST_STATE_S, FOREIGN_STATE_S = 600.0, 60.0
 
 #: Bytes of the statistics of all shards, if each were as large as the largest.
 STATISTICS_BYTES = 512 << 20

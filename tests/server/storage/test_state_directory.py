@@ -487,7 +487,7 @@ def test_a_link_at_the_path_of_the_next_snapshot_is_not_followed(tmp_path: Path)
     assert reopened(tmp_path) is not None
 
 
-def test_a_job_whose_id_gives_the_tag_of_the_last_job_gets_none_of_its_files(tmp_path: Path) -> None:
+def test_a_tag_collision_does_not_give_a_job_the_previous_jobs_files(tmp_path: Path) -> None:
     directory = StateDirectory(tmp_path)
     # With the serial numbers 1 and 2, the hashes of these ids begin with the same 32 bits.
     files = [directory.begin(snapshot(job_id=job_id)).file for job_id in ("85898", "35519")]

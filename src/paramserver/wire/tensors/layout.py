@@ -89,7 +89,7 @@ class Layout:
         if offset == 0 and whole is None:
             raise TensorError("the parameters have no elements")
         if whole is None and (length := len(json.dumps([*names]))) > TENSOR_NAMES:
-            raise TensorError(f"the names of the tensors take {length:,} bytes; allowed are {TENSOR_NAMES:,}")
+            raise TensorError(f"the names of the tensors take {length:,} bytes; the limit is {TENSOR_NAMES:,}")
         #: Elements of the flat vector.
         self.size = offset
         #: The whole layout (`self` unless this is a part), and the index at which this part starts in it.
