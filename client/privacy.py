@@ -113,8 +113,8 @@ def epsilon_of(rate: float, noise: float, steps: int, delta: float) -> float:
     # With more steps, the second bound can take hours, and everybody's `status` computes it.
     if renyi > 100 or steps > 10**6:
         return renyi
-    # Any grid gives an upper bound. A fine one takes minutes if ε is large.
-    accountant = dp.pld.PLDAccountant(value_discretization_interval=max(1e-5, 2e-4 * renyi))
+    # Any grid gives an upper bound. A fine one takes minutes if ε is large or the noise is small.
+    accountant = dp.pld.PLDAccountant(value_discretization_interval=max(1e-5, 2e-4 * renyi, 1e-4 / noise**2))
     return min(renyi, float(accountant.compose(event).get_epsilon(delta)))
 
 

@@ -302,6 +302,15 @@ def test_a_state_creates_the_users_layers_but_none_that_could_run_its_attributes
             restore(kind)
 
 
+def test_a_state_cannot_give_a_fused_optimizer_a_moment_of_the_wrong_size() -> None:
+    model = nn.Linear(3, 2)
+    objects = join(model, torch.optim.SGD(model.parameters(), momentum=0.9))._loop.state.objects
+    saved = (state := objects.state())["others"]["SGD"]
+    saved["param_groups"][0]["fused"], saved["state"][0] = True, {"momentum_buffer": torch.zeros(1)}
+    with pytest.raises(ValueError, match=r"momentum_buffer has shape \[1\], not \[2, 3\]"):
+        objects.restore(state)
+
+
 def test_a_state_keeps_moments_that_are_more_precise_than_their_parameter() -> None:
     model = nn.Linear(3, 1, dtype=torch.bfloat16)
     state = join(model, optimizer := torch.optim.SGD(model.parameters()))._loop.state

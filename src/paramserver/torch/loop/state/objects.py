@@ -26,6 +26,9 @@ LOOSE = "parameter "
 #: Frozen parameters with more elements than this, and than twice the trained ones, are a pretrained model.
 _PRETRAINED_ELEMENTS = 4_000_000
 
+#: The state of the optimizers in `torch.optim` that have the option `fused`.
+_FUSED_MOMENTS = {"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum"}
+
 
 class Tensors(NamedTuple):
     """The tensors that the objects have at one moment, by their names."""
@@ -259,6 +262,11 @@ def _restore_optimizer(optimizer: Any, parameters: list[list[nn.Parameter]], sta
         group.update(loaded)
     if "param_groups" in vars(optimizer):
         optimizer.param_groups = groups
+    # PyTorch's fused kernels do not check sizes, so they would write beyond a moment that is too small.
+    for parameter in (p for group in groups if group.get("fused") for p in group["params"]):
+        for key, moment in getattr(optimizer, "state", {}).get(parameter, {}).items():
+            if key in _FUSED_MOMENTS and torch.is_tensor(moment) and moment.shape != parameter.shape:
+                raise ValueError(f"the optimizer's {key} has shape {[*moment.shape]}, not {[*parameter.shape]}")
 
 
 def _restore_parameter(name: str, own: Any, layers: dict[str, nn.Module], state: dict[str, Any]) -> nn.Parameter:
