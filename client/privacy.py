@@ -110,8 +110,8 @@ def epsilon_of(rate: float, noise: float, steps: int, delta: float) -> float:
         renyi = float(dp.rdp.RdpAccountant().compose(event).get_epsilon(delta))
     finally:
         library.setLevel(level)
-    # With more steps, the second bound can take hours, and everybody's `status` computes it.
-    if renyi > 100 or steps > 10**6:
+    # Beyond these values, the second bound can take minutes or hours, and everybody's `status` computes it.
+    if renyi > 100 or steps > 10**6 or delta > 0.5:
         return renyi
     # Any grid gives an upper bound. A fine one takes minutes if ε is large or the noise is small.
     accountant = dp.pld.PLDAccountant(value_discretization_interval=max(1e-5, 2e-4 * renyi, 1e-4 / noise**2))

@@ -194,11 +194,12 @@ async def serve(
         leading.add_done_callback(lambda _: stopped.set())
     guarding = asyncio.create_task(guard.watch(port, most_connections[1]))
     await stopped.wait()
-    for task in filter(None, (calling, sharing, guarding)):
-        task.cancel()
     log.info("stopping")
     if isinstance(jobs, JobManager):
         await jobs.save_script()
+    # Only now, because a key may be deleted during that wait.
+    for task in filter(None, (calling, sharing, guarding)):
+        task.cancel()
     if metrics_port is not None:
         metrics_port.close()
     await health.enter_graceful_shutdown()

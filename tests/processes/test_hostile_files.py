@@ -24,11 +24,12 @@ from paramserver.client.progress.live import render
 from paramserver.client.progress.view import View
 from paramserver.client.project import why_protected, with_project
 from paramserver.client.script import fetch_results, run_script, script_job
-from paramserver.models.files.archive import pieces, unpack
+from paramserver.models.files.archive import pieces, unpack, unpack_results
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub, KeyServiceStub
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.limits import MOST_COUNT
+from paramserver.wire.security.keys import key_beside
 from paramserver.wire.transport.grpc_channels import open_channel
 from paramserver.worker.project import close_project, open_project
 from tests.client.test_project import FILES, job_in, write
@@ -146,3 +147,8 @@ def test_a_worker_cannot_plant_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert not why_protected(tmp_path, name)
     (tmp_path / name.removesuffix(".old")).touch()
     assert why_protected(tmp_path, name) == "would replace or add a key"
+
+
+def test_a_worker_cannot_return_a_key_for_an_address_file() -> None:
+    with pytest.raises(ProtocolError, match=r"address\.key"):
+        unpack_results(archive_of(key_beside(Path("address")).name))

@@ -289,7 +289,11 @@ def test_the_secret_is_erased_from_the_archive_and_after_a_crash(tmp_path: Path)
     assert not files_with_secret()
 
 
-def test_a_billion_steps_get_the_bound_that_is_quick_to_compute() -> None:
+@pytest.mark.parametrize(("rate", "noise", "steps", "delta"), [(0.001, 1000, 10**9, 1e-5), (1, 190, 10**6, 1 - 1e-15)])
+def test_extreme_settings_get_only_the_bound_that_is_quick_to_compute(
+    monkeypatch: pytest.MonkeyPatch, rate: float, noise: float, steps: int, delta: float
+) -> None:
     dp = pytest.importorskip("dp_accounting")
-    event = dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(0.001, dp.GaussianDpEvent(1000)), 10**9)
-    assert epsilon_of(0.001, 1000, 10**9, 1e-5) == dp.rdp.RdpAccountant().compose(event).get_epsilon(1e-5)
+    monkeypatch.delattr(dp.pld, "PLDAccountant")
+    event = dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(rate, dp.GaussianDpEvent(noise)), steps)
+    assert epsilon_of(rate, noise, steps, delta) == dp.rdp.RdpAccountant().compose(event).get_epsilon(delta)

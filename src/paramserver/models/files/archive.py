@@ -24,6 +24,8 @@ _CODE = (
     *(".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml"),
     *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
     *(".slurm", ".r", ".jl", ".c", ".cpp", ".cu", ".h", ".pyx", ".whl"),
+    # Beside an address file, a key would make workers trust another server, and run its code.
+    ".key",
 )
 #: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file. The last
 #: two names would make a folder a run or a state directory.
