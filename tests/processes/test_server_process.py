@@ -160,7 +160,8 @@ def test_a_server_exits_on_a_signal_and_removes_its_address_file(cluster: Cluste
 
 def test_worker_and_client_find_a_server_that_moves(cluster: Cluster) -> None:
     where, state = cluster.folder / "where", str(cluster.folder / "state")
-    rows = np.arange(12.0).reshape(6, 2)
+    # With larger values, the job could diverge before it is stopped.
+    rows = np.arange(12.0).reshape(6, 2) / 12
     np.savez(cluster.folder / "data.npz", x=rows, y=rows[:, 0])
     # No address exists yet.
     cluster.start("worker", "--server", f"@{where}", "--name", "w0", "--base", str(cluster.folder))
