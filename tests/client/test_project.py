@@ -139,11 +139,11 @@ def test_a_hostile_archive_writes_nothing(tmp_path: Path, fault: str) -> None:
     assert not [*tmp_path.iterdir()]
 
 
-@pytest.mark.parametrize("name", ["env/bin/activate", "state/keys.json", "tool", "lab.key", "rows.csv"])
+@pytest.mark.parametrize("name", ["env/bin/activate", "state/keys.json", "tool", "lab.pem", "rows.csv"])
 def test_a_worker_cannot_replace_programs_keys_states_or_large_data(folder: Path, name: str) -> None:
     write(
         folder,
-        dict.fromkeys(["env/pyvenv.cfg", "state/server.json", "state/address", "lab.key"], "") | {"tool": "#!sh"},
+        dict.fromkeys(["env/pyvenv.cfg", "state/server.json", "state/address", "lab.pem"], "") | {"tool": "#!sh"},
     )
     os.truncate(folder / "rows.csv", project.MOST_BYTES + 1)
     with pytest.raises(RequestError, match=f"{name} .* Fetch them with"):
