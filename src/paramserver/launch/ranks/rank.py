@@ -102,13 +102,16 @@ class Rank:
         self.is_alone = False
         self._error: Exception | None = None
         self._is_closed = threading.Event()
+        self._thread = threading.Thread(target=self._keep_reporting, name="rank", daemon=True)
 
     def __enter__(self) -> Self:
-        threading.Thread(target=self._keep_reporting, name="rank", daemon=True).start()
+        self._thread.start()
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         with ExitStack() as stack:
+            # A thread that is still in compiled code when Python exits can abort the process.
+            stack.callback(self._thread.join)
             stack.callback(stop_processes, self._workers, self._followers)
             stack.callback(self._is_closed.set)
             if isinstance(error, KeyboardInterrupt) and self._followers:
@@ -137,6 +140,8 @@ class Rank:
                     return
         except Exception as error:
             self._error = error
+        finally:
+            self._report.close()
 
     def check(self) -> None:
         """Start, stop and restart processes, as the last answer demands.

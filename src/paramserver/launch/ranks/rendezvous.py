@@ -99,6 +99,11 @@ class Reporter:
             for channel in channels.values():
                 channel.close()
 
+    def close(self) -> None:
+        """Close the connection to the leader."""
+        if self._found:
+            self._found[1].close()
+
     def _open_all(self) -> dict[str, grpc.Channel]:
         names, self._key = self._locate()
         channels = {}
