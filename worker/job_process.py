@@ -122,7 +122,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         report_error(str(error))
         session.status = exit_status(error)
         # A job can cause a message that one side refuses. The worker must still be there for the next job.
-        is_deliberate = not isinstance(error, ProtocolError) or arguments.once or arguments.transport == "shm"
+        is_deliberate = not isinstance(error, ProtocolError) or arguments.once
     session.close(is_deliberate)
     return session.status
 

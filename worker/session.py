@@ -14,7 +14,15 @@ from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.models.loading.error_text import describe_error, traced, withheld
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ModelError, ParamserverError, PeerGone, ProtocolError, Unreachable, failure_kind
+from paramserver.wire.errors import (
+    ModelError,
+    ParamserverError,
+    PeerGone,
+    ProtocolError,
+    RequestError,
+    Unreachable,
+    failure_kind,
+)
 from paramserver.wire.job.schema import HELD_OUT, HeldOut, Job
 from paramserver.wire.job.states import to_enum, to_word
 from paramserver.wire.limits import TEXT
@@ -307,7 +315,7 @@ class WorkerSession:
 
     async def _take_layout(self, layout: pb.Layout) -> None:
         if self._transport == "shm" and not layout.theta:
-            raise ProtocolError(
+            raise RequestError(
                 f"transport shm is impossible: the server at {self.servers.first.stream.address} cannot read this "
                 "process's memory; use auto"
             )

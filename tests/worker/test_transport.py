@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ProtocolError
+from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport import shared_memory as sharing
@@ -66,7 +66,7 @@ def test_shared_memory_is_used_unless_the_transport_is_stream(transport: str) ->
 )
 def test_without_shared_memory_auto_falls_back_and_shm_fails_with_the_reason(secret: bytes, reason: str) -> None:
     follow("auto", welcome(secret))
-    with pytest.raises(ProtocolError, match=f"transport shm is impossible: {reason}"):
+    with pytest.raises(RequestError, match=f"transport shm is impossible: {reason}"):
         follow("shm", welcome(secret))
 
 
@@ -74,5 +74,5 @@ def test_shm_fails_if_the_server_cannot_read_the_memory_of_the_worker() -> None:
     started = pb.TrainResponse(job=pb.JobStarted(job_id="j", job_json=JOB.to_json(), heartbeat_s=100.0))
     layout = pb.TrainResponse(layout=pb.Layout(tensors=[pb.Tensor(name="w", shape=[1])]))
     follow("auto", started, layout)
-    with pytest.raises(ProtocolError, match=r"the server at there:50051 cannot read this process's memory"):
+    with pytest.raises(RequestError, match=r"the server at there:50051 cannot read this process's memory"):
         follow("shm", started, layout)

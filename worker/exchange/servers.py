@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Iterator, Sequence
 from typing import TypeVar
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import PeerGone, ProtocolError
+from paramserver.wire.errors import PeerGone, ProtocolError, RequestError
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.shared_memory import MemorySocket
 from paramserver.worker.exchange.server import OnMessage, Server
@@ -95,7 +95,7 @@ class Servers:
         """Share memory and open a data channel with each server, where that is possible; see `WorkerSession`.
 
         Raises:
-            ProtocolError: if the transport is `shm`, and memory cannot be shared.
+            RequestError: if the transport is `shm`, and memory cannot be shared.
         """
         if transport == "grpc":
             return
@@ -104,7 +104,7 @@ class Servers:
             if server.stream.memory is None and transport == "shm":
                 why = "runs on another machine, in another container or as another user"
                 why = why if server.welcome.memory_secret else "offers no shared memory"
-                raise ProtocolError(
+                raise RequestError(
                     f"transport shm is impossible: the server at {server.stream.address} {why}; use auto"
                 )
         offering = [server for server in self if server.welcome.port]

@@ -7,9 +7,9 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -162,7 +162,10 @@ class Script:
             if has_ended and (reason or is_new):
                 self._setting.notify(self.job_id, reason)
                 self._supervisor.forget(place)
-                place.start_again()
+                with self._starting():
+                    place.start_again()
+                if self.is_ending:
+                    return
             elif reason:
                 place.kill(f"process {place.id}: {reason}")
 
@@ -185,17 +188,22 @@ class Script:
         if self.is_ending:
             return self._wind_down()
         if self._folder is not None and self._closing is None and not self._refusal:
-            try:
+            with self._starting():
                 self._keep_running(self._folder)
-            except (OSError, ValueError) as error:
-                # The system refuses some arguments, such as very long ones. That must not end the worker.
-                if self._places:
-                    # The worker begins again with a new `Script`, instead of leaving the others unsupervised.
-                    self._setting.notify(self.job_id, f"a process cannot be started: {error}")
-                    self.end()
-                else:
-                    self._refusal = f"the script cannot be started: {error}"
         return True
+
+    @contextmanager
+    def _starting(self) -> Iterator[None]:
+        """Keep the worker alive if the system refuses to start a process, for example for very long arguments."""
+        try:
+            yield
+        except (OSError, ValueError) as error:
+            if self._places:
+                # The worker begins again with a new `Script`, instead of leaving the others unsupervised.
+                self._setting.notify(self.job_id, f"a process cannot be started: {error}")
+                self.end()
+            else:
+                self._refusal = f"the script cannot be started: {error}"
 
     def _keep_running(self, folder: Path) -> None:
         setting = self._setting

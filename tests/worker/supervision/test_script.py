@@ -126,6 +126,19 @@ def is_running(pid: int) -> bool:
         return False
 
 
+def test_a_worker_outlives_a_restart_that_the_system_refuses(stage: Stage) -> None:
+    (base := stage.folder / "base").mkdir()
+    (base / "train.py").write_text("import paramserver")
+    stage.run(job := job_of(base))
+    process = stage.cluster.start("worker", "--server", stage.address, "--base", str(base), "--processes", "1")
+    stage.ended(0)
+    base.rename(stage.folder / "moved")
+    stage.run(job, attempt=2.0)
+    until(lambda: "a process cannot be started" in stage.text(pb.Output.STREAM_NOTICE), "the notice")
+    stage.settle()
+    assert process.poll() is None
+
+
 def test_processes_get_their_settings_and_may_save_before_their_children_are_killed(stage: Stage) -> None:
     process = stage.worker("--processes", "2")
     first, second = stage.started(0), stage.started(1)
