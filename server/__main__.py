@@ -69,7 +69,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         default=QUOTA_GB,
         metavar="GB",
         help="disk space in --state for each named key's waiting jobs. Its running job and its finished jobs each get "
-        "as much again; beyond that, its oldest results are deleted (default: %(default)g)",
+        "as much again; beyond that, its very large and its oldest results are deleted (default: %(default)g)",
     )
     parser.add_argument(
         "--partition",

@@ -46,7 +46,8 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
-from paramserver.wire.security.keys import own_certificate
+from paramserver.wire.security.keys import own_certificate, own_name
+from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.printable import make_printable, printable
 from paramserver.wire.tensors.embeddings import tables_from_proto
 from paramserver.wire.tensors.layout import Array, Layout, read_values
@@ -234,6 +235,8 @@ class Client(AbstractContextManager["Client"]):
         self._job_id = ""
         #: The last job that this client has sent, by its id. A server can claim any text for this id.
         self._sent: dict[str, Job] = {}
+        #: The name of the key with which it was sent.
+        self._sent_as = ""
         self._connect()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -294,7 +297,7 @@ class Client(AbstractContextManager["Client"]):
         request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), name=name, user=user_and_host())
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
         before, self._job_id = self._job_id, request.job_id
-        self._sent = {job_id: job}
+        self._sent, self._sent_as = {job_id: job}, own_name(self.address)
         try:
             self._call("Submit", request)
         except (RequestError, Busy):
@@ -346,7 +349,7 @@ class Client(AbstractContextManager["Client"]):
 
         # As in `submit`.
         before, self._job_id = self._job_id, job_id
-        self._sent = {} if job is None else {job_id: job}
+        self._sent, self._sent_as = {} if job is None else {job_id: job}, own_name(self.address)
         try:
             return self._retry(self.absent_s).call(attempt)
         except (RequestError, Busy):
@@ -402,7 +405,16 @@ class Client(AbstractContextManager["Client"]):
 
         reply: pb.StatusResponse = retry.call(attempt)
         make_printable(reply)
+        self._check_owner(job_id, reply.key)
         return Status(reply)
+
+    def _check_owner(self, job_id: str, owner: str) -> None:
+        """Refuse another key's job in place of the one that was sent. The server would let an admin read it."""
+        if job_id == self._job_id and job_id in self._sent and owner not in ("", ROOT, self._sent_as):
+            raise NotAllowed(
+                f"the server has lost your job {job_id}, and the key {owner} has since used that id: submit your job "
+                "again, with another name or run directory"
+            )
 
     def jobs(self) -> list[JobSummary]:
         """Return the finished jobs of the server, then its current job, then the waiting ones in their order."""
@@ -462,6 +474,7 @@ class Client(AbstractContextManager["Client"]):
                     retry.answered(self.absent_s)
                     heard = True
                     make_printable(reply)
+                    self._check_owner(self._job_id, reply.status.key)
                     job_id = job_id or reply.status.job_id
                     if reply.status.job_id != job_id:
                         raise JobLost(f"the server at {self.address} came back without job {job_id}")
@@ -520,6 +533,7 @@ class Client(AbstractContextManager["Client"]):
         # A server without a state directory may already have forgotten the job for the next one.
         is_known = self._watched.job_id == job_id and self._watched.HasField("stats")
         status = self._watched if is_known else self._status(job_id, retry)
+        self._check_owner(request.job_id, status.key)
         if status.state == "waiting":
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
         return theta, version, status
@@ -618,7 +632,9 @@ class Client(AbstractContextManager["Client"]):
             JobLost: if the server does not know the job.
         """
         request = pb.ReadOutputRequest(job_id=job or self._job_id, after=after, all=all)
-        return cast(pb.ReadOutputResponse, self._ask("ReadOutput", request, self.absent_s))
+        reply: pb.ReadOutputResponse = self._ask("ReadOutput", request, self.absent_s)
+        self._check_owner(request.job_id, reply.job.key)
+        return reply
 
     def overview(self, max_spans: int, max_points: int) -> tuple[Status, pb.TimelineResponse]:
         """Return the status without the dataset statistics, and the newest spans and the loss curve of its job.

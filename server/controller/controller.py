@@ -915,7 +915,7 @@ class Controller:
         """Return the current θ of all partitions, unaffected by later updates; with `best`, the best θ if there is one.
 
         Raises:
-            NotReady: if there are no parameters, or an update has failed halfway.
+            NotReady: if there are no parameters, or they may be incomplete.
         """
         number = next(_captures)
 
@@ -923,7 +923,7 @@ class Controller:
             if self.store is None or self._uninitialised:
                 raise NotReady("the parameters are not initialised yet")
             if not self.store.is_whole:
-                raise NotReady(f"an update failed halfway: {self.engine.reason}")
+                raise NotReady(f"the job has failed, and its parameters may be incomplete: {self.engine.reason}")
             is_best = best and self.engine.validation.state.best_version > 0
             for remote in self.remotes:
                 remote.send(pb.FollowRequest(capture=pb.Capture(number=number, best=is_best)))

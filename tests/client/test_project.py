@@ -123,7 +123,7 @@ def test_other_files_do_not_make_another_job(folder: Path) -> None:
 @pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile", "HEAD", "compose.override.yml"])
 def test_a_worker_cannot_return_code(folder: Path, name: str) -> None:
     client: Any = SimpleNamespace(files=lambda *_, **__: archive_of("best.pt", name))
-    with pytest.raises(ProtocolError, match="could be run as code"):
+    with pytest.raises(ProtocolError, match="could be code or a key"):
         fetch_results(client, "job", folder)
     assert not (folder / "best.pt").exists()
 

@@ -130,7 +130,7 @@ def test_returned_code_reaches_neither_a_client_nor_another_worker(cluster: Clus
     with Client(control.address) as client:
         client.submit(job, "job")
         FileServiceStub(control.channel).WriteResults(pieces(pb.WriteResultsRequest, "job", planted))
-        with pytest.raises(ProtocolError, match="could be run as code"):
+        with pytest.raises(ProtocolError, match="could be code or a key"):
             fetch_results(client, "job", job.folder)
         folder = open_project(control.address, "job", job, cluster.folder / "none")
         code = (folder / "train.py").read_text()

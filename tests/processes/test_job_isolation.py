@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -15,12 +16,13 @@ import grpc
 import numpy as np
 import pytest
 
+from paramserver import Client
 from paramserver.client.script import script_job
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
-from paramserver.wire.errors import JobError
+from paramserver.wire.errors import JobError, NotAllowed
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.partitions import partition_layouts
@@ -101,7 +103,7 @@ def test_a_worker_that_sends_servers_conflicting_data_fails_its_job(
         first.push(work, 0, np.ones(len(theta) // 8))
     assert reason in alice.finish().reason
     if "term" not in changed:
-        with pytest.raises(grpc.RpcError, match=r"not initialised|failed halfway"):
+        with pytest.raises(grpc.RpcError, match=r"not initialised|may be incomplete"):
             alice.theta()
     bob.submit(small, "next")
     assert bob.status().job_id == "next"
@@ -178,6 +180,23 @@ def test_a_member_who_takes_the_id_of_an_admins_job_gets_nothing_that_the_admin_
         with pytest.raises(grpc.RpcError, match="belongs to the key alice, so only that key"):
             send()
     assert admin.stub.Resume(iter([pb.ResumeRequest(job=pb.SubmitRequest(job_id="lost"))])).resumed
+
+
+@pytest.mark.parametrize("taken", [{"job_id": "lost"}, {"job_id": "other", "name": "lost"}])
+def test_after_a_restore_an_admins_client_does_not_take_a_members_job_for_its_own(
+    cluster: Cluster, taken: dict[str, Any]
+) -> None:
+    key = add(admin := start_servers(cluster, 1)[0], "alice", "member")
+    shutil.copytree(cluster.folder / "state", cluster.folder / "backup")
+    with Client(admin.address, DEADLINE_S) as client:
+        client.submit(Job.from_dict(job(data__source="builtin:linear")), "lost")
+        admin.process.kill()
+        admin.process.wait()
+        alice = connect(cluster, cluster.server(admin.address, "--state", "backup"), key)
+        alice.stub.Submit(pb.SubmitRequest(job_json=json.dumps(job()), **taken), wait_for_ready=True)
+        for read in (client.output, client.result, client.evaluate, lambda: next(client.watch())):
+            with pytest.raises(NotAllowed, match="has lost your job lost, and the key alice has"):
+                read()
 
 
 def test_the_rows_of_gradients_count_as_state_while_they_arrive(cluster: Cluster) -> None:

@@ -181,7 +181,9 @@ def unpack_results(data: bytes) -> Archive:
     """
     archive = unpack(data)
     if code := [name for name in archive.files if not can_return(name)]:
-        raise ProtocolError(f"the files that the job has returned are refused, because {code[0]} could be run as code")
+        raise ProtocolError(
+            f"the files that the job has returned are refused, because {code[0]} could be code or a key"
+        )
     return archive._replace(files={name: (content, False) for name, (content, _) in archive.files.items()})
 
 

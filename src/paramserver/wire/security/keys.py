@@ -20,7 +20,7 @@ from paramserver.system.owners import is_own_file, key_exposure
 from paramserver.system.processes import RUN_VARIABLE as RUN_VARIABLE
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.certificates import Certificate, Key, certificate_for
-from paramserver.wire.security.named_keys import NamedKey, read_named_key
+from paramserver.wire.security.named_keys import ROOT, NamedKey, read_named_key
 
 log = logging.getLogger(__name__)
 
@@ -117,6 +117,11 @@ def named_key() -> NamedKey | None:
     """
     key = _read_user_key()
     return key if isinstance(key, NamedKey) else None
+
+
+def own_name(server: str) -> str:
+    """Return the name of the key that is used for `server`. Raises as `own_key`."""
+    return ROOT if _run_key(server) or (key := named_key()) is None else key.holder.name
 
 
 def _user_key() -> bytes | None:
