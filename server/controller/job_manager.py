@@ -639,21 +639,18 @@ class JobManager(WorkerHost):
         """Add a worker, and end an older stream of the same process.
 
         Raises:
-            Busy: if another live process has its name.
+            Busy: if another live process with its key has its name.
+            Unreachable: if one with another key has it. The worker then tries again, so no key can end another's.
         """
-        older = self.sessions.get(session.name)
-        if older is not None:
-            # `check` has decided about the worker of another member.
-            yields = older.comes_back or (older.key != session.key and older.key.role == "member")
-            if not (yields or older.is_of_same_process(session)) and self._is_alive(session.name):
-                raise Busy(
-                    f"worker name {session.name!r} is taken by process {older.join.pid} on host {older.join.host!r}, "
-                    "which is alive; give every worker its own name"
-                )
-            del self.sessions[session.name]
+        if (older := self.sessions.get(session.name)) is not None:
+            self._check_name(session, older)
             older.close()
-            if older.comes_back:
+            if (older.key, older.join.HasField("loop")) != (session.key, session.join.HasField("loop")):
+                # The new stream must inherit nothing, least of all connections to the processes of a script.
+                self.leave(older, "another worker has taken its name", is_final=True)
+            elif older.comes_back:
                 session.received, session.sent, session.shared = older.received, older.sent, older.shared
+            self.sessions.pop(session.name, None)
         self.sessions[session.name] = session
         run, before = self.run, session.join.job_id
         if before and (run is None or run.job_id != before):
@@ -668,6 +665,18 @@ class JobManager(WorkerHost):
             self.set_timer()
         elif run.job_id == before:
             run.announce_end(session)
+
+    def _check_name(self, session: Session, older: Session) -> None:
+        if not self._is_alive(name := session.name):
+            return
+        # `check` has decided about the worker of another member.
+        if older.key != session.key and older.key.role != "member":
+            raise Unreachable(f"worker name {name!r} is taken by the key {older.key.name}; choose another name")
+        if older.key == session.key and not (older.comes_back or older.is_of_same_process(session)):
+            raise Busy(
+                f"worker name {name!r} is taken by process {older.join.pid} on host {older.join.host!r}, which is "
+                "alive; give every worker its own name"
+            )
 
     def _is_alive(self, name: str) -> bool:
         """Return whether a connected worker is believed to be alive. Without a job, workers send no heartbeats."""

@@ -204,7 +204,8 @@ async def _probe(_request: bytes, _context: Context) -> bytes:
 def _note_leave(session: Session, leave: pb.Leave) -> str:
     """Note that a worker has sent `Leave`, and return its reason."""
     session.has_left, reason = True, leave.reason or "no reason given"
-    session.comes_back = leave.comes_back
+    # The other processes of a script must learn of a leave at once, because they close their connections then.
+    session.comes_back = leave.comes_back and not session.join.HasField("loop")
     if session.presence is not None:
         session.presence.left(reason)
     return f"it left: {reason}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Any, NamedTuple
 
 import pytest
@@ -56,12 +56,14 @@ def script(cluster: Cluster) -> Iterator[Script]:
         honest.leave()
 
 
-@pytest.mark.parametrize("cause", ["revoked key", pytest.param("lost server", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "cause", ["revoked key", "comes back", "other stream", pytest.param("lost server", marks=pytest.mark.long)]
+)
 def test_a_connection_between_processes_ends_with_their_streams(script: Script, cause: str) -> None:
     script.hostile.send(peer=pb.Peer(process=script.honest, call=True))
     answer = script.hostile.until("peer").peer
     assert (answer.process, answer.is_local) == (script.honest, True)
-    with socket.create_connection(("127.0.0.1", answer.invitation.port), DEADLINE_S) as connected:
+    with socket.create_connection(("127.0.0.1", answer.invitation.port), DEADLINE_S) as connected, ExitStack() as stack:
         connected.sendall(answer.invitation.token[:TOKEN_BYTES])
         connection = open_connection(connected, answer.invitation.token, is_server=False)
         greeting = encode(pb.TrainResponse(peer=pb.Peer(reads=False)))
@@ -69,6 +71,13 @@ def test_a_connection_between_processes_ends_with_their_streams(script: Script, 
         assert connected.recv(4096)
         if cause == "revoked key":
             revoke(script.control, "lent")
+        elif cause == "comes back":
+            script.hostile.send(leave=pb.Leave(comes_back=True))
+            script.hostile.status_code()
+            successor = stack.enter_context(closing(RawWorker(script.control, "hostile")))
+        elif cause == "other stream":
+            with using(script.key):
+                successor = stack.enter_context(closing(RawWorker(script.control, "hostile")))
         else:
             script.control.process.kill()
 
@@ -80,6 +89,9 @@ def test_a_connection_between_processes_ends_with_their_streams(script: Script, 
 
         with pytest.raises(ConnectionError):
             answer_pings()
+        if cause in ("comes back", "other stream"):
+            successor.send(leave=pb.Leave())
+            assert not successor.status_code()[1], "the connection has lasted until the new stream timed out"
 
 
 @pytest.mark.parametrize(("message", "size"), [(pb.Peer(left=True), 0), (pb.Peer(piece=pb.Piece()), 3 << 20)])

@@ -199,6 +199,21 @@ def test_after_a_restore_an_admins_client_does_not_take_a_members_job_for_its_ow
                 read()
 
 
+@pytest.mark.parametrize("is_between_jobs", [False, True])
+def test_a_worker_keeps_its_name_and_that_of_another_key_may_try_again(cluster: Cluster, is_between_jobs: bool) -> None:
+    key = add(admin := start_servers(cluster, 1)[0], "lent", "worker")
+    with closing(RawWorker(admin, "lab")) as first, using(key):
+        if is_between_jobs:
+            first.send(leave=pb.Leave(comes_back=True))
+            first.status_code()
+        with closing(RawWorker(admin, "lab", join := pb.Join(protocol=PROTOCOL, worker="lab"))) as second:
+            second.send(join=join)
+            second.send(leave=pb.Leave())
+            code, reason = second.status_code()
+    assert code == grpc.StatusCode.UNAVAILABLE
+    assert "is taken by the key admin" in reason
+
+
 def test_the_rows_of_gradients_count_as_state_while_they_arrive(cluster: Cluster) -> None:
     alice, _ = members(cluster, admin := cluster.server("127.0.0.1:0", *SMALL_QUOTA))
     alice.submit(job(data__shards=1))
