@@ -20,6 +20,7 @@ from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.section import is_custom
+from paramserver.wire.security.key_search import key_search
 from paramserver.wire.security.keys import key_file, old_key_file
 
 log = logging.getLogger(__name__)
@@ -28,7 +29,7 @@ log = logging.getLogger(__name__)
 LARGE_BYTES = 10**7
 
 #: Names of files that usually hold a key.
-_KEYS = ("key", "*[._-]key", "*.pem", "id_rsa*", "id_ecdsa*", "id_ed25519*")
+_KEYS = ("key", "*[._-]key", "*.pem", "*.crt", "id_rsa*", "id_ecdsa*", "id_ed25519*")
 #: A folder with one of these sets of entries is an environment of Python, the state of a server, or a run directory.
 _MARKS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "address"), ("job.json", "lock"))
 
@@ -40,13 +41,15 @@ def with_project(job: Job) -> Job:
     job file in a folder that is too large. A job with sites or privacy takes only its code.
 
     Raises:
-        RequestError: if the folder of a script is too large, or a file cannot be read.
+        RequestError: if the folder of a script is too large, the code contains a key, or a file cannot be read.
     """
     folder = job.folder.resolve()
     try:
         code = _code_of(job, folder)
         # If only the workers have the model, they must run it in their own folders.
         files, stayed = _chosen(job, folder, code) if code or not is_custom(job.task.use) else (code, {})
+        if with_keys := _with_keys(folder, files, code):
+            files, stayed = files - with_keys, stayed | dict.fromkeys(with_keys, "it contains a key")
         if not files:
             return job.with_archive("", b"")
         data = pack(folder, files, stayed)
@@ -57,6 +60,20 @@ def with_project(job: Job) -> Job:
     level = logging.WARNING if large and job.is_script else logging.INFO
     log.log(level, "the job takes %d of the files in %s along (%.1f MB)%s", len(files), folder, len(data) / 1e6, note)
     return job.with_archive(hashlib.sha256(data).hexdigest(), data)
+
+
+def _with_keys(folder: Path, files: set[str], code: set[str]) -> set[str]:
+    """Return the files that contain a key; raise `RequestError` if the job needs one of them as code."""
+    has_key = key_search()
+    found = {name for name in files if has_key((folder / name).read_bytes())}
+    if needed := found & code:
+        raise RequestError(
+            f"{min(needed)} contains a key, which every worker could read: remove it from the file, and set "
+            "PARAMSERVER_KEY or PARAMSERVER_KEY_FILE in your shell"
+        )
+    if found:
+        log.warning("files that contain a key are not sent: %.300s", ", ".join(sorted(found)))
+    return found
 
 
 def _code_of(job: Job, folder: Path) -> set[str]:
@@ -195,12 +212,16 @@ def why_protected(folder: Path, name: str) -> str:
     path, real = folder / name, folder.resolve()
     if any(_is_marked(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
         return "is in a Python environment, a run directory or a state directory"
-    # Even a new file counts, because a server accepts the keys that it finds in `key.old`.
-    if _may_be_key(path) and (path.exists() or (path.suffix.lower() == ".old" and path.with_suffix("").exists())):
-        return "would replace or add a key"
+    # Keys are looked for in FILE.old beside a key file, and in FILE.key beside an address file.
+    new = (each for each in (path, *path.parents) if each.suffix.lower() in (".old", ".key") and not each.exists())
+    if any(_may_be_key(each) and each.with_suffix("").exists() for each in new):
+        return "would take the place of a key"
     if not path.is_file():
         return ""
     if path.stat().st_size > MOST_BYTES:
         return f"would replace a file of more than {MOST_BYTES // 10**6} MB"
     with path.open("rb") as file:
-        return "would replace a program" if file.read(4).startswith((b"#!", b"\x7fELF")) else ""
+        content = file.read(LARGE_BYTES)
+    if _may_be_key(path) or key_search()(content):
+        return "would replace a key"
+    return "would replace a program" if content.startswith((b"#!", b"\x7fELF")) else ""

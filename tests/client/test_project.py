@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import subprocess
 from pathlib import Path
@@ -19,6 +20,7 @@ from paramserver.server.controller.continuation import continued_snapshot
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.security.named_keys import new_holder, new_named_key
 from tests.models.files.test_archive import HOSTILE, archive_of
 
 FILES = {
@@ -149,6 +151,28 @@ def test_a_worker_cannot_replace_programs_keys_states_or_large_data(folder: Path
     with pytest.raises(RequestError, match=f"{name} .* Fetch them with"):
         fetch_results(returning(archive_of("best.pt", name)), "job", folder)
     assert not (folder / "best.pt").exists()
+
+
+@pytest.mark.parametrize("text", ["{named}\n", "token: {own}", "{other}\n", "export PARAMSERVER_KEY='{other}'\nmake"])
+def test_a_key_under_any_name_is_neither_sent_nor_replaced(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    monkeypatch.setenv("PARAMSERVER_KEY", own := secrets.token_urlsafe(32))
+    named = new_named_key(os.urandom(32), new_holder("bob", "admin", 1))
+    write(folder, {"notes": text.format(named=named, own=own, other=secrets.token_urlsafe(32))})
+    assert sent(job_in(folder)) == FILES.keys()
+    with pytest.raises(RequestError, match="notes would replace a key"):
+        fetch_results(returning(archive_of("notes")), "job", folder)
+    write(folder, {"lib/layers.py": f"KEY = {own!r}"})
+    with pytest.raises(RequestError, match=r"lib/layers\.py contains a key"):
+        sent(job_in(folder))
+
+
+@pytest.mark.parametrize("name", ["key.old", "key.old/x", "address.key/x"])
+def test_a_worker_cannot_take_a_place_in_which_keys_are_looked_for(folder: Path, name: str) -> None:
+    write(folder, {"key": "", "address": ""})
+    with pytest.raises(RequestError, match="would take the place of a key"):
+        fetch_results(returning(archive_of(name)), "job", folder)
 
 
 def test_a_returned_file_is_not_executable_and_replaces_a_link_instead_of_its_target(folder: Path) -> None:

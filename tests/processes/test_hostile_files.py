@@ -146,7 +146,7 @@ def test_a_worker_cannot_plant_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setenv("PARAMSERVER_KEY_FILE", str(tmp_path / "mine"))
     assert not why_protected(tmp_path, name)
     (tmp_path / name.removesuffix(".old")).touch()
-    assert why_protected(tmp_path, name) == "would replace or add a key"
+    assert why_protected(tmp_path, name) in ("would replace a key", "would take the place of a key")
 
 
 def test_a_worker_cannot_return_a_key_for_an_address_file() -> None:

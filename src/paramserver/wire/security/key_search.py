@@ -1,0 +1,30 @@
+"""Recognises keys in the content of files, so that they are neither sent nor replaced."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Callable
+from contextlib import suppress
+
+from paramserver.wire.errors import RequestError
+from paramserver.wire.security.keys import accepted_keys
+
+#: A named key, and a server's key that is assigned to its variable.
+_ANYWHERE = re.compile(rb":[0-9a-f]{16}:[\w-]{400}"), re.compile(rb"PARAMSERVER_(RUN_)?KEY\W{1,6}[\w-]{43}(?![\w-])")
+
+#: A key file of a server. Random text has both cases, unlike most names and hashes.
+_WHOLE = re.compile(rb"(?=.{0,42}[a-z])(?=.{0,42}[A-Z])[\w-]{43}\s*")
+
+
+def key_search() -> Callable[[bytes], bool]:
+    """Return a function that says whether bytes contain the user's key, or text in the form of a key."""
+    own = []
+    with suppress(RequestError):
+        own = [base64.urlsafe_b64encode(key).rstrip(b"=") for key in accepted_keys()]
+
+    def has_key(content: bytes) -> bool:
+        has_form = _WHOLE.fullmatch(content) is not None or any(form.search(content) for form in _ANYWHERE)
+        return has_form or any(key in content for key in own)
+
+    return has_key
