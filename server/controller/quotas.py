@@ -6,7 +6,6 @@ Every limit belongs to one key, so nobody's jobs can push out those of another. 
 from __future__ import annotations
 
 import logging
-import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
@@ -15,7 +14,7 @@ from operator import is_
 from pathlib import Path
 
 from paramserver.server.controller.job_list import JobList
-from paramserver.server.script.saved_state import Run, SavedState
+from paramserver.server.script.saved_state import Run
 from paramserver.server.storage.job_files import UNCLAIMED_S, JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord, waiting_name
@@ -75,7 +74,7 @@ class Quotas:
         """Before a script saves a state, remove its oldest ones beyond the quota; raise `Busy` if it needs them all."""
         if key == ROOT:
             return
-        states = [(state, size) for state, size in self._state_sizes() if state.run.job_id == run.job_id]
+        states = [(state, _size(files)) for state, files in self._states.files() if state.run.job_id == run.job_id]
         used, newest = sum(size for _, size in states), {state.run.loop: state for state, _ in states}
         for state, size in states:
             if used > self.quota and (state is not newest[state.run.loop] or state.run.loop > run.loop):
@@ -84,8 +83,7 @@ class Quotas:
         if used > self.quota:
             raise Busy(
                 f"the states of the script's loops take {used / 1e6:,.1f} MB, but the key {key} is limited to "
-                f"{self.quota / 1e9:g} GB and {limits.STATES:,} states: divide the loops among several scripts, or ask "
-                "for a higher `serve --quota`"
+                f"{self.quota / 1e9:g} GB: divide the loops among several scripts, or ask for a higher `serve --quota`"
             )
 
     def check_upload(self, key: str, nbytes: int) -> None:
@@ -174,21 +172,16 @@ class Quotas:
         """Return the bytes that each job has on disk, apart from the snapshots of the running one; 0 for `ROOT`."""
         if (directory := self._directory) is None or all(each.key == ROOT for each in records):
             return [0] * len(records)
-        results, of_states = directory.results(), Counter[str]()
-        for state, size in self._state_sizes():
-            of_states[state.run.job_id] += size
+        results = directory.results()
+        for state, of_state in self._states.files():
+            results.setdefault(state.run.job_id, []).extend(of_state)
 
         def files(job: JobRecord) -> Iterable[Path | None]:
             yield from (*results.get(job.job_id, ()), self._outputs.file(job.job_id))
             yield from (directory.path / waiting_name(checksum) for checksum in job.waiting)
             yield from (self._files.path(job.key, job.job_id, kind) for kind in ("project", "returned"))
 
-        return [0 if each.key == ROOT else _size(files(each)) + of_states[each.job_id] for each in records]
-
-    def _state_sizes(self) -> list[tuple[SavedState, int]]:
-        """Return the states of named keys, the oldest first, each with the bytes that it counts as."""
-        least = int(self.quota / limits.STATES) if math.isfinite(self.quota) else 0
-        return [(state, max(_size(files), least)) for state, files in self._states.files() if state.run.key != ROOT]
+        return [0 if each.key == ROOT else _size(files(each)) for each in records]
 
 
 def _size(files: Iterable[Path | None]) -> int:

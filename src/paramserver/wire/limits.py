@@ -108,9 +108,6 @@ QUOTA_GB = 10.0
 #: The description of a script's state stays in memory, so each of its bytes counts as this many in the quota.
 DESCRIPTION_WEIGHT = 100
 
-#: This many states fill a quota, however small they are. A backup needs a descriptor for each of their files.
-STATES = 1000
-
 #: Bytes that a named key has uploaded for jobs that it has not submitted.
 UNCLAIMED_BYTES = 300 * 10**6
 

@@ -12,7 +12,6 @@ import pytest
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.script.saved_state import Run, SavedState
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.wire import limits
 from paramserver.wire.errors import Busy
 from tests.server.controller.test_earlier_jobs import ended, job, serving
 
@@ -74,15 +73,12 @@ def test_the_description_of_a_state_counts_for_more_than_its_bytes_on_disk(tmp_p
     asyncio.run(scenario())
 
 
-def test_many_empty_states_fill_the_quota(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "STATES", 3)
-
+def test_the_states_that_a_named_key_saves_for_a_job_of_the_server_key_count(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with limited(tmp_path) as jobs:
-            for loop in range(4):
-                jobs.quotas.make_room("alice", run := Run(key="alice", series="", job_id="a", attempt=0, loop=loop))
-                await jobs.loop_states.add(SavedState(run=run, round=1, is_last=True, digest=""), [b""])
-            with pytest.raises(Busy, match="and 3 states"):
-                jobs.quotas.make_room("alice", run)
+            run = Run(key="admin", series="", job_id="a", attempt=0)
+            await jobs.loop_states.add(SavedState(run=run, round=1, is_last=True, digest=""), [bytes(2 * 10**6)])
+            with pytest.raises(Busy, match="the key lent is limited"):
+                jobs.quotas.make_room("lent", run)
 
     asyncio.run(scenario())
