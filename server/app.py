@@ -32,11 +32,10 @@ from paramserver.server.storage.key_list import KeyList
 from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
 from paramserver.system.new_files import PRIVATE, write_text
 from paramserver.system.signals import on_end
-from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.methods import Loader, load_nothing
-from paramserver.wire.limits import CONNECTIONS, QUOTA_GB
+from paramserver.wire.limits import QUOTA_GB
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, own_key
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.address import (
@@ -50,7 +49,7 @@ from paramserver.wire.transport.address import (
 )
 from paramserver.wire.transport.data_channel import MAX_BYTES
 from paramserver.wire.transport.data_port import DataPort
-from paramserver.wire.transport.grpc_channels import PINGS, add_port
+from paramserver.wire.transport.grpc_channels import PINGS, add_port, most_connections, port_options
 
 if TYPE_CHECKING:
     from paramserver.server.monitoring.metrics_port import MetricsPort
@@ -67,15 +66,11 @@ ADDRESS_FILE = "address"
 GRACE_S = 1.0
 
 OPTIONS = (
-    # Otherwise two servers could share a port, and each would get some of the workers.
-    ("grpc.so_reuseport", 0),
     *PINGS,
     # Peers ping just as often, and a stream may be silent for hours. By default, gRPC would treat the fourth ping
     # without data as an attack and close the connection.
     ("grpc.http2.max_ping_strikes", 0),
     ("grpc.max_receive_message_length", MAX_BYTES),
-    # A connection without a TLS handshake costs a descriptor. By default gRPC keeps it for two minutes.
-    ("grpc.server_handshake_timeout_ms", 5_000),
     # No compression, with which a small request could expand to the largest size.
     ("grpc.compression_enabled_algorithms_bitset", 1),
     # The limits for calls belong to keys, see `Guard`. This one is for each connection.
@@ -140,10 +135,8 @@ async def serve(
             f"cannot advertise {advertise!r}: give the name or the IP address of a host without a port, for a server "
             "that listens on host:port"
         )
-    # gRPC may use half of the descriptors. The other half is for files and for the data port.
-    most_connections = ("grpc.max_allowed_incoming_connections", min(raise_descriptor_limit() // 2, CONNECTIONS))
     guard = Guard()
-    server = grpc.aio.server(interceptors=[guard], options=(*OPTIONS, most_connections))
+    server = grpc.aio.server(interceptors=[guard], options=(*OPTIONS, *port_options()))
     # Bind before opening the state directory, so that a server that cannot listen leaves it unchanged.
     port = _bind_again(server, listen, None if state is None else state / ADDRESS_FILE) or _bind(server, listen)
     channels = _open_data_port(listen, data_port)
@@ -192,7 +185,7 @@ async def serve(
     if leading is not None:
         # This task ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
-    guarding = asyncio.create_task(guard.watch(port, most_connections[1]))
+    guarding = asyncio.create_task(guard.watch(port, most_connections()))
     await stopped.wait()
     log.info("stopping")
     if isinstance(jobs, JobManager):

@@ -168,6 +168,11 @@ def test_a_key_under_any_name_is_neither_sent_nor_replaced(
         sent(job_in(folder))
 
 
+def test_a_name_with_the_length_of_a_key_is_sent(folder: Path) -> None:
+    write(folder, {"latest": "ResNet50_lr0001_batch256_seed42_epoch_00010"})
+    assert "latest" in sent(job_in(folder))
+
+
 @pytest.mark.parametrize("name", ["key.old", "key.old/x", "address.key/x"])
 def test_a_worker_cannot_take_a_place_in_which_keys_are_looked_for(folder: Path, name: str) -> None:
     write(folder, {"key": "", "address": ""})

@@ -29,7 +29,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, theta_sha256
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.data_port import DataPort
-from paramserver.wire.transport.grpc_channels import add_port
+from paramserver.wire.transport.grpc_channels import add_port, port_options
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
@@ -90,7 +90,7 @@ class Server:
         self._peers = peers
         self._directory = StateDirectory(self.state)
         self.jobs: JobManager | Follower = make_job_manager(self.place, peers, self._directory, method_loader(ACCESS))
-        self._server = grpc.aio.server(options=OPTIONS)
+        self._server = grpc.aio.server(options=(*OPTIONS, *port_options()))
         self._data_port = DataPort("127.0.0.1", 0)
         add_services(self._server, self.jobs, self._data_port)
         add_port(self._server, self.address)

@@ -1,12 +1,16 @@
-"""A rank leaves no thread behind, which could abort the process at its exit."""
+"""The thread with which a rank reports, and the port to which it reports."""
 
 from __future__ import annotations
 
+import secrets
+import socket
 import threading
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 from paramserver.launch.ranks.rank import Rank, describe
+from paramserver.launch.ranks.rendezvous import serve
 
 
 def test_a_rank_waits_for_the_report_that_it_has_begun(tmp_path: Path) -> None:
@@ -20,3 +24,11 @@ def test_a_rank_waits_for_the_report_that_it_has_begun(tmp_path: Path) -> None:
     with Rank(describe(1), locate, tmp_path, tmp_path, 2):
         pass
     assert reported.is_set()
+
+
+def test_the_port_for_ranks_closes_a_connection_without_a_key() -> None:
+    with (
+        serve(Mock(), "127.0.0.1:0", secrets.token_urlsafe(32)) as port,
+        socket.create_connection(("127.0.0.1", port), timeout=30) as idle,
+    ):
+        assert not idle.recv(1)

@@ -322,6 +322,8 @@ def test_unnamed_coefficients_are_numbered_by_column() -> None:
     [
         ("s3://ID:s3/cret@bucket/a.csv", "s3://bucket/a.csv"),
         ("abfs://container@account/a.csv?sig=s3cret&x=1", "abfs://container@account/a.csv"),
+        ("fsspec+https://s3cret@host/a.csv?X-Amz-Signature=s3cret", "fsspec+https://host/a.csv"),
+        ("hdfs://host/a.csv?&token=s3cret", "hdfs://host/a.csv"),
         ("s3://bucket/part-?.csv", "s3://bucket/part-?.csv"),
     ],
 )

@@ -20,7 +20,7 @@ from paramserver.server.app import OPTIONS, add_services
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.tensors.layout import theta_sha256
-from paramserver.wire.transport.grpc_channels import add_port
+from paramserver.wire.transport.grpc_channels import add_port, port_options
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
@@ -45,7 +45,7 @@ def address(tmp_path: Path) -> Iterator[str]:
     is_ready, is_over = threading.Event(), threading.Event()
 
     async def serve() -> None:
-        server = grpc.aio.server(options=OPTIONS)
+        server = grpc.aio.server(options=(*OPTIONS, *port_options()))
         port = add_port(server, "127.0.0.1:0")
         directory = StateDirectory(tmp_path / "state")
         jobs = JobManager(directory)

@@ -18,7 +18,7 @@ from paramserver.launch.ranks.roster import Roster
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.transport.address import join_address, split_address
-from paramserver.wire.transport.grpc_channels import add_port, open_channel
+from paramserver.wire.transport.grpc_channels import add_port, open_channel, port_options
 from paramserver.wire.transport.interfaces import host_towards
 
 _SERVICE, _METHOD = "paramserver.Rendezvous", "Report"
@@ -56,7 +56,7 @@ def serve(roster: Roster, listen: str, key: str) -> Iterator[int]:
 
     handler = grpc.method_handlers_generic_handler(_SERVICE, {_METHOD: grpc.unary_unary_rpc_method_handler(report)})
     with ThreadPoolExecutor(1, "rendezvous") as thread, ExitStack() as stack:
-        server = grpc.server(thread, [handler], options=[("grpc.so_reuseport", 0)])
+        server = grpc.server(thread, [handler], options=port_options())
         use_key_for(listen, key)
         stack.callback(use_key_for, listen, "")
         try:

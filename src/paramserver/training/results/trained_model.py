@@ -67,8 +67,8 @@ _FILE = re.compile(
 )
 
 #: In JSON: the user and the password of a URL, and the query of a URL of a cloud storage, which may hold a token.
-_PASSWORD = re.compile(r'(?<=://)[^"/:]*:[^"?\s]*@')
-_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|fsspec\+\w+)://[^"?]*)\?\w+=[^"]*')
+_PASSWORD = re.compile(r'(?<=://)[^"/:]*:[^"?\s]*@|(?:(?<=\+http://)|(?<=\+https://))[^"/?]*@')
+_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|hdfs|hf|fsspec\+\w+)://[^"?]*)\?[\w&.-]+=[^"]*')
 
 
 class TrainedModel:

@@ -13,8 +13,8 @@ from paramserver.wire.security.keys import accepted_keys
 #: A named key, and a server's key that is assigned to its variable.
 _ANYWHERE = re.compile(rb":[0-9a-f]{16}:[\w-]{400}"), re.compile(rb"PARAMSERVER_(RUN_)?KEY\W{1,6}[\w-]{43}(?![\w-])")
 
-#: A key file of a server. Random text has both cases, unlike most names and hashes.
-_WHOLE = re.compile(rb"(?=.{0,42}[a-z])(?=.{0,42}[A-Z])[\w-]{43}\s*")
+#: A key file of a server: 32 bytes in Base64. Random text has many letters of both cases, unlike names and hashes.
+_WHOLE = re.compile(rb"(?=[\w-]{42}[AEIMQUYcgkosw048]\s*\Z)(?=([^a-z]*[a-z]){5})(?=([^A-Z]*[A-Z]){5})")
 
 
 def key_search() -> Callable[[bytes], bool]:
@@ -24,7 +24,7 @@ def key_search() -> Callable[[bytes], bool]:
         own = [base64.urlsafe_b64encode(key).rstrip(b"=") for key in accepted_keys()]
 
     def has_key(content: bytes) -> bool:
-        has_form = _WHOLE.fullmatch(content) is not None or any(form.search(content) for form in _ANYWHERE)
+        has_form = _WHOLE.match(content) is not None or any(form.search(content) for form in _ANYWHERE)
         return has_form or any(key in content for key in own)
 
     return has_key

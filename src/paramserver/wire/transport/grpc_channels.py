@@ -8,7 +8,9 @@ from typing import Any
 import grpc
 
 from paramserver.system.linux.progress import limit_unsent
+from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.wire.errors import RequestError
+from paramserver.wire.limits import CONNECTIONS
 from paramserver.wire.security.certificates import TLS_NAME, Certificate
 from paramserver.wire.security.keys import own_certificate
 
@@ -32,6 +34,23 @@ PINGS = (
     ("grpc.http2.lookahead_bytes", 8 << 20),
     ("grpc.http2.max_frame_size", 4 << 20),
 )
+
+
+def most_connections() -> int:
+    """Raise this process's limit of open files, and return how many connections a gRPC port may accept."""
+    # The other half is for files and for the data port.
+    return min(raise_descriptor_limit() // 2, CONNECTIONS)
+
+
+def port_options() -> Options:
+    """Return the options that every gRPC server needs."""
+    return (
+        # Otherwise two servers could share a port, and each would get some of the callers.
+        ("grpc.so_reuseport", 0),
+        # A connection without a TLS handshake costs a descriptor. By default gRPC keeps it for two minutes.
+        ("grpc.server_handshake_timeout_ms", 5_000),
+        ("grpc.max_allowed_incoming_connections", most_connections()),
+    )
 
 
 def open_channel(address: str, options: Options = ()) -> grpc.Channel:
