@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import io
 import mmap
+import os
 import pickle
 import sys
 from importlib import import_module
@@ -128,6 +129,9 @@ def _dumps(value: Any, arrays: list[memoryview], paths: dict[ImportPath, None]) 
         def reducer_override(self, each: Any) -> Any:
             if torch is not None and type(each) is torch.Tensor and _is_plain(each):
                 return torch.from_numpy, (each.numpy(),)
+            if each is os.environ:
+                # After `from os import environ`, all variables would be written, with the user's keys among them.
+                return getattr, (os, "environ")
             if isinstance(each, ModuleType) and type(each) is not ModuleType and sys.modules.get(each.__name__) is each:
                 # Such as `torch.classes`, which is pickled if a method uses torch and an attribute named `classes`.
                 return import_module, (each.__name__,)

@@ -9,6 +9,7 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -31,7 +32,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, call
-from paramserver.system.new_files import write_text
+from paramserver.system.new_files import PRIVATE, write_text
 from paramserver.tabular.columns.column_roles import EVERY
 from paramserver.tabular.encoding import Encoding, log_unknown
 from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
@@ -47,6 +48,7 @@ from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_rec
 from paramserver.training.directory.saved_run import latest_model
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.security.key_search import key_search
 from paramserver.wire.security.keys import KEY_VARIABLE
 from paramserver.wire.statistics.labels import labels_of
 from paramserver.wire.tensors.layout import Array
@@ -68,7 +70,11 @@ _FILE = re.compile(
 
 #: In JSON: the user and the password of a URL, and the query of a URL of a cloud storage, which may hold a token.
 _PASSWORD = re.compile(r'(?<=://)[^"/:]*:[^"?\s]*@|(?:(?<=\+http://)|(?<=\+https://))[^"/?]*@')
-_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|hdfs|hf|fsspec\+\w+)://[^"?]*)\?[\w&.-]+=[^"]*')
+_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|hdfs|hf|fsspec\+\w+)://[^"]*?)\?[\w&.-]+=[^"]*')
+#: In a pickle: a URL with a password, or with a query that looks like a token.
+_SECRET_URL = re.compile(rb"://([\w.%-]+:[!-~]{1,200}@|[!-~]{1,2000}(?i:sig|signature|token|key)=)")
+#: So many bytes of a model's file are searched for secrets. Its large arrays come last.
+_SEARCHED_BYTES = 1 << 26
 
 
 class TrainedModel:
@@ -303,6 +309,7 @@ class TrainedModel:
         saved = self.saved
         if self.job.task.use not in BUILT_IN:
             file = session_objects.write(folder, "model", self.model, with_user_modules=True)
+            _warn_of_secrets(file)
             # The file holds the object. The options are needed only if the model is loaded by passing its class.
             task = {"use": f"{file.name}:{type(self.model).__name__}", "options": self.job.task.options}
             saved = saved._replace(job=Job.from_dict(json.loads(self.job.to_json()) | {"task": task}))
@@ -377,6 +384,19 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
     if arrays := saved.encoding.scaling_tensors:
         write_theta(folder / SCALING, arrays)
     write_theta(folder / THETA, saved.theta)
+
+
+def _warn_of_secrets(file: Path) -> None:
+    """Make a model's file private if it has a secret. Refusing to save could lose the result of a long training."""
+    with file.open("rb") as opened:
+        content = opened.read(_SEARCHED_BYTES)
+    if key_search()(content) or _SECRET_URL.search(content):
+        with suppress(OSError):
+            file.chmod(PRIVATE)
+        log.warning(
+            "do not pass on this saved model: it seems to contain a key, or a URL with a password or token. Remove "
+            "that from the model's attributes and from the modules that it uses, and save it again"
+        )
 
 
 def _without_secrets(job: Job) -> str:
