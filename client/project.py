@@ -212,10 +212,6 @@ def why_protected(folder: Path, name: str) -> str:
     path, real = folder / name, folder.resolve()
     if any(_is_marked(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
         return "is in a Python environment, a run directory or a state directory"
-    # Keys are looked for in FILE.old beside a key file, and in FILE.key beside an address file.
-    new = (each for each in (path, *path.parents) if each.suffix.lower() in (".old", ".key") and not each.exists())
-    if any(_may_be_key(each) and each.with_suffix("").exists() for each in new):
-        return "would take the place of a key"
     if not path.is_file():
         return ""
     if path.stat().st_size > MOST_BYTES:

@@ -296,12 +296,12 @@ class Client(AbstractContextManager["Client"]):
         job = complete(self.send_files(job, job_id), Access.unrestricted(job.folder))
         request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), name=name, user=user_and_host())
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
-        before, self._job_id = self._job_id, request.job_id
+        before, self._job_id = (self._job_id, self._sent), request.job_id
         self._sent, self._sent_as = {job_id: job}, own_name(self.address)
         try:
             self._call("Submit", request)
         except (RequestError, Busy):
-            self._job_id = before
+            self._job_id, self._sent = before
             raise
         return self._job_id
 
@@ -348,12 +348,12 @@ class Client(AbstractContextManager["Client"]):
             return bool(snapshots and self._control.Resume(upload()).resumed)
 
         # As in `submit`.
-        before, self._job_id = self._job_id, job_id
+        before, self._job_id = (self._job_id, self._sent), job_id
         self._sent, self._sent_as = {} if job is None else {job_id: job}, own_name(self.address)
         try:
             return self._retry(self.absent_s).call(attempt)
         except (RequestError, Busy):
-            self._job_id = before
+            self._job_id, self._sent = before
             raise
 
     def send_files(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
@@ -376,7 +376,13 @@ class Client(AbstractContextManager["Client"]):
     def files(self, job: str, **which: bool) -> bytes:
         """Return a ZIP archive of a job's files; empty if there are none. For `which`, see `ReadFilesRequest`."""
         retry, request = self._retry(self.absent_s), pb.ReadFilesRequest(job_id=job, **which)
-        return retry.call(lambda left_s: joined(replies(self._files.ReadFiles(request), left_s, self.address)))
+
+        def read(left_s: float) -> Iterator[pb.ReadFilesResponse]:
+            for reply in replies(self._files.ReadFiles(request), left_s, self.address):
+                self._check_owner(job, reply.key)
+                yield reply
+
+        return retry.call(lambda left_s: joined(read(left_s)))
 
     def read_snapshot(self, job_id: str) -> Any:
         """Return a gRPC call that streams a snapshot of a job, for `SnapshotCopier`. It is not retried."""
@@ -410,10 +416,10 @@ class Client(AbstractContextManager["Client"]):
 
     def _check_owner(self, job_id: str, owner: str) -> None:
         """Refuse another key's job in place of the one that was sent. The server would let an admin read it."""
-        if job_id == self._job_id and job_id in self._sent and owner not in ("", ROOT, self._sent_as):
+        if job_id in self._sent and owner not in ("", ROOT, self._sent_as):
             raise NotAllowed(
-                f"the server has lost your job {job_id}, and the key {owner} has since used that id: submit your job "
-                "again, with another name or run directory"
+                f"the server has lost your job {job_id}, and the key {printable(owner)} has since used that id: "
+                "submit your job again, with another name or run directory"
             )
 
     def jobs(self) -> list[JobSummary]:
@@ -439,11 +445,7 @@ class Client(AbstractContextManager["Client"]):
             NotReady, JobLost: as `pull`.
         """
         status = self.status(job := job or self._job_id)
-        if not job and not is_same_user(status.submitted_by, user_and_host()):
-            raise RequestError(
-                f"the current job of the server belongs to {status.submitted_by}. If you mean this job, name it: "
-                f"{status.name}. `paramserver jobs` lists all jobs"
-            )
+        check_choice(job, status, self.address)
         best = bool(status.job_json) and Job.from_json(status.job_json).returns_best
         theta, version, status = self._pull(status.job_id, best)
         return status, in_data_units(status, theta), version
@@ -533,7 +535,6 @@ class Client(AbstractContextManager["Client"]):
         # A server without a state directory may already have forgotten the job for the next one.
         is_known = self._watched.job_id == job_id and self._watched.HasField("stats")
         status = self._watched if is_known else self._status(job_id, retry)
-        self._check_owner(request.job_id, status.key)
         if status.state == "waiting":
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
         return theta, version, status
@@ -704,6 +705,7 @@ class Client(AbstractContextManager["Client"]):
         for reply in replies(self._control.Pull(request), retry.left_s, self.address):
             retry.answered()
             if layout is None:
+                self._check_owner(request.job_id, reply.key)
                 if reply.dtype not in ("float32", "float64"):
                     raise ProtocolError(f"parameters have dtype {reply.dtype!r}, allowed are float32 and float64")
                 layout, version = Layout.from_proto(reply.layout.tensors, reply.dtype), reply.version
@@ -721,6 +723,24 @@ class Client(AbstractContextManager["Client"]):
         if layout is None or filled != layout.size:
             raise ProtocolError(f"the parameters end after {filled} of {layout.size if layout else 'unknown'} values")
         return layout.views(flat) | tables.tensors(), version, job_id
+
+
+def check_choice(named: str, job: Status | pb.JobSummary, server: str) -> None:
+    """Before a result is fetched, warn if the job belongs to another key.
+
+    Raises:
+        RequestError: if the job is somebody else's, and the user has not `named` it.
+    """
+    # Anybody can state any user name, but the server has checked the key.
+    is_own_key = job.key in ("", own_name(server))
+    owner = ", ".join(filter(None, (job.submitted_by, f"key {job.key}")))
+    if not named and not (is_own_key and is_same_user(job.submitted_by, user_and_host())):
+        raise RequestError(
+            f"the current job of the server belongs to {owner}. If you mean this job, name it: {job.name}. "
+            "`paramserver jobs` lists all jobs"
+        )
+    if not is_own_key:
+        log.warning("job %s belongs to the key %s", job.name, job.key)
 
 
 def new_job_id() -> str:

@@ -214,12 +214,14 @@ class ControlService(rpc.ControlServiceServicer):
                     f"job {run.job_id} is a script, so the server has no parameters: save the model "
                     "in your script, with `if run.is_main: torch.save(…)`"
                 )
+            record = self._jobs.job_list.get(run.job_id)
             start, itemsize = 0, np.dtype(run.job.train.dtype).itemsize
             with self._readers_of(run).pulling() as sent:
                 captured = await run.capture(request.best)
                 async for piece in captured.theta:
                     yield pb.PullResponse(
                         job_id=run.job_id,
+                        key=run.owner if record is None else record.key,
                         layout=captured.layout if start == 0 else None,
                         dtype=run.job.train.dtype,
                         version=captured.version,

@@ -69,7 +69,7 @@ class FileService(rpc.FileServiceServicer):
                     return
                 with suppress(FileNotFoundError), path.open("rb") as file:
                     while piece := await asyncio.to_thread(file.read, 1 << 20):
-                        yield pb.ReadFilesResponse(payload=piece)
+                        yield pb.ReadFilesResponse(key=record.key, payload=piece)
                     if request.returned and not (is_running or request.is_preview):
                         with suppress(OSError):
                             path.with_suffix(".fetched").touch(PRIVATE)

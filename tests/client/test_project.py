@@ -153,7 +153,9 @@ def test_a_worker_cannot_replace_programs_keys_states_or_large_data(folder: Path
     assert not (folder / "best.pt").exists()
 
 
-@pytest.mark.parametrize("text", ["{named}\n", "token: {own}", "{other}\n", "export PARAMSERVER_KEY='{other}'\nmake"])
+@pytest.mark.parametrize(
+    "text", ["{named}\n", "token: {own}", "{other}\n", "{other} 2026-12-28\n", "export PARAMSERVER_KEY='{other}'\nmake"]
+)
 def test_a_key_under_any_name_is_neither_sent_nor_replaced(
     folder: Path, monkeypatch: pytest.MonkeyPatch, text: str
 ) -> None:
@@ -173,10 +175,9 @@ def test_a_name_with_the_length_of_a_key_is_sent(folder: Path) -> None:
     assert "latest" in sent(job_in(folder))
 
 
-@pytest.mark.parametrize("name", ["key.old", "key.old/x", "address.key/x"])
+@pytest.mark.parametrize("name", ["key.old", "secret.OLD", "key.old/x", "address.key/x"])
 def test_a_worker_cannot_take_a_place_in_which_keys_are_looked_for(folder: Path, name: str) -> None:
-    write(folder, {"key": "", "address": ""})
-    with pytest.raises(RequestError, match="would take the place of a key"):
+    with pytest.raises(ProtocolError, match="could be code or a key"):
         fetch_results(returning(archive_of(name)), "job", folder)
 
 

@@ -141,12 +141,12 @@ def test_returned_code_reaches_neither_a_client_nor_another_worker(cluster: Clus
         assert fetch_results(client, "job", job.folder) == []
 
 
-@pytest.mark.parametrize("name", ["key.old", "server.key", "mine.old"])
-def test_a_worker_cannot_plant_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+@pytest.mark.parametrize("name", ["key", "server.pem", "mine"])
+def test_a_worker_cannot_replace_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setenv("PARAMSERVER_KEY_FILE", str(tmp_path / "mine"))
     assert not why_protected(tmp_path, name)
-    (tmp_path / name.removesuffix(".old")).touch()
-    assert why_protected(tmp_path, name) in ("would replace a key", "would take the place of a key")
+    (tmp_path / name).touch()
+    assert why_protected(tmp_path, name) == "would replace a key"
 
 
 def test_a_worker_cannot_return_a_key_for_an_address_file() -> None:

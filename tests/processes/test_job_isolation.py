@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 
 from paramserver import Client
+from paramserver.client.connection.client import user_and_host
 from paramserver.client.script import script_job
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
@@ -187,16 +188,40 @@ def test_after_a_restore_an_admins_client_does_not_take_a_members_job_for_its_ow
     cluster: Cluster, taken: dict[str, Any]
 ) -> None:
     key = add(admin := start_servers(cluster, 1)[0], "alice", "member")
+    cluster.worker(admin, "w")
+    data(cluster.folder)
     shutil.copytree(cluster.folder / "state", cluster.folder / "backup")
     with Client(admin.address, DEADLINE_S) as client:
-        client.submit(Job.from_dict(job(data__source="builtin:linear")), "lost")
+        client.submit(Job.from_dict(job(data__source="builtin:linear", train__steps=2)), "lost")
+        assert [*client.watch()][-1].state == "done"
         admin.process.kill()
         admin.process.wait()
         alice = connect(cluster, cluster.server(admin.address, "--state", "backup"), key)
-        alice.stub.Submit(pb.SubmitRequest(job_json=json.dumps(job()), **taken), wait_for_ready=True)
-        for read in (client.output, client.result, client.evaluate, lambda: next(client.watch())):
+        alice.stub.Submit(pb.SubmitRequest(job_json=json.dumps(job(train__steps=2)), **taken), wait_for_ready=True)
+        upload(alice, taken["job_id"], 10)
+        alice.finish()
+        streams = client.pull, lambda: client.files("lost"), lambda: next(client.watch())
+        for read in (client.output, client.result, client.evaluate, *streams):
             with pytest.raises(NotAllowed, match="has lost your job lost, and the key alice has"):
                 read()
+
+
+def test_an_admin_gets_a_members_result_only_by_name_and_is_told_whose_it_is(cluster: Cluster) -> None:
+    data(cluster.folder)
+    cluster.worker(admin := start_servers(cluster, 1)[0], "w")
+    alice, _ = members(cluster, admin)
+    alice.stub.Submit(pb.SubmitRequest(job_id="a", job_json=json.dumps(job(train__steps=2)), user=user_and_host()))
+    alice.finish()
+    export = partial(cluster.run, "cli", "export", "--server", admin.address, "--out")
+    for out in ("folder", "theta.npz"):
+        assert "key alice. If you mean this job, name it" in export(out)[1]
+        assert not (cluster.folder / out).exists()
+        assert "belongs to the key alice" in export(out, "a")[1]
+    assert (cluster.folder / "theta.npz").exists()
+    with Client(admin.address) as client:
+        with pytest.raises(NotAllowed):
+            client.resume(Job.from_dict(job(data__source="builtin:linear")), "a")
+        assert client.status("a").key == "alice"
 
 
 @pytest.mark.parametrize("is_between_jobs", [False, True])

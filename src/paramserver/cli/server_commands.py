@@ -15,7 +15,7 @@ import typer
 from paramserver.cli.output import describe_state, print_answer, print_jobs, print_json, print_status
 from paramserver.cli.status_json import job_summary, summary
 from paramserver.client.connection.backup import back_up
-from paramserver.client.connection.client import ENDED, Client
+from paramserver.client.connection.client import ENDED, Client, check_choice
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.client.script import fetch_results
@@ -168,7 +168,8 @@ def export(
 
     if out.is_dir() or not out.suffix:
         with Client(server, timeout) as client:
-            if not (files := fetch_results(client, job or client.status().job_id, out)):
+            check_choice(job, chosen := client.output(job).job, client.address)
+            if not (files := fetch_results(client, chosen.job_id, out)):
                 raise RequestError(
                     "the job has returned no files. To export parameters, name a .npz or .safetensors file"
                 )

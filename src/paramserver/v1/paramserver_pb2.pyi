@@ -1264,10 +1264,12 @@ class ReadFilesRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., returned: bool = ..., unless_fetched: bool = ..., is_preview: bool = ...) -> None: ...
 
 class ReadFilesResponse(_message.Message):
-    __slots__ = ("payload",)
+    __slots__ = ("key", "payload")
+    KEY_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    key: str
     payload: bytes
-    def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, key: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class ListJobsRequest(_message.Message):
     __slots__ = ()
@@ -1640,13 +1642,14 @@ class PullRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., best: bool = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("job_id", "layout", "dtype", "version", "offset", "rows", "payload")
+    __slots__ = ("job_id", "layout", "dtype", "version", "offset", "rows", "key", "payload")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     layout: Layout
@@ -1654,8 +1657,9 @@ class PullResponse(_message.Message):
     version: int
     offset: int
     rows: TableChunk
+    key: str
     payload: bytes
-    def __init__(self, job_id: _Optional[str] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., dtype: _Optional[str] = ..., version: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[_Union[TableChunk, _Mapping]] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., dtype: _Optional[str] = ..., version: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[_Union[TableChunk, _Mapping]] = ..., key: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class TableChunk(_message.Message):
     __slots__ = ("table", "count", "total", "has_versions")

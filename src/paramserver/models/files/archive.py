@@ -24,9 +24,9 @@ _CODE = (
     *(".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml"),
     *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
     *(".slurm", ".r", ".jl", ".c", ".cpp", ".cu", ".h", ".pyx", ".whl"),
-    # Beside an address file, a key would make workers trust another server, and run its code.
-    ".key",
 )
+#: Keys are looked for in FILE.key beside an address file, and in FILE.old beside a key file.
+_KEYS = (".key", ".old")
 #: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file. The last
 #: two names would make a folder a run or a state directory.
 _CODE_NAMES = re.compile(
@@ -98,8 +98,9 @@ def can_travel(name: str) -> bool:
 
 def can_return(name: str) -> bool:
     """Return whether a worker may write a file of this name into the user's folder."""
-    last = name.rpartition("/")[2].casefold()
-    return can_travel(name) and not last.endswith(_CODE) and not _CODE_NAMES.fullmatch(last)
+    parts = name.casefold().split("/")
+    is_code = parts[-1].endswith(_CODE) or _CODE_NAMES.fullmatch(parts[-1])
+    return can_travel(name) and not is_code and not any(part.endswith(_KEYS) for part in parts)
 
 
 def _check_names(names: Iterable[str]) -> None:

@@ -13,8 +13,9 @@ from paramserver.wire.security.keys import accepted_keys
 #: A named key, and a server's key that is assigned to its variable.
 _ANYWHERE = re.compile(rb":[0-9a-f]{16}:[\w-]{400}"), re.compile(rb"PARAMSERVER_(RUN_)?KEY\W{1,6}[\w-]{43}(?![\w-])")
 
-#: A key file of a server: 32 bytes in Base64. Random text has many letters of both cases, unlike names and hashes.
-_WHOLE = re.compile(rb"(?=[\w-]{42}[AEIMQUYcgkosw048]\s*\Z)(?=([^a-z]*[a-z]){5})(?=([^A-Z]*[A-Z]){5})")
+#: A key file of a server: 32 bytes in Base64, and a date if the key is old.
+#: Random text has many letters of both cases, unlike names and hashes.
+_WHOLE = re.compile(rb"(?=[\w-]{42}[AEIMQUYcgkosw048](\s*\Z| \d{4}-))(?=([^a-z ]*[a-z]){5})(?=([^A-Z ]*[A-Z]){5})")
 
 
 def key_search() -> Callable[[bytes], bool]:
