@@ -325,6 +325,7 @@ def test_unnamed_coefficients_are_numbered_by_column() -> None:
         ("abfs://container@account/a.csv?sig=s3cret&x=1", "abfs://container@account/a.csv"),
         ("fsspec+https://s3cret@host/a.csv?X-Amz-Signature=s3cret", "fsspec+https://host/a.csv"),
         ("hdfs://host/a.csv?&token=s3cret", "hdfs://host/a.csv"),
+        ("hdfs://host:8020/bob@lab/a.csv", "hdfs://host:8020/bob@lab/a.csv"),
         ("s3://bucket/part-?.csv?token=s3cret", "s3://bucket/part-?.csv"),
         ("s3://bucket/part-?.csv", "s3://bucket/part-?.csv"),
     ],
@@ -346,13 +347,13 @@ def test_a_saved_model_omits_the_environment_and_warns_of_other_secrets(
     monkeypatch.setenv(KEY_VARIABLE, key := new_key())
     model = ps.train(Constant(), "builtin:linear", steps=1, workers=0).model
     assert model is not None
-    values = {"environment": os.environ, "key": key, "password": "s3://id:pw@b/a", "token": "abfs://b/a?sig=x"}
+    values = {"environment": os.environ, "key": key, "password": "s3://id:pw@b/a", "token": "abfs://b/a?sig=abcd"}
     vars(model.model)["setting"] = values[kind]
     model.save(tmp_path / "model")
     (file,) = tmp_path.glob("model/*.pickle")
     assert (key.encode() in file.read_bytes()) == (kind == "key")
     assert ("do not pass on" in caplog.text) == (kind != "environment")
-    assert kind == "environment" or sys.platform == "win32" or not file.stat().st_mode & 0o077
+    assert kind == "environment" or sys.platform == "win32" or not file.parent.stat().st_mode & 0o077
     assert vars(ps.load(tmp_path / "model").model)["setting"] == values[kind]
 
 

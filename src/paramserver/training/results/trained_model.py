@@ -32,7 +32,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, call
-from paramserver.system.new_files import PRIVATE, write_text
+from paramserver.system.new_files import write_text
 from paramserver.tabular.columns.column_roles import EVERY
 from paramserver.tabular.encoding import Encoding, log_unknown
 from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
@@ -69,10 +69,15 @@ _FILE = re.compile(
 )
 
 #: In JSON: the user and the password of a URL, and the query of a URL of a cloud storage, which may hold a token.
-_PASSWORD = re.compile(r'(?<=://)[^"/:]*:[^"?\s]*@|(?:(?<=\+http://)|(?<=\+https://))[^"/?]*@')
-_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|hdfs|hf|fsspec\+\w+)://[^"]*?)\?[\w&.-]+=[^"]*')
-#: In a pickle: a URL with a password, or with a query that looks like a token.
-_SECRET_URL = re.compile(rb"://([\w.%-]+:[!-~]{1,200}@|[!-~]{1,2000}(?i:sig|signature|token|key)=)")
+_PASSWORD = re.compile(
+    r'(?<=://)(?!(?<=hdfs://)[\w.-]+:\d+/)[^"/:]*:[^"?\s]*@|(?:(?<=\+http://)|(?<=\+https://))[^"/?]*@'
+)
+_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|az|hdfs|hf|fsspec\+\w+)://[^"]*?)\?[\w&.-]+=[^"]*')
+#: Anywhere in a file: the password of a URL, which is not a port, and a part of a query that looks like a token.
+_SECRETS = (
+    re.compile(rb"://[\w.%@-]*:(?!\d{2,5}/)[!-9;-~]+@"),
+    re.compile(rb"[?&]([\w-]{1,30}[_-])?(?i:sig|signature|token|key|password)=[\w%]{4}"),
+)
 #: So many bytes of a model's file are searched for secrets. Its large arrays come last.
 _SEARCHED_BYTES = 1 << 26
 
@@ -293,6 +298,7 @@ class TrainedModel:
         try:
             folder.mkdir(parents=True)
             self._write(folder)
+            _warn_of_secrets(folder)
             if target.exists():
                 # Whatever happens, one of the two models is complete.
                 target.rename(old)
@@ -309,7 +315,6 @@ class TrainedModel:
         saved = self.saved
         if self.job.task.use not in BUILT_IN:
             file = session_objects.write(folder, "model", self.model, with_user_modules=True)
-            _warn_of_secrets(file)
             # The file holds the object. The options are needed only if the model is loaded by passing its class.
             task = {"use": f"{file.name}:{type(self.model).__name__}", "options": self.job.task.options}
             saved = saved._replace(job=Job.from_dict(json.loads(self.job.to_json()) | {"task": task}))
@@ -386,16 +391,18 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
     write_theta(folder / THETA, saved.theta)
 
 
-def _warn_of_secrets(file: Path) -> None:
-    """Make a model's file private if it has a secret. Refusing to save could lose the result of a long training."""
-    with file.open("rb") as opened:
-        content = opened.read(_SEARCHED_BYTES)
-    if key_search()(content) or _SECRET_URL.search(content):
+def _warn_of_secrets(folder: Path) -> None:
+    """Make a saved model private if it has a secret. Refusing to save could lose the result of a long training."""
+    content = b""
+    for file in (folder / JOB, *folder.glob(f"*{session_objects.SUFFIX}")):
+        with file.open("rb") as opened:
+            content += opened.read(_SEARCHED_BYTES)
+    if key_search()(content) or any(form.search(content) for form in _SECRETS):
         with suppress(OSError):
-            file.chmod(PRIVATE)
+            folder.chmod(0o700)
         log.warning(
             "do not pass on this saved model: it seems to contain a key, or a URL with a password or token. Remove "
-            "that from the model's attributes and from the modules that it uses, and save it again"
+            "that from the model's options and attributes and from the modules that it uses, and save it again"
         )
 
 
