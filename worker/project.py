@@ -120,7 +120,8 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
     if returns:
         inside = (name for name in written if (folder / name).resolve().is_relative_to(folder))
         sent = _smallest({name: written[name] for name in inside if can_return(name)})
-        why = f": links out of the folder, code, hidden files and more than {MOST_BYTES // 10**6} MB are not returned"
+        kinds = "links out of the folder, code, names that end with .key or .old, hidden files"
+        why = f": {kinds} and more than {MOST_BYTES // 10**6} MB are not returned"
         try:
             # Even an empty archive is sent, because it replaces that of an earlier attempt.
             data = pack(folder, sent, project=_given(folder).get("project", ""))

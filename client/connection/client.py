@@ -46,6 +46,7 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import warn_once
 from paramserver.wire.security.keys import own_certificate, own_name
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.printable import make_printable, printable
@@ -535,6 +536,7 @@ class Client(AbstractContextManager["Client"]):
         # A server without a state directory may already have forgotten the job for the next one.
         is_known = self._watched.job_id == job_id and self._watched.HasField("stats")
         status = self._watched if is_known else self._status(job_id, retry)
+        _warn_of_other_key(status, self.address)
         if status.state == "waiting":
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
         return theta, version, status
@@ -739,8 +741,12 @@ def check_choice(named: str, job: Status | pb.JobSummary, server: str) -> None:
             f"the current job of the server belongs to {owner}. If you mean this job, name it: {job.name}. "
             "`paramserver jobs` lists all jobs"
         )
-    if not is_own_key:
-        log.warning("job %s belongs to the key %s", job.name, job.key)
+    _warn_of_other_key(job, server)
+
+
+def _warn_of_other_key(job: Status | pb.JobSummary, server: str) -> None:
+    if job.key not in ("", own_name(server)):
+        warn_once(log, f"job {job.name} ({job.job_id}) belongs to the key {job.key}")
 
 
 def new_job_id() -> str:

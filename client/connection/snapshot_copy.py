@@ -143,16 +143,18 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         if is_new and self._budget.is_due(status, now):
             self._budget.begin(status, now)
             self._copied = status.version, status.state
-            self._thread = threading.Thread(target=self._copy, args=(status.job_id,), name="copy", daemon=True)
+            self._thread = threading.Thread(target=self._copy, args=(status,), name="copy", daemon=True)
             self._thread.start()
 
-    def _copy(self, job_id: str) -> None:
+    def _copy(self, status: Status) -> None:
         receiver = SnapshotReceiver(self._job.server.partitions)
         try:
-            self._call = self._client.read_snapshot(job_id)
+            self._call = self._client.read_snapshot(status.job_id)
             if self._is_cancelled:
                 self._call.cancel()
             for reply in replies(self._call, SILENCE_S, self._client.address):
+                if reply.key != status.key:
+                    raise JobLost(f"another key has taken the id {status.job_id}")
                 receiver.take(reply.chunk)
             _save(self._state, receiver.snapshots())
         except Exception as failure:

@@ -58,6 +58,11 @@ class ControlService(rpc.ControlServiceServicer):
         self._jobs.job_list.owned(job_id, identity_of(context))
         return job_id
 
+    def _owner_of(self, run: Controller) -> str:
+        """Return the key that owns a job. The controller of an earlier job may not know it."""
+        record = self._jobs.job_list.get(run.job_id)
+        return run.owner if record is None else record.key
+
     def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
         """Return the id of the job to change. Somebody else's job must be named, since the user may mean their own."""
         job_id, who = self._owned(context, self._id_of(request.job_id)), _caller(context, request.user)
@@ -139,9 +144,10 @@ class ControlService(rpc.ControlServiceServicer):
                 )
             if (copying := self._copying[identity_of(context).name]).locked():
                 raise Busy(f"{MOST_COPIES} clients are reading snapshots; try again later")
+            owner = self._owner_of(run)
             async with copying:
                 async for chunk in run.snapshot_chunks():
-                    yield pb.ReadSnapshotResponse(chunk=chunk)
+                    yield pb.ReadSnapshotResponse(chunk=chunk, key=owner)
 
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
         """Return the status of the server and of a job."""
@@ -214,14 +220,14 @@ class ControlService(rpc.ControlServiceServicer):
                     f"job {run.job_id} is a script, so the server has no parameters: save the model "
                     "in your script, with `if run.is_main: torch.save(…)`"
                 )
-            record = self._jobs.job_list.get(run.job_id)
+            owner = self._owner_of(run)
             start, itemsize = 0, np.dtype(run.job.train.dtype).itemsize
             with self._readers_of(run).pulling() as sent:
                 captured = await run.capture(request.best)
                 async for piece in captured.theta:
                     yield pb.PullResponse(
                         job_id=run.job_id,
-                        key=run.owner if record is None else record.key,
+                        key=owner,
                         layout=captured.layout if start == 0 else None,
                         dtype=run.job.train.dtype,
                         version=captured.version,

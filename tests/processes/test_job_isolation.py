@@ -18,6 +18,7 @@ import pytest
 
 from paramserver import Client
 from paramserver.client.connection.client import user_and_host
+from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.client.script import script_job
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
@@ -193,7 +194,8 @@ def test_after_a_restore_an_admins_client_does_not_take_a_members_job_for_its_ow
     shutil.copytree(cluster.folder / "state", cluster.folder / "backup")
     with Client(admin.address, DEADLINE_S) as client:
         client.submit(Job.from_dict(job(data__source="builtin:linear", train__steps=2)), "lost")
-        assert [*client.watch()][-1].state == "done"
+        *_, last = client.watch()
+        assert last.state == "done"
         admin.process.kill()
         admin.process.wait()
         alice = connect(cluster, cluster.server(admin.address, "--state", "backup"), key)
@@ -204,9 +206,14 @@ def test_after_a_restore_an_admins_client_does_not_take_a_members_job_for_its_ow
         for read in (client.output, client.result, client.evaluate, *streams):
             with pytest.raises(NotAllowed, match="has lost your job lost, and the key alice has"):
                 read()
+        with SnapshotCopier(client, Job.from_json(last.status.job_json), cluster.folder / "copy") as copier:
+            copier._copy(last.status)
+    assert not (cluster.folder / "copy").exists()
 
 
-def test_an_admin_gets_a_members_result_only_by_name_and_is_told_whose_it_is(cluster: Cluster) -> None:
+def test_an_admin_gets_a_members_result_only_by_name_and_is_told_whose_it_is(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     data(cluster.folder)
     cluster.worker(admin := start_servers(cluster, 1)[0], "w")
     alice, _ = members(cluster, admin)
@@ -222,6 +229,8 @@ def test_an_admin_gets_a_members_result_only_by_name_and_is_told_whose_it_is(clu
         with pytest.raises(NotAllowed):
             client.resume(Job.from_dict(job(data__source="builtin:linear")), "a")
         assert client.status("a").key == "alice"
+        client.pull()
+    assert "belongs to the key alice" in caplog.text
 
 
 @pytest.mark.parametrize("is_between_jobs", [False, True])

@@ -1336,10 +1336,12 @@ class ReadSnapshotRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ...) -> None: ...
 
 class ReadSnapshotResponse(_message.Message):
-    __slots__ = ("chunk",)
+    __slots__ = ("chunk", "key")
     CHUNK_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
     chunk: SnapshotChunk
-    def __init__(self, chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ...) -> None: ...
+    key: str
+    def __init__(self, chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., key: _Optional[str] = ...) -> None: ...
 
 class SnapshotChunk(_message.Message):
     __slots__ = ("partition", "sha256", "payload")
