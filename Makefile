@@ -62,7 +62,7 @@ JOB ?= examples/chaos.toml
 chaos: $(READY) ### train JOB (a job file or a script) twice, once with 50 kill -9, and compare the bits
 	$(BIN)/python -m tests.chaos $(JOB) --kills 50
 
-test-all: $(VENV)/.with-frameworks ## all tests that need no Docker, Kubernetes or Wine, and 1,000 simulated runs (half an hour)
+test-all: $(VENV)/.with-frameworks ## all tests that need no Docker, Kubernetes or Wine, and 1,000 simulated runs (an hour)
 	$(PYTEST) -m 'not (compose or kubernetes or windows)'
 	$(BIN)/python -m tests.simulation --seeds 1000
 
@@ -101,7 +101,7 @@ kubernetes: $(READY) ## test examples/kubernetes, also with evictions; needs a c
 	$(if $(IMAGE),,$(error name an image of this repository that the cluster can pull: make kubernetes IMAGE=NAME:TAG))
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest -m kubernetes tests/containers
 
-windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see docs/platforms.md (some minutes)
+windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, see docs/machines.md (some minutes)
 	$(BIN)/python -m pytest -m windows tests/platforms
 
 .venv-windows/.ready: pyproject.toml tests/platforms/set_up_wine.sh | $(READY)

@@ -2,7 +2,7 @@
 # JOB=own_loop.py docker compose up --build --scale worker=3 --exit-code-from client
 # FOLDER=~/mine JOB=mine.toml docker compose up --build --scale worker=4 --exit-code-from client
 #
-# The results appear in ./runs. After an interruption, the same command continues. See docs/compose.md.
+# The results appear in ./runs. After an interruption, the same command continues. See docs/containers.md#docker-compose.
 #
 # --exit-code-from stops everything when an attached container ends. Only the client is attached, so workers and server
 # may be killed. `docker compose logs` shows their output.

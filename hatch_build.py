@@ -1,13 +1,16 @@
-"""The build hook that makes `server/`, `worker/` and `client/` subpackages of an editable install.
+"""The build hook: records the commit in an archive, and links the subpackages into an editable install.
 
-A wheel gets a copy of these folders. An editable install gets links in `src/paramserver/`, which Git ignores. Python,
-mypy and editors all follow them.
+A wheel gets a copy of `server/`, `worker/` and `client/`. An editable install gets links in `src/paramserver/`,
+which Git ignores. Python, mypy and editors all follow them.
 """
 
 import os
 import shutil
+import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
@@ -15,9 +18,21 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 SUBPACKAGES = ("server", "worker", "client")
 
 
-class LinkSubpackages(BuildHookInterface):
-    def initialize(self, version: str, _build_data: dict[str, Any]) -> None:
-        for name in SUBPACKAGES if version == "editable" else ():
+class BuildHook(BuildHookInterface):
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        self._temporary = TemporaryDirectory()
+        if version == "editable":
+            self._link_subpackages()
+        elif commit := _commit_of_sources(Path(self.root)):
+            file = Path(self._temporary.name, "COMMIT")
+            file.write_text(commit, encoding="ascii")
+            build_data["extra_metadata" if self.target_name == "wheel" else "force_include"][str(file)] = file.name
+
+    def finalize(self, *_: Any) -> None:
+        self._temporary.cleanup()
+
+    def _link_subpackages(self) -> None:
+        for name in SUBPACKAGES:
             link, folder = Path(self.root, "src/paramserver", name), Path(self.root, name).absolute()
             _remove(link)
             try:
@@ -26,6 +41,15 @@ class LinkSubpackages(BuildHookInterface):
                 # Some file systems have no links. Python follows `__path__` instead, although mypy does not.
                 link.mkdir(exist_ok=True)
                 (link / "__init__.py").write_text(f"__path__ = [{str(folder)!r}]\n", encoding="utf-8")
+
+
+def _commit_of_sources(root: Path) -> str:
+    """Return the commit of a clone or an unpacked source archive, for `paramserver --version`; empty if unknown."""
+    with suppress(OSError, subprocess.CalledProcessError):
+        if (root / ".git").exists():
+            return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=root, text=True)
+        return (root / "COMMIT").read_text(encoding="ascii")
+    return ""
 
 
 def _remove(link: Path) -> None:

@@ -21,7 +21,7 @@ from paramserver import Client, Job
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.wire.errors import ParamserverError
 
-PAGE = ROOT / "docs/guarantees.md"
+PAGE = ROOT / "docs/performance.md"
 
 LARGE, SMALL = 25_000_000, 10_000
 

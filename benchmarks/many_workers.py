@@ -58,7 +58,7 @@ class Crowd:
 
     def begin_training(self) -> None:
         """Let the workers send the statistics of the shards and the first θ."""
-        run = self.jobs.run
+        run = self.jobs.controller
         assert run is not None
         while run.engine.phase != "train":
             for session in self.sessions:
@@ -66,8 +66,8 @@ class Crowd:
 
     def round(self) -> None:
         """Let the workers complete a step, with its validation."""
-        assert self.jobs.run is not None
-        engine = self.jobs.run.engine
+        assert self.jobs.controller is not None
+        engine = self.jobs.controller.engine
         step = min(engine.clocks) + 1
         while (engine.validation.state.step if self._job.data.sites else min(engine.clocks)) < step:
             for session in self.sessions:

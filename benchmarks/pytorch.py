@@ -196,7 +196,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.pytorch", description="Compare join with DDP.")
     parser.add_argument("--only", nargs="+", choices=names, default=names, help="large: pauses and memory")
     parser.add_argument("--turns", type=int, default=3)
-    parser.add_argument("--write", action="store_true", help="put the tables into docs/launch.md")
+    parser.add_argument("--write", action="store_true", help="put the tables into docs/performance.md")
     chosen, where, lines = parser.parse_args(), environment(), list[str]()
     os.environ[KEY_VARIABLE] = new_key()
     if rows := [compare(SET_UPS[name], chosen.turns) for name in chosen.only if name in SET_UPS]:
@@ -207,7 +207,7 @@ def main() -> None:
     lines += textwrap.wrap(where, 120)
     print("\n".join(lines))
     if chosen.write:
-        write_between(ROOT / "docs/launch.md", "ddp", lines)
+        write_between(ROOT / "docs/performance.md", "ddp", lines)
 
 
 if __name__ == "__main__":

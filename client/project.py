@@ -35,7 +35,7 @@ _MARKS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "address"), ("job.js
 
 
 def with_project(job: Job) -> Job:
-    """Return the job with an archive of its folder as it is now, see docs/project-files.md.
+    """Return the job with an archive of its folder as it is now, see docs/machines.md#send-your-files-with-a-job.
 
     A job file without code of the user takes only the files that it names. So does a job in the home directory, and a
     job file in a folder that is too large. A job with sites or privacy takes only its code.

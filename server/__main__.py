@@ -37,85 +37,7 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
             package cannot load code itself.
     """
     tolerate_any_encoding()
-    parser = argparse.ArgumentParser(prog="paramserver serve", description="Store the parameters and update them.")
-    parser.add_argument(
-        "--listen",
-        default=DEFAULT_SERVER,
-        metavar="ADDR",
-        help="address to listen on: host:port or unix:PATH (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--advertise",
-        default="",
-        metavar="HOST",
-        help="name or IP address at which others reach this server (default: that of --listen, or of this machine)",
-    )
-    parser.add_argument(
-        "--address-file", type=Path, metavar="PATH", help="write the address to this file when the server is ready"
-    )
-    parser.add_argument(
-        "--state", type=Path, metavar="DIR", help="save jobs in this directory, and continue them after a restart"
-    )
-    parser.add_argument(
-        "--keep-jobs",
-        type=_parse_count,
-        default=KEPT_JOBS,
-        metavar="N",
-        help="keep the results of this many earlier jobs of each key in --state (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--quota",
-        type=float,
-        default=QUOTA_GB,
-        metavar="GB",
-        help="disk space in --state for each named key's waiting jobs. Its running job and its finished jobs each get "
-        "as much again; beyond that, its very large and its oldest results are deleted (default: %(default)g)",
-    )
-    parser.add_argument(
-        "--partition",
-        type=_parse_partition,
-        default=Place(),
-        metavar="I/K",
-        help="store part I of the parameters, counted from 0, if K servers share them",
-    )
-    parser.add_argument(
-        "--peers",
-        type=lambda text: text.split(","),
-        default=[],
-        metavar="ADDR,…",
-        help="addresses of partitions 1, 2, …; only for partition 0, the coordinator",
-    )
-    parser.add_argument(
-        "--data-port",
-        type=_parse_port,
-        default=0,
-        metavar="PORT",
-        help="port for the faster connection that workers use for tensors (default: any free port)",
-    )
-    parser.add_argument(
-        "--metrics",
-        default="",
-        metavar="HOST:PORT",
-        help="serve /metrics for Prometheus and /health at this address, over plain HTTP and without a key",
-    )
-    # For the server of a single run.
-    parser.add_argument("--one-job", action="store_true", help=argparse.SUPPRESS)
-    add_log_format(parser)
-    if loader is not None:
-        parser.add_argument(
-            "--base",
-            type=Path,
-            metavar="DIR",
-            help="let jobs use the aggregations, optimizers and other methods in the Python files in this directory "
-            "(default: only built-in methods)",
-        )
-        # For local runs, whose jobs come from the same user.
-        parser.add_argument("--unrestricted", action="store_true", help=argparse.SUPPRESS)
-    parser.add_argument(
-        "--insecure",
-        action="store_true",
-        help="turn off encryption and the key; workers and clients must use --insecure too",
-    )
+    parser = make_parser(loader is not None)
     arguments = parser.parse_args(argv)
     if len(arguments.peers) != (arguments.partition.partitions - 1 if arguments.partition.partition == 0 else 0):
         parser.error(
@@ -161,6 +83,91 @@ def main(argv: Sequence[str] | None = None, loader: Callable[[Path, bool], Loade
         report_error(str(error))
         return exit_status(error)
     return 0
+
+
+def make_parser(can_load_methods: bool = True) -> argparse.ArgumentParser:
+    """Return the parser of `paramserver serve`."""
+    parser = argparse.ArgumentParser(prog="paramserver serve", description="Store the parameters and update them.")
+    parser.add_argument(
+        "--listen",
+        default=DEFAULT_SERVER,
+        metavar="ADDR",
+        help="Address to listen on: host:port or unix:PATH.  [default: %(default)s]",
+    )
+    parser.add_argument(
+        "--advertise",
+        default="",
+        metavar="HOST",
+        help="Name or IP address at which others reach this server.  [default: that of --listen, or of this machine]",
+    )
+    parser.add_argument(
+        "--address-file", type=Path, metavar="PATH", help="Write the address to this file when the server is ready."
+    )
+    parser.add_argument(
+        "--state", type=Path, metavar="DIR", help="Save jobs in this directory, and continue them after a restart."
+    )
+    parser.add_argument(
+        "--keep-jobs",
+        type=_parse_count,
+        default=KEPT_JOBS,
+        metavar="N",
+        help="Keep the results of this many earlier jobs of each key in --state.  [default: %(default)s]",
+    )
+    parser.add_argument(
+        "--quota",
+        type=float,
+        default=QUOTA_GB,
+        metavar="GB",
+        help="Disk space in --state for each named key's waiting jobs. Its running job and its finished jobs each"
+        " get as much again; beyond that, its very large and its oldest results are deleted.  [default: "
+        "%(default)g]",
+    )
+    parser.add_argument(
+        "--partition",
+        type=_parse_partition,
+        default=Place(),
+        metavar="I/K",
+        help="Store part I of the parameters, counted from 0, if K servers share them.",
+    )
+    parser.add_argument(
+        "--peers",
+        type=lambda text: text.split(","),
+        default=[],
+        metavar="A,B,C",
+        help="Addresses of partitions 1, 2 and so on; only for partition 0, the coordinator.",
+    )
+    parser.add_argument(
+        "--data-port",
+        type=_parse_port,
+        default=0,
+        metavar="PORT",
+        help="Port for the faster connection that workers use for tensors.  [default: any free port]",
+    )
+    parser.add_argument(
+        "--metrics",
+        default="",
+        metavar="HOST:PORT",
+        help="Serve /metrics for Prometheus and /health at this address, over plain HTTP and without a key.",
+    )
+    # For the server of a single run.
+    parser.add_argument("--one-job", action="store_true", help=argparse.SUPPRESS)
+    add_log_format(parser)
+    if can_load_methods:
+        parser.add_argument(
+            "--base",
+            type=Path,
+            metavar="DIR",
+            help="Let jobs use the aggregations, optimizers and other methods in the Python files in this directory."
+            "  [default: only built-in methods]",
+        )
+        # For local runs, whose jobs come from the same user.
+        parser.add_argument("--unrestricted", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument(
+        "--insecure",
+        action="store_true",
+        help="Turn off encryption and the key; workers and clients must use --insecure too.",
+    )
+    return parser
 
 
 def _parse_count(text: str) -> int:

@@ -259,12 +259,18 @@ async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) 
     called = ""
     while True:
         await asyncio.sleep(WITHOUT_WORKER_S / 10)
-        run = jobs.run
-        if run is None or run.engine.ended or jobs.sessions or run.job_id == called or run.job.is_script:
+        controller = jobs.controller
+        if (
+            controller is None
+            or controller.engine.ended
+            or jobs.sessions
+            or controller.job_id == called
+            or controller.job.is_script
+        ):
             continue
-        if any(wait.since_s >= WITHOUT_WORKER_S for wait in run.engine.waits(time.monotonic())):
-            called = run.job_id
-            command = _worker_command(address, advertised, " --site DIR" * bool(run.job.data.sites))
+        if any(wait.since_s >= WITHOUT_WORKER_S for wait in controller.engine.waits(time.monotonic())):
+            called = controller.job_id
+            command = _worker_command(address, advertised, " --site DIR" * bool(controller.job.data.sites))
             log.warning("job %s has no worker; start one with: %s", called, command)
 
 

@@ -57,8 +57,10 @@ class Training(in_process.Training):
     @property
     def theta(self) -> dict[str, Array]:
         """A copy of the parameters by name."""
-        assert self.run.store is not None
-        return {name: view.copy() for name, view in self.run.store.layout.views(self.run.store.theta).items()}
+        assert self.controller.store is not None
+        return {
+            name: view.copy() for name, view in self.controller.store.layout.views(self.controller.store.theta).items()
+        }
 
     def finish(self, *computes: Compute | None) -> Self:
         """Train to the end with one worker per argument: its gradient function, or None for the worker's default.
@@ -95,10 +97,10 @@ def initialise(job: Job, access: Access = NO_CODE) -> tuple[Controller, Gradient
         return await asyncio.Future()
 
     training = Training(job, access)
-    engine = training.finish(stop).run.engine
+    engine = training.finish(stop).controller.engine
     if not found:
         raise failure(engine.failure, engine.reason)
-    return training.run, found[0]
+    return training.controller, found[0]
 
 
 def hash_parameters(store: Store) -> str:

@@ -30,4 +30,4 @@ def slower(turns: int) -> Compute:
 
 def refusals(training: Training) -> Counter[str]:
     """Count the refused pushes by reason."""
-    return sum((Counter(worker.rejected) for worker in training.run.engine.workers.values()), Counter())
+    return sum((Counter(worker.rejected) for worker in training.controller.engine.workers.values()), Counter())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import json
-import shutil
 from pathlib import Path
 
 import pytest
@@ -25,11 +24,12 @@ def test_rounds_are_timed(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("name", ["byzantine", "delays", "local_steps", "stragglers", "compression"])
-def test_an_experiment_writes_its_table_and_picture(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_experiment_writes_its_table_and_picture(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     report = importlib.import_module("benchmarks.experiments.report")
-    before, page = report.PAGE.read_bytes(), Path(shutil.copy(report.PAGE, tmp_path))
-    monkeypatch.setattr(report, "PAGE", page)
     experiment = importlib.import_module(f"benchmarks.experiments.{name}").EXPERIMENT
-    report.command(experiment, ["--tiny", "--seeds", "0", "--out", str(tmp_path), "--write"])
-    assert page.read_bytes() != before
+    report.command(experiment, ["--tiny", "--seeds", "0", "--out", str(tmp_path)])
+    assert "| --- |" in capsys.readouterr().out
+    assert {row["seed"] for row in report.read(tmp_path / f"{name}.csv")} == {0}
     assert (tmp_path / f"{name}.png").read_bytes().startswith(b"\x89PNG")

@@ -76,3 +76,26 @@ def test_a_copy_in_the_place_of_a_link_is_refused_and_kept(clone: Path) -> None:
     with pytest.raises(RuntimeError, match="must be a link to the top-level folder worker"):
         build_wheel(clone, "editable")
     assert (clone / "src/paramserver/worker/turn.py").exists()
+
+
+def test_the_version_tells_commits_and_edits_apart(clone: Path, tmp_path: Path) -> None:
+    def commit() -> str:
+        git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", "-c", "commit.gpgsign=false"]
+        subprocess.run([*git, "init", "--quiet"], cwd=clone, check=True)
+        subprocess.run([*git, "commit", "--quiet", "--allow-empty", "--message=a"], cwd=clone, check=True)
+        return subprocess.check_output([*git, "rev-parse", "HEAD"], cwd=clone, text=True)[:10]
+
+    def version_in(folder: Path) -> str:
+        program = "from paramserver.cli.version import describe_version; print(describe_version())"
+        return subprocess.check_output([sys.executable, "-c", program], cwd=folder, text=True)
+
+    first = commit()
+    (archive,) = SdistBuilder(str(clone)).build(directory=str(tmp_path / "dist"))
+    subprocess.run(["tar", "--extract", "--file", archive], cwd=tmp_path, check=True)
+    shutil.unpack_archive(build_wheel(next(tmp_path.glob("paramserver-*"))), tmp_path / "installed", "zip")
+    assert f"(commit {first}, code " in (of_wheel := version_in(tmp_path / "installed"))
+    shutil.unpack_archive(build_wheel(clone, "editable"), clone / "src", "zip")
+    second = commit()
+    assert version_in(clone / "src") == (of_clone := of_wheel.replace(first, second))
+    (clone / "worker/turn.py").write_text("", encoding="utf-8")
+    assert version_in(clone / "src") != of_clone

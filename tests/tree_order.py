@@ -1,4 +1,4 @@
-"""The sum of a round as docs/wire-format-optional.md defines it, written without the package's code."""
+"""The sum of a round as docs/wire-format.md defines it, written without the package's code."""
 
 from __future__ import annotations
 

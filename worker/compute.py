@@ -144,7 +144,7 @@ class GradientComputation:
             if self.job.train.uses_local_steps and not hasattr(self.model, "learn"):
                 raise ModelError(
                     f"train.local_update = 'difference' needs a model with the method 'learn', which "
-                    f"{type(self.model).__name__} lacks; see docs/embeddings.md"
+                    f"{type(self.model).__name__} lacks; see docs/extending.md#embedding-tables"
                 )
         return tables
 

@@ -32,7 +32,7 @@ from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 
 
-class Step:
+class ShardStep:
     """One step of one shard. Compute the mean gradient of `batch` at `theta`, then call `push`.
 
     Attributes:
@@ -167,9 +167,9 @@ class Worker:
         self._server = server
         self._connect_timeout_s = connect_timeout_s
         #: Steps to compute and job endings. The last item is the error that ended the worker.
-        self._events: queue.SimpleQueue[Step | pb.JobEnded | BaseException] = queue.SimpleQueue()
+        self._events: queue.SimpleQueue[ShardStep | pb.JobEnded | BaseException] = queue.SimpleQueue()
         #: The last step that `steps` has yielded.
-        self._step: Step | None = None
+        self._step: ShardStep | None = None
         #: Runs in `_thread`; None before the `with` block.
         self._task: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._run, name="paramserver-worker", daemon=True)
@@ -200,7 +200,7 @@ class Worker:
             self._task.get_loop().call_soon_threadsafe(self._task.cancel)
         self._thread.join()
 
-    def steps(self) -> Iterator[Step]:
+    def steps(self) -> Iterator[ShardStep]:
         """Yield the steps of the current job, or of the next one, until it is done or stopped.
 
         `status` and `reason` then tell how it ended.
@@ -254,7 +254,7 @@ class Worker:
             self._unpushed = {each.shard for each in work.assignments if each.kind == pb.Assignment.KIND_GRADIENT}
         acknowledged = self._session.sent.expect(shard, step)
         batch = await self._session.runner.in_thread(computation.batch, shard, step)
-        yielded = Step(shard, step, theta, batch.standardized(), acknowledged, self._unpushed)
+        yielded = ShardStep(shard, step, theta, batch.standardized(), acknowledged, self._unpushed)
         self._events.put(yielded)
         pushed = await asyncio.wrap_future(yielded._result)
         if batch.label_scaling is None:

@@ -38,7 +38,7 @@ def new_name() -> str:
 def set_up(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Access]:
     """Read the command line, and set up the log and the key. The results do not depend on the working directory."""
     tolerate_any_encoding()
-    parser = _parser()
+    parser = make_parser()
     arguments = parser.parse_args(argv)
     if arguments.connect_timeout is None:
         arguments.connect_timeout = ONCE_S if arguments.once else math.inf
@@ -66,35 +66,37 @@ def set_up(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Access]:
     return arguments, access
 
 
-def _parser() -> argparse.ArgumentParser:
+def make_parser() -> argparse.ArgumentParser:
+    """Return the parser of `paramserver work`."""
     parser = argparse.ArgumentParser(prog="paramserver work", description="Compute gradients for a server.")
     parser.add_argument(
         "--server",
         default=DEFAULT_SERVER,
-        metavar="ADDR[,ADDR…]",
-        help="address of the server: host:port, unix:PATH, or @FILE with a file that contains the address and is read "
-        "again for each connection (default: %(default)s). If several servers share the parameters, list all of "
-        "them, the coordinator first",
+        metavar="ADDR",
+        help="Address of the server: host:port, unix:PATH, or @FILE with a file that contains the address and is "
+        "read again for each connection. If several servers share the parameters, list all of them, the "
+        "coordinator first, with commas.  [default: %(default)s]",
     )
     parser.add_argument(
         "--name",
-        help="name of this worker, unique among all workers (default: HOST-PID and a random number). With --site, it "
-        "also names the site (default: HOST:DIR)",
+        metavar="TEXT",
+        help="Name of this worker, unique among all workers. With --site, it also names the site.  [default: "
+        "HOST-PID and a random number; for a site, HOST:DIR]",
     )
     parser.add_argument(
         "--processes",
         type=_processes,
         default=1,
-        metavar="N",
-        help="number of computing processes, or auto: one for each GPU, or else for each core. For a job file, they "
-        "share one copy of the parameters and send one sum of their gradients (default: 1)",
+        metavar="N|auto",
+        help="Number of computing processes, or auto: one for each GPU, or else for each core. For a job file, "
+        "they share one copy of the parameters and send one sum of their gradients.  [default: 1]",
     )
     parser.add_argument(
         "--shards",
         type=_shards,
         default=(),
         metavar="WHICH",
-        help="shards that this worker may compute: auto (any), or a list such as 0,1",
+        help="Shards that this worker may compute: auto (any), or a list such as 0,1.",
     )
     folder = parser.add_mutually_exclusive_group()
     folder.add_argument(
@@ -102,31 +104,31 @@ def _parser() -> argparse.ArgumentParser:
         type=Path,
         default=Path(),
         metavar="DIR",
-        help="directory with the models and the data that jobs use; all workers need the same files (default: the "
-        "working directory)",
+        help="Directory with the models and the data that jobs use; all workers need the same files.  [default: "
+        "the working directory]",
     )
     folder.add_argument(
         "--site",
         type=Path,
         metavar="DIR",
-        help="like --base, but the data in DIR belongs to this worker, and its rows stay on this machine. The job says "
-        "in data.sites how many sites to wait for",
+        help="Like --base, but the data in DIR belongs to this worker, and its rows stay on this machine. The job"
+        " says in data.sites how many sites to wait for.",
     )
     parser.add_argument(
-        "--allow", action="append", default=[], metavar="MODULE", help="also let jobs use this installed module"
+        "--allow", action="append", default=[], metavar="MODULE", help="Also let jobs use this installed module."
     )
     parser.add_argument(
         "--allow-path",
         action="append",
         default=[],
         metavar="DIR",
-        help="also let jobs read data in this directory",
+        help="Also let jobs read data in this directory.",
     )
     parser.add_argument(
         "--accept-code",
         action="store_true",
-        help="run the code that is sent with a job, instead of the copy in --base. Everyone who may submit jobs can "
-        "then run any program as this user",
+        help="Run the code that is sent with a job, instead of the copy in --base. Everyone who may submit jobs "
+        "can then run any program as this user.",
     )
     # For `launch`.
     parser.add_argument("--restarts", type=int, default=MAX_RESTARTS, help=argparse.SUPPRESS)
@@ -138,22 +140,23 @@ def _parser() -> argparse.ArgumentParser:
         "--connect-timeout",
         type=float,
         metavar="S",
-        help=f"stop if no server answers for S seconds (default: no limit; with --once, {ONCE_S:g})",
+        help=f"Stop if no server answers for S seconds.  [default: no limit; with --once, {ONCE_S:g}]",
     )
     parser.add_argument(
         "--once",
         action="store_true",
-        help="stop after the first job; the exit status is 0 if the job finished or was stopped, 1 if it failed, and "
-        "143 if this worker was stopped before",
+        help="Stop after the first job; the exit status is 0 if the job finished or was stopped, 1 if it failed, "
+        "and 143 if this worker was stopped before.",
     )
     parser.add_argument(
         "--transport",
         choices=TRANSPORTS,
+        metavar="|".join(TRANSPORTS),
         default="auto",
-        help="how to exchange tensors with the server. auto: shm if possible, otherwise stream; shm: shared memory, "
-        "only on the server's machine; stream: TCP; grpc: gRPC",
+        help="How to exchange tensors with the server. auto: shm if possible, otherwise stream; shm: shared "
+        "memory, only on the server's machine; stream: TCP; grpc: gRPC.",
     )
-    parser.add_argument("--insecure", action="store_true", help="connect to a server that was started with --insecure")
+    parser.add_argument("--insecure", action="store_true", help="Connect to a server that was started with --insecure.")
     add_log_format(parser)
     return parser
 

@@ -1,6 +1,6 @@
 """Backup workers: the time to a fixed accuracy if any worker can be slow now and then, by mode.
 
-python -m benchmarks.experiments.backup_workers [--seeds 10] [--write]
+python -m benchmarks.experiments.backup_workers [--seeds 10]
 
 After Chen et al., "Revisiting Distributed Synchronous SGD", 2016.
 """
@@ -14,7 +14,6 @@ from typing import Any
 
 import paramserver as ps
 from benchmarks.experiments import report
-from benchmarks.page import write_between
 
 NAME = "backup_workers"
 
@@ -56,16 +55,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog=f"python -m benchmarks.experiments.{NAME}")
     parser.add_argument("--seeds", type=int, default=10, help="number of runs of each method (default: %(default)s)")
     parser.add_argument("--out", type=Path, default=report.RESULTS, help="folder of the results (default: %(default)s)")
-    parser.add_argument("--write", action="store_true", help=f"put the table into docs/{report.PAGE.name}")
     chosen = parser.parse_args(arguments)
     found = study(chosen.seeds)
     print(found)
     chosen.out.mkdir(parents=True, exist_ok=True)
     found.to_csv(chosen.out / f"{NAME}.csv")
     found.plot(chosen.out / f"{NAME}.png")
-    if chosen.write:
-        picture = f"![{NAME}](../benchmarks/experiments/results/{NAME}.png)"
-        write_between(report.PAGE, NAME, [*str(found).splitlines(), "", picture])
 
 
 if __name__ == "__main__":

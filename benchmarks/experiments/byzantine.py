@@ -1,6 +1,6 @@
 """Byzantine study: accuracy with hostile workers, by attack and aggregation.
 
-python -m benchmarks.experiments.byzantine [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.byzantine [--seeds 0 1 2 3 4]
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Compression: bytes that workers push until a fixed accuracy, by codec.
 
-python -m benchmarks.experiments.compression [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.compression [--seeds 0 1 2 3 4]
 
 Counts the tensor bytes of the pushed gradients, without headers and without the parameters that workers pull.
 """

@@ -1,6 +1,6 @@
 """Delay study: the accuracy of async training with gradients of a fixed age.
 
-python -m benchmarks.experiments.delays [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.delays [--seeds 0 1 2 3 4]
 
 With d + 1 shards of equal speed, every gradient is d versions old: between its pull and its push, each other shard
 pushes once. All delays have the same number of updates and the same batch size.

@@ -1,6 +1,6 @@
 """Local steps: communication rounds to a fixed accuracy, by the number of local steps in a round.
 
-python -m benchmarks.experiments.local_steps [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.local_steps [--seeds 0 1 2 3 4]
 """
 
 from __future__ import annotations

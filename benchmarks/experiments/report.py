@@ -14,12 +14,9 @@ from typing import NamedTuple
 import matplotlib
 from matplotlib.figure import Figure
 
-from benchmarks.page import ROOT, write_between
-
 Row = dict[str, str | int | float]
 
 RESULTS = Path(__file__).parent / "results"
-PAGE = ROOT / "docs/experiments.md"
 
 #: Number of runs of each case.
 SEEDS = 5
@@ -112,8 +109,9 @@ def command(experiment: Experiment, arguments: Sequence[str] | None = None) -> N
     parser.add_argument("--tiny", action="store_true", help="the smallest size, only to test the program")
     parser.add_argument("--out", type=Path, default=RESULTS, help="folder of the results (default: %(default)s)")
     parser.add_argument("--keep", action="store_true", help="add to the rows of earlier runs with other seeds")
-    parser.add_argument("--draw-only", action="store_true", help="only write table and picture of earlier runs")
-    parser.add_argument("--write", action="store_true", help=f"put the table into docs/{PAGE.name}")
+    parser.add_argument(
+        "--draw-only", action="store_true", help="only print the table and draw the picture of earlier runs"
+    )
     chosen = parser.parse_args(arguments)
     chosen.out.mkdir(parents=True, exist_ok=True)
     file = chosen.out / f"{experiment.name}.csv"
@@ -128,9 +126,6 @@ def command(experiment: Experiment, arguments: Sequence[str] | None = None) -> N
     figure = Figure(layout="constrained")
     experiment.draw(rows, figure)
     figure.savefig(chosen.out / f"{experiment.name}.png", dpi=110)
-    if chosen.write:
-        picture = f"![{experiment.name}](../benchmarks/experiments/results/{experiment.name}.png)"
-        write_between(PAGE, experiment.name, [*lines, "", picture])
 
 
 def read(file: Path) -> list[Row]:

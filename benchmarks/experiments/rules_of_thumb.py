@@ -1,4 +1,4 @@
-"""Draws a picture for each rule of thumb in docs/choosing.md.
+"""Draws a picture for each rule of thumb in docs/performance.md.
 
 python -m benchmarks.experiments.rules_of_thumb [--write]
 
@@ -22,7 +22,7 @@ from benchmarks.experiments.report import RESULTS, Spread, curve, tidy
 from benchmarks.page import environment, write_between
 from paramserver.system.cores import usable_cores
 
-PAGE = Path(__file__).parents[2] / "docs/choosing.md"
+PAGE = Path(__file__).parents[2] / "docs/performance.md"
 
 #: Number of timed runs for each point.
 REPEATS = 5

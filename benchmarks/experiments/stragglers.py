@@ -1,6 +1,6 @@
 """Straggler study: the time to a fixed loss with four workers, one of them five times slower, by mode.
 
-python -m benchmarks.experiments.stragglers [--seeds 0 1 2 3 4] [--write]
+python -m benchmarks.experiments.stragglers [--seeds 0 1 2 3 4]
 
 The server and the workers are real processes. Only the duration of a gradient is simulated: workers sleep. A client
 pulls θ continuously and computes the loss on all training examples.

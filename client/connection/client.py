@@ -416,7 +416,7 @@ class Client(AbstractContextManager["Client"]):
         return Status(reply)
 
     def _check_owner(self, job_id: str, owner: str) -> None:
-        """Refuse another key's job in place of the one that was sent. The server would let an admin read it."""
+        """Refuse a job that has the id of ours but belongs to another key. The server would let an admin read it."""
         if job_id in self._sent and owner not in ("", ROOT, self._sent_as):
             raise NotAllowed(
                 f"the server has lost your job {job_id}, and the key {printable(owner)} has since used that id: "
@@ -613,6 +613,8 @@ class Client(AbstractContextManager["Client"]):
 
     def timeline(self) -> tuple[list[Span], list[Death]]:
         """Return which worker computed when (the latest 20,000 steps, by end time), and which workers were dead.
+
+        A span has the fields `worker`, `shard`, `step`, `start` and `end` (in seconds), and `lost`.
 
         Raises:
             NotReady: if no job was submitted.

@@ -36,7 +36,9 @@ def missing_workers(view: View) -> str:
         return ""
     if view.sites:
         is_reading = len(view.names("ready")) >= view.sites
-        return "" if is_reading else "a site joins with `paramserver work --site DIR --server ADDR`, see docs/sites.md"
+        return (
+            "" if is_reading else "a site joins with `paramserver work --site DIR --server ADDR`, see docs/privacy.md"
+        )
     start = f"start one with: {start_command(view)}"
     if not view.rows and view.status.left:
         # The model may have killed them, and would kill the next one too.

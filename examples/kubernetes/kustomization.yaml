@@ -1,4 +1,4 @@
-# Trains job.toml on Kubernetes. docs/kubernetes.md explains the steps.
+# Trains job.toml on Kubernetes. docs/containers.md#kubernetes explains the steps.
 resources:
   - permissions.yaml
   - server.yaml

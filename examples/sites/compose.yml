@@ -1,7 +1,7 @@
 # docker compose --file examples/sites/compose.yml up --build --exit-code-from client
 #
 # Two sites train job.toml. Each worker sees only its own folder, and the server and the client see no rows.
-# The results appear in the folder `runs` of the repository. See docs/compose.md#workers-with-their-own-data.
+# The results appear in the folder `runs` of the repository. See docs/containers.md#workers-with-their-own-data.
 
 name: paramserver-sites
 

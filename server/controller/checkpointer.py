@@ -33,12 +33,12 @@ class Checkpointer:
     A snapshot has the same version on all partitions, and one is written at a time. This server writes last, so any
     snapshot that it has exists on all servers.
 
-    Belongs to the event loop. The run's write-ahead log starts a segment with every snapshot, and may request one.
+    Belongs to the event loop. The job's write-ahead log starts a segment with every snapshot, and may request one.
     """
 
-    def __init__(self, run: Controller, directory: StateDirectory) -> None:
-        self._run = run
-        self._wal = run.wal
+    def __init__(self, controller: Controller, directory: StateDirectory) -> None:
+        self._controller = controller
+        self._wal = controller.wal
         if self._wal is not None:
             self._wal.request_snapshot = self._request
         self._requested: asyncio.TimerHandle | None = None
@@ -48,15 +48,15 @@ class Checkpointer:
         self._again = False
         self._directory = directory
         #: The newest version of θ that every server can restore.
-        self._common = None if run.store is None else run.engine.version
+        self._common = None if controller.store is None else controller.engine.version
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
         #: The snapshot that was started last, until its outcome is recorded.
         self._pending: asyncio.Future[Saved] | None = None
         self._asking = asyncio.Lock()
         #: Held while this server writes its part. Until it has, all servers keep their snapshots of version `_common`.
         self.completing = asyncio.Lock()
-        self._phase = run.engine.phase
-        self._job = run.job
+        self._phase = controller.engine.phase
+        self._job = controller.job
         #: The state of the last snapshot; None if it has failed.
         self._taken: tuple[int, str, Job] | None = self._state
         self._last: tuple[Saved, float] | None = None
@@ -70,7 +70,7 @@ class Checkpointer:
 
     def save_if_due(self) -> None:
         """Take a snapshot if the job has reached a milestone or has a new policy."""
-        phase, job = self._run.engine.phase, self._run.job
+        phase, job = self._controller.engine.phase, self._controller.job
         if (phase != self._phase and phase in _MILESTONES) or job is not self._job:
             self._take()
         self._phase, self._job = phase, job
@@ -82,8 +82,8 @@ class Checkpointer:
             NotReady: if there are no parameters yet.
             StateError: if it cannot be written.
         """
-        if self._run.engine.phase not in _MILESTONES:
-            raise NotReady(f"the job is in its {self._run.engine.phase} phase: there is nothing to save")
+        if self._controller.engine.phase not in _MILESTONES:
+            raise NotReady(f"the job is in its {self._controller.engine.phase} phase: there is nothing to save")
         # One at a time, because each holds a copy of θ.
         async with self._asking:
             await self.until_idle()
@@ -111,7 +111,8 @@ class Checkpointer:
         await self._pause()
         if self._is_due():
             raise StateError(
-                f"the end of job {self._run.job_id} is not on disk, so the server takes no other job: {self.error}"
+                f"the end of job {self._controller.job_id} is not on disk, so the server takes no other job: "
+                f"{self.error}"
             )
 
     async def _pause(self) -> None:
@@ -121,7 +122,7 @@ class Checkpointer:
             self._take()
             await self.until_idle()
         if self.error:
-            log.error("the last state of job %s is not saved: %s", self._run.job_id, self.error)
+            log.error("the last state of job %s is not saved: %s", self._controller.job_id, self.error)
         self._cancel_timers()
 
     def resume(self) -> None:
@@ -155,19 +156,19 @@ class Checkpointer:
     @property
     def disk_error(self) -> str:
         """Why the log or the last snapshot could not be written; empty if both were."""
-        log_error = "" if self._wal is None or self._run.engine.ended else self._wal.error
+        log_error = "" if self._wal is None or self._controller.engine.ended else self._wal.error
         return log_error or self.error
 
     def describe(self) -> str:
         """Describe what is durable."""
-        if self._wal is not None and self._wal.error and not self._run.engine.ended:
+        if self._wal is not None and self._wal.error and not self._controller.engine.ended:
             return f"{self._wal.error}; training waits"
         if self.error:
             since_s = time.monotonic() - self._failing_since
             newest = self._first if self._last is None else self._last[0].version
             return (
                 f"snapshots have failed for {since_s:.0f} s: {self.error}; the newest is of version {newest}; "
-                f"the next is tried within {self._run.job.server.snapshot_every_s:g} s"
+                f"the next is tried within {self._controller.job.server.snapshot_every_s:g} s"
             )
         logged = "" if self._wal is None else f"log of every gradient up to version {self._wal.durable}, "
         if self._last is None:
@@ -176,13 +177,13 @@ class Checkpointer:
         return f"{logged}snapshot of version {saved.version}, taken {time.monotonic() - at:.0f} s ago"
 
     def _start_timer(self) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(self._run.job.server.snapshot_every_s, self._on_time)
+        return asyncio.get_running_loop().call_later(self._controller.job.server.snapshot_every_s, self._on_time)
 
     def _on_time(self) -> None:
         # If the disk takes longer than the interval, snapshots become rarer instead of piling up.
         if self._is_due() and self._pending is None:
             self._take()
-        if not self._run.engine.ended:
+        if not self._controller.engine.ended:
             self._timer = self._start_timer()
 
     def _request(self) -> None:
@@ -192,7 +193,7 @@ class Checkpointer:
 
     def _take_requested(self) -> None:
         self._requested = None
-        if self._run.engine.phase not in _MILESTONES:
+        if self._controller.engine.phase not in _MILESTONES:
             # A snapshot of a failed job has no parameters, and would replace snapshots that do.
             return
         if self._pending is None:
@@ -202,29 +203,29 @@ class Checkpointer:
 
     @property
     def _state(self) -> tuple[int, str, Job]:
-        return self._run.engine.version, self._run.engine.phase, self._run.job
+        return self._controller.engine.version, self._controller.engine.phase, self._controller.job
 
     def _is_due(self) -> bool:
-        return self._run.engine.phase in _MILESTONES and self._taken != self._state
+        return self._controller.engine.phase in _MILESTONES and self._taken != self._state
 
     def _take(self) -> asyncio.Future[Saved]:
         if self._pending is not None:
             self._again = True
             return self._pending
         taken_at = time.monotonic()
-        self._pending = pending = asyncio.ensure_future(self._write(self._run.between_events(self._copy)))
+        self._pending = pending = asyncio.ensure_future(self._write(self._controller.between_events(self._copy)))
         pending.add_done_callback(lambda done: self._note(done, taken_at))
         return pending
 
     def _copy(self) -> tuple[Snapshot, list[Answer]]:
         """Copy this server's state, and tell the others to save theirs."""
-        if self._run.engine.phase == "failed":
+        if self._controller.engine.phase == "failed":
             # A snapshot of a failed job has no parameters, and would replace snapshots that do.
             raise StateError("the job has failed; its earlier snapshots stay")
-        snapshot, self._taken = self._run.snapshot(), self._state
+        snapshot, self._taken = self._controller.snapshot(), self._state
         if self._wal is not None:
             self._wal.snapshot_begun()
-        return snapshot, [remote.save(self._common) for remote in self._run.remotes]
+        return snapshot, [remote.save(self._common) for remote in self._controller.remotes]
 
     async def _write(self, copying: asyncio.Future[tuple[Snapshot, list[Answer]]]) -> Saved:
         snapshot, answers = await copying
@@ -240,7 +241,7 @@ class Checkpointer:
 
     def _describe_effect(self) -> str:
         """Describe what a failed snapshot means for training; empty if the job has ended."""
-        if self._run.engine.ended:
+        if self._controller.engine.ended:
             return ""
         return "; training waits for the disk" if self._wal is not None and self._wal.error else "; training continues"
 
@@ -265,7 +266,7 @@ class Checkpointer:
                 log.error("%s%s", reason, self._describe_effect())
             if isinstance(error, JobError):
                 # No later attempt would succeed, and the next job waits for this one to be saved.
-                self._run.feed(ev.Unusable(str(error), "job"))
+                self._controller.feed(ev.Unusable(str(error), "job"))
         else:
             # Logging every snapshot at INFO would drown out the other lines.
             level = logging.INFO if self.error else logging.DEBUG
@@ -275,7 +276,11 @@ class Checkpointer:
                 self._wal.snapshot_saved(done.result().version)
         if self._again:
             self._again = False
-            if self._run.lost is None and self._taken != self._state and self._run.engine.phase != "failed":
+            if (
+                self._controller.lost is None
+                and self._taken != self._state
+                and self._controller.engine.phase != "failed"
+            ):
                 self._take()
         if self._needs_another:
             self._needs_another = False

@@ -156,10 +156,10 @@ class EarlierJobs:
             # It was to train further, and has ended while it waited for its turn.
             state = state.model_copy(update={"phase": "stopped", "cause": "request", "reason": end.reason})
             snapshots[0] = replace(snapshots[0], engine=state)
-        run = SavedResult(snapshots)
-        if not run.engine.ended:
+        controller = SavedResult(snapshots)
+        if not controller.engine.ended:
             reason = end.reason
             if end.status != "failed":
-                reason = f"the job {end}, but only version {run.engine.version} of its parameters could be saved"
-            run.engine.handle(ev.Broken(reason, end.failure), time.monotonic())
-        return run
+                reason = f"the job {end}, but only version {controller.engine.version} of its parameters could be saved"
+            controller.engine.handle(ev.Broken(reason, end.failure), time.monotonic())
+        return controller

@@ -147,7 +147,7 @@ class Followers:
                 return warning
         return ""
 
-    def describe(self, run: Controller | None, own: pb.PartitionStatus) -> list[pb.PartitionStatus]:
+    def describe(self, controller: Controller | None, own: pb.PartitionStatus) -> list[pb.PartitionStatus]:
         """Describe all servers, given the traffic of this one; nothing if it is the only one."""
         own.state = "ready" if self.is_open else self.why_not_open
         own.ready = self.is_open
@@ -164,14 +164,16 @@ class Followers:
                     bytes_sent=remote.beat.bytes_sent,
                 )
             )
-        if run is not None and run.store is not None:
-            for status, part in zip(statuses, partition_layouts(run.store.layout.whole, run.job), strict=False):
+        if controller is not None and controller.store is not None:
+            for status, part in zip(
+                statuses, partition_layouts(controller.store.layout.whole, controller.job), strict=False
+            ):
                 status.start, status.elements = part.start, part.size
         return statuses
 
 
 async def begin_on_remotes(
-    run: Controller,
+    controller: Controller,
     keeps: Mapping[str, bool],
     most_state_bytes: int,
     version: int | None = None,
@@ -184,25 +186,25 @@ async def begin_on_remotes(
         StateError: if a follower cannot read or write its state.
         Unreachable: if one is lost.
     """
-    engine = run.engine
+    engine = controller.engine
     best = engine.validation.state.best_version
     # The followers' snapshots may have an older policy, and do not know whether the job is over.
     begin = pb.Begin(
-        job_id=run.job_id,
-        job_json=run.submitted.to_json(),
+        job_id=controller.job_id,
+        job_json=controller.submitted.to_json(),
         version=version,
         term=engine.term,
-        train_json=run.job.train.to_json(),
+        train_json=controller.job.train.to_json(),
         source=source,
         total_steps=engine.total_steps,
         best=best,
-        owner=run.owner,
+        owner=controller.owner,
         keeps=keeps,
         most_state_bytes=most_state_bytes,
     )
-    answers = [remote.ask("begun", pb.FollowRequest(begin=begin)) for remote in run.remotes]
+    answers = [remote.ask("begun", pb.FollowRequest(begin=begin)) for remote in controller.remotes]
     reports = [(await answer).begun for answer in answers]
-    for remote, begun in zip(run.remotes, reports, strict=True):
+    for remote, begun in zip(controller.remotes, reports, strict=True):
         if begun.error:
             raise (JobError if begun.is_invalid else StateError)(f"{remote.name}: {begun.error}")
         if begun.best != best:

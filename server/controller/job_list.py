@@ -223,9 +223,9 @@ class JobList:
         checksums = self._records[job_id].waiting
         return await asyncio.get_running_loop().run_in_executor(None, self._files.read_snapshots, checksums)
 
-    def note_end(self, run: Controller) -> None:
+    def note_end(self, controller: Controller) -> None:
         """Log the end of the current job, and note its time."""
-        record, engine = _changed(self._records[run.job_id], ended_at=time.time()), run.engine
+        record, engine = _changed(self._records[controller.job_id], ended_at=time.time()), controller.engine
         self._put(record)
         log_end(record, End(engine.phase, engine.reason))
 
@@ -280,11 +280,11 @@ class JobList:
         self._records = _with(self._records, record, is_last)
 
 
-def with_progress(record: JobRecord, run: Controller) -> JobRecord:
+def with_progress(record: JobRecord, controller: Controller) -> JobRecord:
     """Return a record with the steps and the loss of its job."""
-    engine, loss = run.engine, run.engine.loss if math.isfinite(run.engine.loss) else None
+    engine, loss = controller.engine, controller.engine.loss if math.isfinite(controller.engine.loss) else None
     return _changed(
-        record, steps=min(*engine.clocks, MOST_COUNT), total_steps=min(run.total_steps, MOST_COUNT), loss=loss
+        record, steps=min(*engine.clocks, MOST_COUNT), total_steps=min(controller.total_steps, MOST_COUNT), loss=loss
     )
 
 

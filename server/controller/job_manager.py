@@ -104,7 +104,7 @@ class JobManager(WorkerHost):
         quota_gb: float = QUOTA_GB,
     ) -> None:
         super().__init__(Place(0, 1 + len(peers)))
-        self.run: Controller | None = None
+        self.controller: Controller | None = None
         self.followers = Followers(peers)
         self._directory = directory
         self._load = load
@@ -139,53 +139,60 @@ class JobManager(WorkerHost):
             self.queue.advance()
             return
         if self.followers.is_open:
-            self._begin(run := self.controller(replay_log(directory, snapshot, load)))
-            log.info("job %s is in its %s phase at version %d", run.job_id, run.engine.phase, run.engine.version)
+            self._begin(controller := self.new_controller(replay_log(directory, snapshot, load)))
+            log.info(
+                "job %s is in its %s phase at version %d",
+                controller.job_id,
+                controller.engine.phase,
+                controller.engine.version,
+            )
         else:
             # For the status only. The job continues once all servers connect, perhaps from an earlier version.
-            self.run = self.controller(snapshot)
-            self.run.abandon(Unreachable(self.followers.why_not_open))
+            self.controller = self.new_controller(snapshot)
+            self.controller.abandon(Unreachable(self.followers.why_not_open))
 
     async def restart(self, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None:
         """Begin the current job again from another snapshot of it, see `start`."""
-        run = self.run
-        assert run is not None
+        controller = self.controller
+        assert controller is not None
         # Workers tell jobs apart by id, so they need a new stream. While they are disconnected, θ cannot change.
         self._is_replacing = True
         try:
-            was_running = not run.engine.ended
+            was_running = not controller.engine.ended
             self.end_streams()
             for name in list(self.sessions):
                 del self.sessions[name]
-                run.feed(ev.Left(name, "the job is resumed", died=False))
+                controller.feed(ev.Left(name, "the job is resumed", died=False))
             if was_running and not sent:
                 first = replace(
-                    continued_snapshot(await self.last_snapshot(run), first.job), submitted_by=first.submitted_by
+                    continued_snapshot(await self.last_snapshot(controller), first.job), submitted_by=first.submitted_by
                 )
-            await self.start(self.controller(first), first, sent, record)
+            await self.start(self.new_controller(first), first, sent, record)
         finally:
             self._is_replacing = False
 
-    async def last_snapshot(self, run: Controller) -> Snapshot:
+    async def last_snapshot(self, controller: Controller) -> Snapshot:
         """Return the state from which the current job can continue, which may be its beginning."""
-        if run.is_given_up:
-            return Snapshot.first(run.job_id, run.submitted)
-        snapshot = await run.between_events(run.snapshot)
-        if snapshot.engine is not None or run.engine.phase != "failed":
+        if controller.is_given_up:
+            return Snapshot.first(controller.job_id, controller.submitted)
+        snapshot = await controller.between_events(controller.snapshot)
+        if snapshot.engine is not None or controller.engine.phase != "failed":
             return snapshot
         # The failure may have corrupted θ in memory.
         await self.until_idle()
-        if run.wal is not None:
-            await run.wal.until_written()
-        saved = await asyncio.get_running_loop().run_in_executor(None, self._read_newest, run)
+        if controller.wal is not None:
+            await controller.wal.until_written()
+        saved = await asyncio.get_running_loop().run_in_executor(None, self._read_newest, controller)
         return saved or snapshot
 
-    def _read_newest(self, run: Controller) -> Snapshot | None:
-        if self._directory is None or (snapshot := self._directory.newest(run.engine.version)) is None:
+    def _read_newest(self, controller: Controller) -> Snapshot | None:
+        if self._directory is None or (snapshot := self._directory.newest(controller.engine.version)) is None:
             return None
         # The logs of other servers may be shorter.
-        until = None if run.wal is None else max(snapshot.version, run.wal.durable)
-        return replay_log(self._directory, snapshot, self._load, until) if snapshot.job_id == run.job_id else None
+        until = None if controller.wal is None else max(snapshot.version, controller.wal.durable)
+        return (
+            replay_log(self._directory, snapshot, self._load, until) if snapshot.job_id == controller.job_id else None
+        )
 
     def check_job(self, job: Job) -> None:
         """Check that this server can run a job.
@@ -209,11 +216,11 @@ class JobManager(WorkerHost):
             Busy: if a client is still reading its parameters after some seconds.
             Unreachable: if a follower is lost. The job may then continue from an earlier version.
         """
-        if (run := self.run) is not None and run.engine.ended:
+        if (controller := self.controller) is not None and controller.engine.ended:
             await self.until_idle()
-            await self.readers.until_gone(run.job_id)
+            await self.readers.until_gone(controller.job_id)
 
-    async def start(self, run: Controller, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None:
+    async def start(self, controller: Controller, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None:
         """Make the `controller` of the snapshot `first` the current job.
 
         Args:
@@ -222,13 +229,13 @@ class JobManager(WorkerHost):
         Raises:
             StateError, Unreachable: if the job cannot be saved on every server. The previous job then stays.
         """
-        before = self.run
+        before = self.controller
         # The last snapshot of the previous job must not overwrite the first of this one.
         previous, self._checkpointer = self._checkpointer, None
         try:
             if previous is not None:
                 await previous.save_and_pause()
-            await self._move_followers(before, run, sent)
+            await self._move_followers(before, controller, sent)
             self._save_submission(first, record)
         except BaseException:
             # The previous job stays the current one, but the followers may have left it already.
@@ -241,18 +248,18 @@ class JobManager(WorkerHost):
         if previous is not None:
             await previous.drop()
         # The references are dropped for the collection below.
-        replaces, before, previous = self.run is not None, None, None
-        self.job_list.note_start(record, self.run)
-        self.earlier.forget(run.job_id)
+        replaces, before, previous = self.controller is not None, None, None
+        self.job_list.note_start(record, self.controller)
+        self.earlier.forget(controller.job_id)
         self.quotas.remove_old()
-        if record.waiting and (self._directory is None or run.job.server.durability == "none"):
+        if record.waiting and (self._directory is None or controller.job.server.durability == "none"):
             # The next job would destroy the result.
             self.readers.expect()
-        self._begin(run)
+        self._begin(controller)
         # Starts the time limit of shards without a worker.
-        run.feed(ev.Tick())
-        for session in () if run.engine.ended else list(self.sessions.values()):
-            run.welcome(session)
+        controller.feed(ev.Tick())
+        for session in () if controller.engine.ended else list(self.sessions.values()):
+            controller.welcome(session)
         self.set_timer()
         if replaces:
             # A job's objects form reference cycles, so only the garbage collector can free the previous job.
@@ -268,9 +275,9 @@ class JobManager(WorkerHost):
         """
         if self.job_list.end_of(job_id) and not self.job_list.is_waiting(job_id):
             return await self.earlier.result(job_id)
-        if (run := self.current_job(job_id)) is None:
+        if (controller := self.current_job(job_id)) is None:
             raise NotReady("no job was submitted")
-        return run
+        return controller
 
     def current_job(self, job_id: str) -> Controller | None:
         """Return the job with this id, or the current one for an empty id; None if there is none.
@@ -279,9 +286,9 @@ class JobManager(WorkerHost):
             JobFailed: if the server has another job now, or never had this one.
             NotReady: if the job is waiting.
         """
-        run, record = self.run, self.job_list.get(job_id)
-        if not job_id or (run is not None and run.job_id == job_id):
-            return run
+        controller, record = self.controller, self.job_list.get(job_id)
+        if not job_id or (controller is not None and controller.job_id == job_id):
+            return controller
         if record is not None and record.waiting:
             raise NotReady(f"job {record.name} is waiting for its turn: {self.queue.why_waiting(job_id)}")
         if record is not None and record.end is not None:
@@ -305,21 +312,23 @@ class JobManager(WorkerHost):
         """Whether results outlast the start of the next job."""
         return self._directory is not None
 
-    async def _move_followers(self, before: Controller | None, run: Controller, sent: Sequence[Snapshot]) -> None:
+    async def _move_followers(
+        self, before: Controller | None, controller: Controller, sent: Sequence[Snapshot]
+    ) -> None:
         """Let the followers leave the previous job and begin the next; for `sent` see `start`."""
         if before is not None:
             # Otherwise a reader of the previous job would get the new job's θ from the followers.
             await before.release_remotes()
         source = pb.Begin.SOURCE_UNSPECIFIED
-        if sent and run.store is not None:
+        if sent and controller.store is not None:
             source = pb.Begin.SOURCE_SENT
-            for remote, snapshot in zip(run.remotes, sent[1:], strict=True):
+            for remote, snapshot in zip(controller.remotes, sent[1:], strict=True):
                 await remote.send_snapshot(snapshot)
-        elif run.store is not None and before is not None and before.engine.phase != "failed":
+        elif controller.store is not None and before is not None and before.engine.phase != "failed":
             source = pb.Begin.SOURCE_MEMORY
-        version = None if run.store is None else run.engine.version
+        version = None if controller.store is None else controller.engine.version
         try:
-            await begin_on_remotes(run, self.quotas.keeps, self.most_state_bytes, version, source)
+            await begin_on_remotes(controller, self.quotas.keeps, self.most_state_bytes, version, source)
         except (JobError, StateError) as error:
             if before is not None and (isinstance(error, JobError) or not before.engine.ended):
                 self.followers.reconnect(error)
@@ -336,7 +345,7 @@ class JobManager(WorkerHost):
             return
         # Blocking is harmless here: no job is running, so no worker has to wait.
         try:
-            self.job_list.prepare_start(record, self.run)
+            self.job_list.prepare_start(record, self.controller)
             if first.job.server.durability == "none":
                 self._directory.clear()
                 remove_segments(self._directory.path)
@@ -352,39 +361,43 @@ class JobManager(WorkerHost):
             JobError: if the job would be invalid. Nothing changes then.
             NotReady: if no job is running.
         """
-        if self.run is None or self.run.engine.ended:
+        if self.controller is None or self.controller.engine.ended:
             raise NotReady("no job is running")
-        run = self.run
-        run.set_policy(changes)
-        await run.until_handled()
+        controller = self.controller
+        controller.set_policy(changes)
+        await controller.until_handled()
         self.publish_change()
-        return run
+        return controller
 
     @property
     def durability(self) -> str:
         """A description of what survives the end of this process."""
         if self._checkpointer is not None:
-            return self.run.durability if isinstance(self.run, ScriptController) else self._checkpointer.describe()
-        if self.run is None:
+            return (
+                self.controller.durability
+                if isinstance(self.controller, ScriptController)
+                else self._checkpointer.describe()
+            )
+        if self.controller is None:
             return ""
         if self._directory is None:
             why = "the server has no state directory (--state)"
         else:
-            asked = self.run.job.server.durability == "none"
+            asked = self.controller.job.server.durability == "none"
             why = "as the job asks for" if asked else "its files were removed for the next job"
         return f"none: nothing of this job survives the server process; {why}"
 
     @property
     def saver(self) -> Checkpointer | ScriptController | None:
         """The object that saves the current job to disk; None if the job is not saved."""
-        return self.run if isinstance(self.run, ScriptController) else self._checkpointer
+        return self.controller if isinstance(self.controller, ScriptController) else self._checkpointer
 
     def waits(self) -> list[pb.Wait]:
         """Return what holds the job up: the disk if the write-ahead log waits for it, otherwise workers."""
-        if self.run is None:
+        if self.controller is None:
             return []
-        disk = None if self.run.wal is None or self.run.engine.ended else self.run.wal.wait
-        return self.run.waits(time.monotonic()) if disk is None else [disk]
+        disk = None if self.controller.wal is None or self.controller.engine.ended else self.controller.wal.wait
+        return self.controller.waits(time.monotonic()) if disk is None else [disk]
 
     async def save(self) -> Saved:
         """Take a snapshot of the job now.
@@ -393,9 +406,9 @@ class JobManager(WorkerHost):
             NotReady: if there are no parameters.
             StateError: if the server keeps no snapshots of the job, or cannot write one.
         """
-        if self.run is None:
+        if self.controller is None:
             raise NotReady("no job was submitted")
-        if self.run.job.is_script:
+        if self.controller.job.is_script:
             raise StateError(f"a script saves its state by itself, also when it is stopped: {self.durability}")
         if self._checkpointer is None:
             raise StateError(f"durability is {self.durability}")
@@ -425,21 +438,21 @@ class JobManager(WorkerHost):
 
         A state that is still arriving gets more time. `stopped_by` is a key's name, or empty if the server is ending.
         """
-        run = self.run
-        if not isinstance(run, ScriptController) or (loop := run.loops.open) is None:
+        controller = self.controller
+        if not isinstance(controller, ScriptController) or (loop := controller.loops.open) is None:
             return
-        round, began, limit_s = loop.round, time.monotonic(), min(SAVE_S + 3 * run.watch.longest_round_s, 60.0)
-        is_said, latest = False, began + (LAST_STATE_S if stopped_by in ("", run.owner) else FOREIGN_STATE_S)
+        round, began, limit_s = loop.round, time.monotonic(), min(SAVE_S + 3 * controller.watch.longest_round_s, 60.0)
+        is_said, latest = False, began + (LAST_STATE_S if stopped_by in ("", controller.owner) else FOREIGN_STATE_S)
         # An earlier state may still be arriving.
         while (
             (loop.saved is None or loop.saved.round <= round)
             and not loop.is_finished
-            and run.loops.present
-            and time.monotonic() < min(max(began, run.received_at) + limit_s, latest)
+            and controller.loops.present
+            and time.monotonic() < min(max(began, controller.received_at) + limit_s, latest)
         ):
-            run.save_at = -math.inf
-            if not is_said and (is_said := run.received_at > began + SAVE_S):
-                run.notify("the script stops once its state has reached the server")
+            controller.save_at = -math.inf
+            if not is_said and (is_said := controller.received_at > began + SAVE_S):
+                controller.notify("the script stops once its state has reached the server")
             await asyncio.sleep(0.01)
         await self.loop_states.until_written()
 
@@ -449,15 +462,15 @@ class JobManager(WorkerHost):
         Raises:
             Unreachable: if a follower is lost, since all servers then return to an earlier version.
         """
-        run = self.run
-        if run is not None and not run.is_given_up:
+        controller = self.controller
+        if controller is not None and not controller.is_given_up:
             # The last event may be only partly handled.
-            await run.until_handled()
+            await controller.until_handled()
         if self._checkpointer is not None:
             await self._checkpointer.until_idle()
         await self.loop_states.until_written()
-        if run is not None and not run.is_given_up:
-            run.check_remotes()
+        if controller is not None and not controller.is_given_up:
+            controller.check_remotes()
 
     async def until_saved(self, change: str) -> None:
         """Wait until a change to a durable job is on disk; `change` describes it in the error message.
@@ -480,7 +493,7 @@ class JobManager(WorkerHost):
             await checkpointer.close()
         await self.loop_states.close()
 
-    def controller(self, start: Snapshot, record: JobRecord | None = None) -> Controller:
+    def new_controller(self, start: Snapshot, record: JobRecord | None = None) -> Controller:
         """Return a controller that continues from a snapshot; `record` is needed if the job is not in the list yet.
 
         Raises:
@@ -488,36 +501,36 @@ class JobManager(WorkerHost):
             StateError: if the snapshot does not fit its job or this server.
         """
         first_term = 0 if self._directory is None else self._directory.first_term
-        term = first_term if self.run is None else self.run.engine.term
+        term = first_term if self.controller is None else self.controller.engine.term
         try:
             arguments = start, self.sessions, time.monotonic, term
             is_restored, record = record is None, record or self.job_list.get(start.job_id)
             assert record is not None
             if start.job.is_script:
                 return ScriptController(*arguments, record, self.loop_states, is_restored)
-            run = Controller(*arguments, self._load, self.followers.remotes)
-            run.owner = record.key
-            return run
+            controller = Controller(*arguments, self._load, self.followers.remotes)
+            controller.owner = record.key
+            return controller
         except (KeyError, ValueError, TypeError) as error:
             raise StateError(f"the snapshot does not fit its job: {error!r}") from None
 
-    def _begin(self, run: Controller) -> None:
+    def _begin(self, controller: Controller) -> None:
         """Make a controller the current one. Its state must be on disk, and the followers must have begun."""
-        self.run, self.owner, self._checkpointer = run, run.owner, None
-        self._phase, self._is_end_logged = run.engine.phase, run.engine.ended
-        durability, directory = run.job.server.durability, self._directory
+        self.controller, self.owner, self._checkpointer = controller, controller.owner, None
+        self._phase, self._is_end_logged = controller.engine.phase, controller.engine.ended
+        durability, directory = controller.job.server.durability, self._directory
         if durability != "none" and directory is not None:
             remove_segments(directory.path, but_of=directory.tag)
             if durability == "log":
-                run.wal = WriteAheadLog(run, directory, len(run.remotes))
-            self._checkpointer = Checkpointer(run, directory)
+                controller.wal = WriteAheadLog(controller, directory, len(controller.remotes))
+            self._checkpointer = Checkpointer(controller, directory)
         else:
             log.warning("durability is %s", self.durability)
-        run.after_event = self._after_event
-        run.notify = partial(self.outputs.notify, run.job_id)
+        controller.after_event = self._after_event
+        controller.notify = partial(self.outputs.notify, controller.job_id)
         self.quotas.forget_names()
-        run.add_to(self.totals)
-        run.confirm_end()
+        controller.add_to(self.totals)
+        controller.confirm_end()
         self.set_timer()
         self.publish_change()
 
@@ -527,14 +540,14 @@ class JobManager(WorkerHost):
 
     def suspend(self, error: ParamserverError) -> None:
         """Stop training, because a follower is lost."""
-        if self.run is not None:
-            self.run.abandon(error)
+        if self.controller is not None:
+            self.controller.abandon(error)
         self.end_streams()
 
     def take_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
         """Pass a follower's report to the job, unless it comes from an earlier connection."""
-        if self.run is not None and remote in self.followers.remotes:
-            self.run.take_report(remote, report)
+        if self.controller is not None and remote in self.followers.remotes:
+            self.controller.take_report(remote, report)
 
     async def roll_back(self, followings: Sequence[pb.Following]) -> None:
         """Continue the job from the newest version that all servers can restore.
@@ -542,7 +555,7 @@ class JobManager(WorkerHost):
         Raises:
             StateError: if a server has lost its state.
         """
-        self.cluster, before = self.followers.cluster, self.run
+        self.cluster, before = self.followers.cluster, self.controller
         if before is None:
             self._left_over = self.followers.describe_left_over(followings)
             return
@@ -565,19 +578,19 @@ class JobManager(WorkerHost):
         )
         if directory is not None and version is not None:
             start = await loop.run_in_executor(None, read_version, directory, version, self._load)
-        run = self.controller(start)
+        controller = self.new_controller(start)
         if directory is not None:
             # Later versions are removed, because their numbers will be used again.
             directory.continue_from(beginning, version)
-        await begin_on_remotes(run, self.quotas.keeps, self.most_state_bytes, version)
-        self._begin(run)
-        if run.wal is not None:
-            await run.wal.until_written()
+        await begin_on_remotes(controller, self.quotas.keeps, self.most_state_bytes, version)
+        self._begin(controller)
+        if controller.wal is not None:
+            await controller.wal.until_written()
         self.lacks_state = False
-        log.info("job %s continues at version %d", run.job_id, run.engine.version)
+        log.info("job %s continues at version %d", controller.job_id, controller.engine.version)
 
     def _may_start_again(
-        self, run: Controller, own: Sequence[Reach], reaches: Sequence[Sequence[tuple[int, int]]]
+        self, controller: Controller, own: Sequence[Reach], reaches: Sequence[Sequence[tuple[int, int]]]
     ) -> bool:
         """Decide on a job of which the servers have no common version. If it cannot start again, give it up.
 
@@ -586,23 +599,23 @@ class JobManager(WorkerHost):
         """
         # This server writes last, so each of its snapshots once existed on all servers. If the end of the job was not
         # announced, it may not have been saved anywhere.
-        is_end_kept = run.engine.phase == "failed" or any(reach.phase != "train" for reach in own[:1])
-        if run.engine.ended and is_end_kept:
-            reason = self.followers.describe_missing(run.job_id, reaches)
-            log.error("job %s has ended, but its parameters cannot be read: %s", run.job_id, reason)
-            run.abandon(NotReady(reason))
+        is_end_kept = controller.engine.phase == "failed" or any(reach.phase != "train" for reach in own[:1])
+        if controller.engine.ended and is_end_kept:
+            reason = self.followers.describe_missing(controller.job_id, reaches)
+            log.error("job %s has ended, but its parameters cannot be read: %s", controller.job_id, reason)
+            controller.abandon(NotReady(reason))
             return False
-        if run.engine.phase not in ("train", "done", "stopped"):
+        if controller.engine.phase not in ("train", "done", "stopped"):
             return True
-        if self._directory is None or run.job.server.durability == "none":
+        if self._directory is None or controller.job.server.durability == "none":
             reason = f"{self.followers.why_not_open}; nothing of the job is kept, so it cannot continue"
-            run.engine.handle(ev.Broken(reason), time.monotonic())
-            run.abandon(NotReady(f"the parameters of job {run.job_id} are gone with a server"))
+            controller.engine.handle(ev.Broken(reason), time.monotonic())
+            controller.abandon(NotReady(f"the parameters of job {controller.job_id} are gone with a server"))
             return False
         if own:
-            self.lacks_state = self.run is run
-            raise StateError(self.followers.describe_missing(run.job_id, reaches))
-        log.warning("job %s starts again: no snapshot of it was on the disks of all servers yet", run.job_id)
+            self.lacks_state = self.controller is controller
+            raise StateError(self.followers.describe_missing(controller.job_id, reaches))
+        log.warning("job %s starts again: no snapshot of it was on the disks of all servers yet", controller.job_id)
         return True
 
     @property
@@ -610,16 +623,16 @@ class JobManager(WorkerHost):
         """A description of a missing follower, or of a job that only the followers have; usually empty."""
         if not self.followers.is_open:
             return self.followers.why_not_open
-        return self._left_over if self.run is None else ""
+        return self._left_over if self.controller is None else ""
 
     def partitions(self) -> list[pb.PartitionStatus]:
         """Describe the servers that share θ, if there are several."""
         own = pb.PartitionStatus(
-            version=0 if self.run is None else self.run.engine.version,
+            version=0 if self.controller is None else self.controller.engine.version,
             bytes_received=sum(session.received for session in self.sessions.values()),
             bytes_sent=sum(session.sent for session in self.sessions.values()),
         )
-        return self.followers.describe(self.run, own)
+        return self.followers.describe(self.controller, own)
 
     def check(self, join: pb.Join, key: Identity) -> None:
         """Refuse a worker that is meant for another server, or that joins while no job can train."""
@@ -652,19 +665,19 @@ class JobManager(WorkerHost):
                 session.received, session.sent, session.shared = older.received, older.sent, older.shared
             self.sessions.pop(session.name, None)
         self.sessions[session.name] = session
-        run, before = self.run, session.join.job_id
-        if before and (run is None or run.job_id != before):
-            why = "was restarted without its state" if run is None else "has another job now"
+        controller, before = self.controller, session.join.job_id
+        if before and (controller is None or controller.job_id != before):
+            why = "was restarted without its state" if controller is None else "has another job now"
             unknown = End("failed", f"it is unknown how job {before} ended: the server {why}")
             end = self.job_list.end_of(before) or unknown
             send_end(session, before, end.status, end.reason)
-        if run is None:
+        if controller is None:
             return
-        if not run.engine.ended:
-            run.welcome(session)
+        if not controller.engine.ended:
+            controller.welcome(session)
             self.set_timer()
-        elif run.job_id == before:
-            run.announce_end(session)
+        elif controller.job_id == before:
+            controller.announce_end(session)
 
     def _check_name(self, session: Session, older: Session) -> None:
         if not self._is_alive(name := session.name):
@@ -680,7 +693,7 @@ class JobManager(WorkerHost):
 
     def _is_alive(self, name: str) -> bool:
         """Return whether a connected worker is believed to be alive. Without a job, workers send no heartbeats."""
-        worker = None if self.run is None else self.run.engine.workers.get(name)
+        worker = None if self.controller is None else self.controller.engine.workers.get(name)
         return worker is None or worker.alive
 
     def leave(self, session: Session, reason: str, is_final: bool = False) -> None:
@@ -693,13 +706,13 @@ class JobManager(WorkerHost):
             asyncio.get_running_loop().call_later(COMEBACK_S, self.leave, session, reason, True)
             return
         del self.sessions[session.name]
-        if self.run is not None:
-            self.run.feed(ev.Left(session.name, reason, died=not session.has_left))
+        if self.controller is not None:
+            self.controller.feed(ev.Left(session.name, reason, died=not session.has_left))
             self.publish_change()
 
-    def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        if self.run is not None and session.key.computes_for(self.run.owner):
-            self.run.take(session, message, payload)
+    def _pass_to_job(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        if self.controller is not None and session.key.computes_for(self.controller.owner):
+            self.controller.take(session, message, payload)
 
     def fallbacks(self) -> list[str]:
         """Return why workers of any server, or this server itself, have no data channel."""
@@ -708,25 +721,25 @@ class JobManager(WorkerHost):
         return [*own, *super().fallbacks(), *(each for remote in remotes for each in remote.beat.fallbacks)]
 
     def _note_transfer(self, session: Session, idle_s: float) -> None:
-        if self.run is not None:
-            self.run.feed(ev.Transferred(session.name, time.monotonic() - idle_s))
+        if self.controller is not None:
+            self.controller.feed(ev.Transferred(session.name, time.monotonic() - idle_s))
 
     def _check_size(self) -> None:
         """Fail a job whose parameters are too large for its owner's quota."""
-        if (run := self.run) is None or run.engine.ended:
+        if (controller := self.controller) is None or controller.engine.ended:
             return
         self._measured_at = time.monotonic()
         try:
-            self.check_state(run.owner, run.snapshot_bytes)
+            self.check_state(controller.owner, controller.snapshot_bytes)
         except Busy as error:
             self._fail_job(str(error))
 
     def _fail_job(self, reason: str) -> None:
-        if self.run is not None:
-            self.run.feed(ev.Broken(reason, "job"))
+        if self.controller is not None:
+            self.controller.feed(ev.Broken(reason, "job"))
 
     def _after_event(self) -> None:
-        phase = self._phase if self.run is None else self.run.engine.phase
+        phase = self._phase if self.controller is None else self.controller.engine.phase
         if self.owner != ROOT and (phase != self._phase or time.monotonic() > self._measured_at + MEASURE_S):
             self._check_size()
         # There is no deadline while all workers are silent. The first one that wakes up creates one.
@@ -743,9 +756,9 @@ class JobManager(WorkerHost):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self.run is None:
+        if self.controller is None:
             return
-        deadline = self.run.engine.next_deadline()
+        deadline = self.controller.engine.next_deadline()
         if deadline < float("inf"):
             delay = max(0.0, deadline - time.monotonic())
             loop = asyncio.get_running_loop()
@@ -761,16 +774,16 @@ class JobManager(WorkerHost):
                 self._note_transfer(session, idle_s)
         # The timer is set again once the tick is handled, because the next deadline is unknown until then.
         self._timer = None
-        if self.run is not None:
-            self.run.feed(ev.Tick())
+        if self.controller is not None:
+            self.controller.feed(ev.Tick())
 
     def publish_change(self) -> None:
         """Wake the watchers, and let the disk and the queue react to a change of the job or of the list of jobs."""
-        run = self.run
-        if run is not None and run.engine.ended and not self._is_end_logged:
+        controller = self.controller
+        if controller is not None and controller.engine.ended and not self._is_end_logged:
             self._is_end_logged = True
-            self.job_list.note_end(run)
-            self.outputs.keep_curve(run.job_id, run.history.curve(KEPT_POINTS))
+            self.job_list.note_end(controller)
+            self.outputs.keep_curve(controller.job_id, controller.history.curve(KEPT_POINTS))
         if self._checkpointer is not None:
             self._checkpointer.save_if_due()
         self.changed.set()
@@ -778,11 +791,11 @@ class JobManager(WorkerHost):
         self.queue.advance()
 
 
-def _reaches(following: pb.Following, run: Controller) -> list[tuple[int, int]]:
+def _reaches(following: pb.Following, controller: Controller) -> list[tuple[int, int]]:
     """Return the ranges of a job's versions that a follower can restore."""
     # Compared by id, since servers of different releases may write the same job with different keys.
-    if following.job_id != run.job_id:
+    if following.job_id != controller.job_id:
         return []
     # See `belongs_to`.
-    extra = int(run.job.optimizer.uses_line_search)
+    extra = int(controller.job.optimizer.uses_line_search)
     return [(first, last + extra) for first, last in zip(following.versions, following.reaches, strict=True)]

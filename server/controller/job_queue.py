@@ -34,7 +34,7 @@ _ADMIN = Caller()
 class Host(Protocol):
     """The job manager, as its queue needs it. `JobManager` explains each member."""
 
-    run: Controller | None
+    controller: Controller | None
     lacks_state: bool
     followers: Followers
     job_list: JobList
@@ -42,10 +42,12 @@ class Host(Protocol):
     quotas: Quotas
 
     def check_job(self, job: Job) -> None: ...
-    def controller(self, start: Snapshot, record: JobRecord) -> Controller: ...
+    def new_controller(self, start: Snapshot, record: JobRecord) -> Controller: ...
     async def until_free(self) -> None: ...
-    async def last_snapshot(self, run: Controller) -> Snapshot: ...
-    async def start(self, run: Controller, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None: ...
+    async def last_snapshot(self, controller: Controller) -> Snapshot: ...
+    async def start(
+        self, controller: Controller, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord
+    ) -> None: ...
     async def restart(self, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None: ...
     def publish_change(self) -> None: ...
 
@@ -102,11 +104,11 @@ class JobQueue:
 
     async def _has(self, job_id: str, job: Job) -> bool:
         """Return whether a submission changes nothing. A script is known by its id, and runs again if it has ended."""
-        run, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
-        is_active = is_waiting or (run is not None and not run.engine.ended)
+        controller, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
+        is_active = is_waiting or (controller is not None and not controller.engine.ended)
         if job.is_script:
             return is_active
-        if run is not None and run.submitted == job:
+        if controller is not None and controller.submitted == job:
             return True
         if is_waiting and (await self._list.snapshots(job_id))[0].job == job:
             return True
@@ -115,8 +117,10 @@ class JobQueue:
         return bool(self._list.end_of(job_id)) and (await self._host.earlier.result(job_id)).submitted == job
 
     def _check_only_job(self, job_id: str, job: Job) -> None:
-        if self.is_for_one_job and (run := self._host.run) is not None and run.job_id != job_id:
-            differing = "; ".join(differences(identity_of(run.submitted), identity_of(job))) or "it has another name"
+        if self.is_for_one_job and (controller := self._host.controller) is not None and controller.job_id != job_id:
+            differing = (
+                "; ".join(differences(identity_of(controller.submitted), identity_of(job))) or "it has another name"
+            )
             raise RequestError(
                 f"this server belongs to a single run, and your job differs from it: {differing}. To add this machine, "
                 "use the same files and arguments, or run `paramserver work --accept-code`"
@@ -149,24 +153,26 @@ class JobQueue:
         if job.is_script:
             await self.submit(job_id, job, caller, name)
             return True
-        if host.lacks_state and (run := self._current(job_id)) is not None and steps >= 0:
+        if host.lacks_state and (controller := self._current(job_id)) is not None and steps >= 0:
             # A server has lost its part, so only the client's snapshot can help.
-            check_same_problem(run.submitted, job)
+            check_same_problem(controller.submitted, job)
             if not sent:
                 return False
             _checked(sent[0], job)
             self._check_owner(job_id, caller)
             # Without a job, the next attempt to lead the followers succeeds. This job then waits like any other.
-            host.run, host.lacks_state = None, False
+            host.controller, host.lacks_state = None, False
             await host.followers.wait_briefly()
         async with self._lock:
             self._check_owner(job_id, caller)
             return await self._resume(job_id, job, caller, steps, sent, name)
 
     def _new_record(self, job_id: str, job: Job, caller: Caller, name: str) -> JobRecord:
-        run = self._host.run
+        controller = self._host.controller
         self._host.quotas.check_job(caller.key.name, job)
-        return self._list.new_record(job_id, job, caller, name, "" if run is None or run.engine.ended else run.job_id)
+        return self._list.new_record(
+            job_id, job, caller, name, "" if controller is None or controller.engine.ended else controller.job_id
+        )
 
     async def _resume(
         self, job_id: str, job: Job, caller: Caller, steps: int, sent: Sequence[Snapshot], name: str
@@ -174,18 +180,22 @@ class JobQueue:
         host = self._host
         host.followers.check()
         host.check_job(job)
-        if (run := self._current(job_id)) is not None:
-            check_same_problem(run.submitted, job)
-            is_running = not run.engine.ended and min(run.engine.clocks) - (run.store is None) >= steps
-            if run.submitted == job and (is_running or (run.engine.phase == "done" and not run.is_given_up)):
+        if (controller := self._current(job_id)) is not None:
+            check_same_problem(controller.submitted, job)
+            is_running = (
+                not controller.engine.ended and min(controller.engine.clocks) - (controller.store is None) >= steps
+            )
+            if controller.submitted == job and (
+                is_running or (controller.engine.phase == "done" and not controller.is_given_up)
+            ):
                 return True
         await self._yield_to_next_job(job_id)
-        run, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
-        if run is None:
+        controller, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
+        if controller is None:
             kept = await (self._list.snapshots(job_id) if is_waiting else host.earlier.snapshots(job_id))
             own = next(iter(kept), None)
         else:
-            kept, own = [], await host.last_snapshot(run)
+            kept, own = [], await host.last_snapshot(controller)
         if own is None and steps < 0:
             # The client submits the job next.
             host.earlier.forget(job_id)
@@ -199,14 +209,14 @@ class JobQueue:
             return False
         if is_waiting and first is own:
             return True
-        if run is None and _is_done(own) and _is_done(first) and self._is_known_as_done(job_id):
+        if controller is None and _is_done(own) and _is_done(first) and self._is_known_as_done(job_id):
             # Clients can read its result among the earlier jobs.
             return True
         record = self._new_record(job_id, job, caller, name)
         if self._list.get(job_id) is None:
             await host.earlier.remove(job_id)
         first = replace(first, submitted_by=record.submitted_by)
-        if run is None:
+        if controller is None:
             await self._admit(record, first, sent, caller)
         else:
             await host.restart(first, sent, record)
@@ -219,12 +229,12 @@ class JobQueue:
         return end is not None and end.status == "done" and not self._list.is_waiting(job_id)
 
     def _current(self, job_id: str) -> Controller | None:
-        run = self._host.run
-        return run if run is not None and run.job_id == job_id else None
+        controller = self._host.controller
+        return controller if controller is not None and controller.job_id == job_id else None
 
     @property
     def _is_running(self) -> bool:
-        return self._host.run is not None and not self._host.run.engine.ended
+        return self._host.controller is not None and not self._host.controller.engine.ended
 
     async def _yield_to_next_job(self, job_id: str) -> None:
         """If a job has just ended and wants to run again, start the next one, so that it cannot jump the queue."""
@@ -241,7 +251,7 @@ class JobQueue:
             with suppress(*(() if self._current(record.job_id) else (Busy,))):
                 await host.until_free()
                 if not self._is_running:
-                    await host.start(host.controller(first, record), first, sent, record)
+                    await host.start(host.new_controller(first, record), first, sent, record)
                     _log_request(record, first, caller)
                     _log_start(record, first)
                     return
@@ -268,9 +278,9 @@ class JobQueue:
             try:
                 self._host.followers.check()
                 await self._host.until_free()
-                before = self._host.run
+                before = self._host.controller
                 async with self._lock:
-                    if self._host.run is before:
+                    if self._host.controller is before:
                         await self._start_next()
             except Exception as error:
                 # Even a bug or a lack of memory must not end this task, or no job would ever start again.
@@ -295,8 +305,8 @@ class JobQueue:
             if self._is_running:
                 return
             host.check_job(snapshots[0].current_job)
-            run, passing = host.controller(snapshots[0], record), (ParamserverError, OSError)
-            await host.start(run, snapshots[0], snapshots, record)
+            controller, passing = host.new_controller(snapshots[0], record), (ParamserverError, OSError)
+            await host.start(controller, snapshots[0], snapshots, record)
         except Exception as error:
             if isinstance(error, passing) and not isinstance(error, JobError):
                 raise
@@ -346,14 +356,18 @@ class JobQueue:
                 if (record := self._list.owned(job_id, caller.key)) is not None and record.waiting:
                     await self._end_waiting(record, End("stopped", _why_stopped(reason, caller, record)), caller)
                     return 0
-        run = self._current(job_id) if job_id else self._host.run
-        if run is None or run.engine.ended or (record := self._list.owned(run.job_id, caller.key)) is None:
+        controller = self._current(job_id) if job_id else self._host.controller
+        if (
+            controller is None
+            or controller.engine.ended
+            or (record := self._list.owned(controller.job_id, caller.key)) is None
+        ):
             raise NotReady("no job is running")
         log_event("job_stopped", record, "was stopped", caller)
-        run.feed(ev.StopRequested(_why_stopped(reason, caller, record), "interrupt" if interrupt else "request"))
-        await run.until_handled()
+        controller.feed(ev.StopRequested(_why_stopped(reason, caller, record), "interrupt" if interrupt else "request"))
+        await controller.until_handled()
         self._host.publish_change()
-        return run.engine.version
+        return controller.engine.version
 
     def held(self) -> asyncio.Lock:
         """Return a context in which no job is added or started."""
@@ -368,10 +382,10 @@ class JobQueue:
 
     def _describe_next(self) -> str:
         """Describe the running job, or else the one that is about to start."""
-        run = self._host.run
-        if run is None or run.engine.ended or (record := self._list.get(run.job_id)) is None:
+        controller = self._host.controller
+        if controller is None or controller.engine.ended or (record := self._list.get(controller.job_id)) is None:
             return "other jobs are waiting"
-        record = with_progress(record, run)
+        record = with_progress(record, controller)
         owner = f" of {record.submitted_by}" if record.submitted_by else ""
         total = f" of {record.total_steps}" if record.total_steps else ""
         return f"job {record.name}{owner} is running, at step {record.steps}{total}"

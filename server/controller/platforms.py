@@ -49,5 +49,5 @@ def why_unrepeatable(platforms: Sequence[Platform], job: Job) -> str:
     return (
         f"workers compute differently, so the result cannot be repeated bit for bit: {first.worker} has "
         f"({'; '.join(first[:2])}), and {second.worker} has ({other}). This affects only rounding. "
-        "docs/same-bits.md shows how to make them agree"
+        "docs/guarantees.md#the-same-bits shows how to make them agree"
     )

@@ -14,7 +14,7 @@ from operator import is_
 from pathlib import Path
 
 from paramserver.server.controller.job_list import JobList
-from paramserver.server.script.saved_state import Run
+from paramserver.server.script.saved_state import RunIdentity
 from paramserver.server.storage.job_files import UNCLAIMED_S, JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord, waiting_name
@@ -70,7 +70,7 @@ class Quotas:
         if key != ROOT and (shards := max(job.data.shards, job.data.sites)) > limits.SHARDS:
             raise JobError(f"the job has {shards} shards, but the key {key} is limited to {limits.SHARDS}: use fewer")
 
-    def make_room(self, key: str, run: Run) -> None:
+    def make_room(self, key: str, run: RunIdentity) -> None:
         """Before a script saves a state, remove its oldest ones beyond the quota; raise `Busy` if it needs them all."""
         if key == ROOT:
             return

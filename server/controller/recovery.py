@@ -53,17 +53,17 @@ def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, unti
         return snapshot
     # During the replay, the clock shows the elapsed training time.
     now = snapshot.engine.elapsed_s
-    run: Controller | None = None
+    controller: Controller | None = None
     for record, train in records(snapshot.version, segments(directory.path, directory.tag), until):
         # Restoring copies θ, so skip it if the log is empty.
-        run = run or Controller(snapshot, {}, lambda: now, 0, load)  # noqa: B023 (the clock follows `now`)
+        controller = controller or Controller(snapshot, {}, lambda: now, 0, load)  # noqa: B023 (the clock follows `now`)
         now = record.elapsed_s
-        run.replay(record, train)
-        check_replayed(record, run.store, run.engine)
-    if run is None:
+        controller.replay(record, train)
+        check_replayed(record, controller.store, controller.engine)
+    if controller is None:
         return snapshot
-    log.info("replayed the log from version %d to %d", snapshot.version, run.engine.version)
-    return run.snapshot(is_brief=True)
+    log.info("replayed the log from version %d to %d", snapshot.version, controller.engine.version)
+    return controller.snapshot(is_brief=True)
 
 
 def check_replayed(record: Record, store: Store | None, engine: LoggedEngine) -> None:

@@ -22,7 +22,7 @@ from paramserver.server.script.loops import Admit, Begin, Effect, Loops, Offer, 
 from paramserver.server.script.planning import Traits
 from paramserver.server.script.processes import SETTLE_S, Process, Processes
 from paramserver.server.script.rounds import Close, GiveUp, Open, Send
-from paramserver.server.script.saved_state import Run, SavedState
+from paramserver.server.script.saved_state import RunIdentity, SavedState
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
@@ -47,8 +47,8 @@ LINK_BOUND = 0.1
 class ScriptController(Controller):
     """A job whose processes run the user's script, each with its own model and optimizer.
 
-    The server holds no vector: the processes add theirs among themselves, as `Rounds` plans it. The engine hears of a
-    process only once `Loops` has admitted it, and each loop of the script gets a new engine.
+    The server holds no vector: the processes add theirs among themselves, as `RoundScheduler` plans it. The engine
+    hears of a process only once `Loops` has admitted it, and each loop of the script gets a new engine.
 
     Each shard also attaches some bytes to a round, which all processes receive. A round may consist of these alone.
 
@@ -71,7 +71,7 @@ class ScriptController(Controller):
         super().__init__(replace(start, engine=None), sessions, clock, term, load_nothing)
         script = start.job.script
         assert script is not None
-        self._run = Run(
+        self._run = RunIdentity(
             key=record.key,
             series=repr((start.job.task.use, script.name)),
             job_id=self.job_id,
@@ -327,7 +327,7 @@ class ScriptController(Controller):
         self._totals.examples += sum(each.samples for each in update.gradients)
 
     def send_work(self, session: Session, grant: ev.Grant) -> None:
-        """Do nothing: `Rounds` has its own messages."""
+        """Do nothing: `RoundScheduler` has its own messages."""
 
     def check_caller(self, process: str, key: str) -> None:
         """Check that a process has joined with this key.

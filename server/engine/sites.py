@@ -1,4 +1,4 @@
-"""Sites: decides which workers have which data, if each site has its own. See docs/sites.md.
+"""Sites: decides which workers have which data, if each site has its own. See docs/privacy.md.
 
 A site is known by a digest of its rows, not by its worker. So a restarted worker is recognised, two workers with the
 same rows share one site, and the order of the sites, which decides the bits of θ, does not depend on who came first.

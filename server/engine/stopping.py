@@ -12,6 +12,9 @@ from paramserver.wire.errors import how_to_set
 from paramserver.wire.job.schema import DEFAULT_STEPS, MAX_STEPS, Job, StopSection
 from paramserver.wire.job.states import Ending
 
+#: How many times in a row `stop.tolerance` must be met.
+PATIENCE = 3
+
 
 class StopRule:
     """Counts consecutive updates and steps that changed little, and decides when training is over."""
@@ -37,18 +40,18 @@ class StopRule:
     def why_over(self, loss: float) -> Ending | None:
         """Return why training ends regardless of the steps left; None if it continues. `loss` is the last step's."""
         stop = self._stop
-        if stop.tolerance and self.small_gradients >= stop.patience:
-            return Ending("converged", f"converged: gradient norm below {stop.tolerance:g} {stop.patience} times")
+        if stop.tolerance and self.small_gradients >= PATIENCE:
+            return Ending("converged", f"converged: gradient norm below {stop.tolerance:g} {PATIENCE} times")
         return self._why_loss_ends(loss)
 
     def _why_loss_ends(self, loss: float) -> Ending | None:
         stop = self._stop
         if stop.target_loss is not None and loss <= stop.target_loss:
             return Ending("target", f"loss {loss:.6g} reached the target {stop.target_loss:g}")
-        if stop.tolerance and self.flat_losses >= stop.patience:
+        if stop.tolerance and self.flat_losses >= PATIENCE:
             return Ending(
                 "converged",
-                f"converged: the loss changed by less than {100 * stop.tolerance:g} % {stop.patience} times",
+                f"converged: the loss changed by less than {100 * stop.tolerance:g} % {PATIENCE} times",
             )
         return None
 
@@ -56,10 +59,10 @@ class StopRule:
         """Return why training is over after an update with a gradient of this norm; None if it continues."""
         stop = self._stop
         self.small_gradients = self.small_gradients + 1 if gradient_norm < stop.tolerance else 0
-        if not stop.tolerance or self.small_gradients < stop.patience:
+        if not stop.tolerance or self.small_gradients < PATIENCE:
             return None
         return Ending(
-            "converged", f"converged: gradient norm {gradient_norm:.3g} below {stop.tolerance:g} {stop.patience} times"
+            "converged", f"converged: gradient norm {gradient_norm:.3g} below {stop.tolerance:g} {PATIENCE} times"
         )
 
 

@@ -84,7 +84,7 @@ class CommandRunner:
         return Snapshot(self.job_id, self.submitted, self.engine.state(), parameters, train=train)
 
     def restore_version(self, directory: StateDirectory | None, version: int, total_steps: int = 0) -> None:
-        """Restore a new run to a version, from a snapshot and the write-ahead log.
+        """Restore a new runner to a version, from a snapshot and the write-ahead log.
 
         The job may have become longer since the snapshot; `total_steps` is its length now, or 0 if it is unknown.
 
@@ -106,7 +106,7 @@ class CommandRunner:
             raise NotReady(f"the log leads to version {self.engine.version} of job {self.job_id}, not to {version}")
 
     def restore(self, snapshot: Snapshot, total_steps: int) -> None:
-        """Restore a new run from a snapshot; for `total_steps` see `restore_version`.
+        """Restore a new runner from a snapshot; for `total_steps` see `restore_version`.
 
         Raises:
             StateError: if the snapshot belongs to another server or job.

@@ -36,7 +36,7 @@ class Follower(WorkerHost):
 
     def __init__(self, place: Place, directory: StateDirectory | None = None) -> None:
         super().__init__(place)
-        self.run: CommandRunner | None = None
+        self.runner: CommandRunner | None = None
         self._send: Send = lambda _: None
         self._end_lead: Callable[[], None] = lambda: None
         self._directory = directory
@@ -73,7 +73,7 @@ class Follower(WorkerHost):
             )
         self.leave_lead(self.cluster)
         self.cluster, self._send, self._end_lead = lead.cluster, send, end
-        self.run, self._receiver = None, SnapshotReceiver(1, self.place.partition)
+        self.runner, self._receiver = None, SnapshotReceiver(1, self.place.partition)
         await self._close_wal()
         following = pb.Following()
         if self._directory is not None:
@@ -118,25 +118,25 @@ class Follower(WorkerHost):
         if kind == "chunk":
             self._receiver.take(command.chunk)
             return
-        if self.run is None:
+        if self.runner is None:
             raise ProtocolError(f"the coordinator sent {kind or 'an empty command'} without a job")
         match kind:
             case "prepare":
-                self.run.engine.prepare(command.prepare.total_steps)
+                self.runner.engine.prepare(command.prepare.total_steps)
                 self._send(pb.FollowResponse(prepared=pb.Prepared()))
             case "apply":
-                self.run.command(read_apply(command.apply))
+                self.runner.command(read_apply(command.apply))
             case "sum_up":
-                self.run.command(Measure(read_apply(command.sum_up.apply)))
+                self.runner.command(Measure(read_apply(command.sum_up.apply)))
             case "restage":
                 train = TrainSection.model_validate_json(command.restage.train_json)
-                self.run.command(ev.SwitchPolicy(train))
+                self.runner.command(ev.SwitchPolicy(train))
             case "keep":
-                self.run.command(ev.Keep(command.keep.version, command.keep.is_extra))
+                self.runner.command(ev.Keep(command.keep.version, command.keep.is_extra))
             case "save" | "capture" | "check":
-                self.run.command(getattr(command, kind))
+                self.runner.command(getattr(command, kind))
             case "over":
-                self.run.command(ev.End("done", command.over.reason))
+                self.runner.command(ev.End("done", command.over.reason))
             case other:
                 raise ProtocolError(f"the coordinator sent {other or 'an empty command'}, which is not allowed here")
 
@@ -144,41 +144,43 @@ class Follower(WorkerHost):
         """Begin a job, and return the version of its best θ that is kept here."""
         given = self._take_given(begin)
         # Free θ of the previous job first.
-        self.run, self.owner = None, begin.owner
+        self.runner, self.owner = None, begin.owner
         self.most_state_bytes = begin.most_state_bytes
         await self._close_wal()
         if self._directory is not None:
             self._directory.keeps = dict(begin.keeps)
         job = Job.from_json(begin.job_json)
         keeps = self._directory if job.server.durability != "none" else None
-        run = CommandRunner(begin.job_id, job, self.sessions, self.place.partition, self._send, self._save, begin.term)
+        runner = CommandRunner(
+            begin.job_id, job, self.sessions, self.place.partition, self._send, self._save, begin.term
+        )
         loop, cluster = asyncio.get_running_loop(), self.cluster
         if given is not None:
             with _as_job_error():
-                run.restore(given, begin.total_steps)
+                runner.restore(given, begin.total_steps)
         elif begin.HasField("version"):
-            run.restore_version(self._directory, begin.version, begin.total_steps)
+            runner.restore_version(self._directory, begin.version, begin.total_steps)
         if begin.HasField("best"):
-            run.return_to_best(begin.best)
-        run.switch_policy(TrainSection.model_validate_json(begin.train_json))
+            runner.return_to_best(begin.best)
+        runner.switch_policy(TrainSection.model_validate_json(begin.train_json))
         if keeps is not None:
             version = begin.version if begin.HasField("version") else None
             if given is None:
                 await loop.run_in_executor(self._thread, keeps.continue_from, Snapshot(begin.job_id, job), version)
             else:
                 # The new snapshot replaces all files of the job.
-                await loop.run_in_executor(self._thread, keeps.continue_from, run.snapshot(), None)
+                await loop.run_in_executor(self._thread, keeps.continue_from, runner.snapshot(), None)
             if job.server.durability == "log":
-                await self._start_wal(run, keeps)
+                await self._start_wal(runner, keeps)
         elif self._directory is not None:
             self._directory.clear()
         if self.cluster != cluster:
             raise Unreachable("the coordinator is gone")
-        self.run = run
+        self.runner = runner
         for session in self.sessions.values():
             session.start_job()
-        log.info("job %s begins at version %d", begin.job_id, run.engine.version)
-        return 0 if run.store is None or run.store.best is None else run.store.best.version
+        log.info("job %s begins at version %d", begin.job_id, runner.engine.version)
+        return 0 if runner.store is None or runner.store.best is None else runner.store.best.version
 
     def _take_given(self, begin: pb.Begin) -> Snapshot | None:
         """Return the snapshot at which a job begins, unless it is on disk or there is none."""
@@ -188,15 +190,19 @@ class Follower(WorkerHost):
                 return receiver.snapshots()[0]
         if begin.source != pb.Begin.SOURCE_MEMORY:
             return None
-        run = self.run
-        if run is None or run.job_id != begin.job_id or not belongs_to(run.engine.version, begin.version, run.job):
+        runner = self.runner
+        if (
+            runner is None
+            or runner.job_id != begin.job_id
+            or not belongs_to(runner.engine.version, begin.version, runner.job)
+        ):
             raise StateError(f"it does not have version {begin.version} of job {begin.job_id} in memory")
-        return run.snapshot()
+        return runner.snapshot()
 
-    async def _start_wal(self, run: CommandRunner, directory: StateDirectory) -> None:
+    async def _start_wal(self, runner: CommandRunner, directory: StateDirectory) -> None:
         """Start the log. It writes without delay, because only the coordinator knows whether a worker is waiting."""
-        send, wal = self._send, WriteAheadLog(run, directory, linger_s=0.0)
-        self._wal = run.wal = wal
+        send, wal = self._send, WriteAheadLog(runner, directory, linger_s=0.0)
+        self._wal = runner.wal = wal
         wal.on_progress = lambda: send(pb.FollowResponse(logged=pb.Logged(safe=wal.durable, error=wal.error)))
         await wal.until_written()
 
@@ -227,13 +233,13 @@ class Follower(WorkerHost):
 
     def beat(self) -> None:
         """Report progress to the coordinator, for the status."""
-        run, sessions = self.run, self.sessions.values()
-        version = 0 if run is None else run.engine.version
+        runner, sessions = self.runner, self.sessions.values()
+        version = 0 if runner is None else runner.engine.version
         received, sent = sum(s.received for s in sessions), sum(s.sent for s in sessions)
         beat = pb.Beat(version=version, bytes_received=received, bytes_sent=sent, fallbacks=self.fallbacks())
-        if run is not None and run.store is not None and run.store.tables is not None:
-            beat.table_rows.extend(run.store.tables.counts.values())
-            beat.removed_rows = run.store.tables.removed
+        if runner is not None and runner.store is not None and runner.store.tables is not None:
+            beat.table_rows.extend(runner.store.tables.counts.values())
+            beat.removed_rows = runner.store.tables.removed
         self._send(pb.FollowResponse(beat=beat))
 
     def check(self, join: pb.Join, key: Identity) -> None:
@@ -253,19 +259,19 @@ class Follower(WorkerHost):
         if older is not None:
             older.close()
         self.sessions[session.name] = session
-        if self.run is not None:
+        if self.runner is not None:
             session.start_job()
 
     def leave(self, session: Session, reason: str) -> None:  # noqa: ARG002 (the coordinator is told)
         """Forget a worker whose stream ended, unless a newer stream has its name."""
         if self.sessions.get(session.name) is session:
             del self.sessions[session.name]
-            if self.run is not None:
-                self.run.engine.leave(session.name)
+            if self.runner is not None:
+                self.runner.engine.leave(session.name)
 
-    def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        if self.run is not None and session.key.computes_for(self.owner):
-            self.run.take(session, message, payload)
+    def _pass_to_job(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        if self.runner is not None and session.key.computes_for(self.owner):
+            self.runner.take(session, message, payload)
         else:
             answer_over(session, message)
 

@@ -80,7 +80,7 @@ class WorkerHost(ABC):
                 session.presence.joined()
             if kind == "heartbeat" and message.heartbeat.transfers:
                 self._note_transfer(session, 0.0)
-            self._pass_to_run(session, message, payload)
+            self._pass_to_job(session, message, payload)
             if kind in ("initial", "push_rows") and session.key.computes_for(self.owner):
                 self._check_arriving(session)
 
@@ -124,7 +124,7 @@ class WorkerHost(ABC):
         """Forget a worker whose stream has ended."""
 
     @abstractmethod
-    def _pass_to_run(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None: ...
+    def _pass_to_job(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None: ...
 
     @abstractmethod
     def _fail_job(self, reason: str) -> None: ...

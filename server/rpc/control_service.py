@@ -54,20 +54,20 @@ class ControlService(rpc.ControlServiceServicer):
 
     def _owned(self, context: Context, job_id: str) -> str:
         """Return the id of a job after checking that the caller may control it. An empty id means the current job."""
-        job_id = job_id or ("" if self._jobs.run is None else self._jobs.run.job_id)
+        job_id = job_id or ("" if self._jobs.controller is None else self._jobs.controller.job_id)
         self._jobs.job_list.owned(job_id, identity_of(context))
         return job_id
 
-    def _owner_of(self, run: Controller) -> str:
+    def _owner_of(self, controller: Controller) -> str:
         """Return the key that owns a job. The controller of an earlier job may not know it."""
-        record = self._jobs.job_list.get(run.job_id)
-        return run.owner if record is None else record.key
+        record = self._jobs.job_list.get(controller.job_id)
+        return controller.owner if record is None else record.key
 
     def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
         """Return the id of the job to change. Somebody else's job must be named, since the user may mean their own."""
         job_id, who = self._owned(context, self._id_of(request.job_id)), _caller(context, request.user)
-        record, run = self._jobs.job_list.get(job_id), self._jobs.run
-        if request.job_id or record is None or run is None or run.engine.ended:
+        record, controller = self._jobs.job_list.get(job_id), self._jobs.controller
+        if request.job_id or record is None or controller is None or controller.engine.ended:
             return job_id
         if record.key != who.key.name or not is_same_user(record.submitted_by, who.user):
             owner = ", ".join(filter(None, (record.submitted_by, f"key {record.key}")))
@@ -136,17 +136,17 @@ class ControlService(rpc.ControlServiceServicer):
     ) -> AsyncIterator[pb.ReadSnapshotResponse]:
         """Stream a snapshot of a job that is not private."""
         async with AbortOnError(context):
-            run = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
-            if run.job.privacy is not None:
+            controller = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
+            if controller.job.privacy is not None:
                 raise RequestError(
                     "the server does not give out snapshots of a private job, because they hold the secret of its "
                     "noise: back up its state directory with `paramserver backup` instead"
                 )
             if (copying := self._copying[identity_of(context).name]).locked():
                 raise Busy(f"{MOST_COPIES} clients are reading snapshots; try again later")
-            owner = self._owner_of(run)
+            owner = self._owner_of(controller)
             async with copying:
-                async for chunk in run.snapshot_chunks():
+                async for chunk in controller.snapshot_chunks():
                     yield pb.ReadSnapshotResponse(chunk=chunk, key=owner)
 
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
@@ -164,36 +164,43 @@ class ControlService(rpc.ControlServiceServicer):
                 changed = self._jobs.changed
                 yield pb.WatchResponse(status=describe_waiting(self._jobs, job_id))
                 await _ends_within(WAITING_EVERY_S, changed.wait())
-            run = await self._jobs.find(job_id)
+            controller = await self._jobs.find(job_id)
             step, validated = request.after_step, request.after_validation
             #: What the client knows about the data.
             stats: pb.DatasetStats | None = None
-            with self._readers_of(run).watching() as sent:
+            with self._readers_of(controller).watching() as sent:
                 while True:
-                    run = self._continued(run)
-                    if run.engine.ended or self._jobs.run is not run:
+                    controller = self._continued(controller)
+                    if controller.engine.ended or self._jobs.controller is not controller:
                         # The end of a job must survive a restart once it is announced. If the disk is full, the client
                         # still gets its result, and the status says that the server has not saved it.
                         while not await _ends_within(WATCH_EVERY_S, self._jobs.until_idle()):
                             # A client gives up if the server is silent.
-                            yield pb.WatchResponse(status=_as_running(describe(self._jobs, run, with_data=False)))
+                            yield pb.WatchResponse(
+                                status=_as_running(describe(self._jobs, controller, with_data=False))
+                            )
                             sent()
-                    # The run may have been replaced during the wait.
-                    run = self._continued(run)
-                    ended = run.engine.ended or self._jobs.run is not run
+                    # The controller may have been replaced during the wait.
+                    controller = self._continued(controller)
+                    ended = controller.engine.ended or self._jobs.controller is not controller
                     changed = self._jobs.changed
-                    points, validations = run.history.after(step), run.history.validations_after(validated)
-                    if run.wal is not None and not run.engine.ended:
-                        points = [point for point in points if point.version <= run.wal.visible_version]
-                        validations = [each for each in validations if each.version <= run.wal.visible_version]
+                    points, validations = (
+                        controller.history.after(step),
+                        controller.history.validations_after(validated),
+                    )
+                    if controller.wal is not None and not controller.engine.ended:
+                        points = [point for point in points if point.version <= controller.wal.visible_version]
+                        validations = [each for each in validations if each.version <= controller.wal.visible_version]
                     step = points[-1].step if points else step
                     validated = validations[-1].version if validations else validated
-                    status = describe(self._jobs, run, with_data=False) if ended else self._shared.get(run)
+                    status = (
+                        describe(self._jobs, controller, with_data=False) if ended else self._shared.get(controller)
+                    )
                     reply = pb.WatchResponse(status=status, points=points, validations=validations)
-                    if run.stats is not stats:
+                    if controller.stats is not stats:
                         # The statistics change when workers add warnings.
-                        stats = run.stats
-                        add_data(reply.status, run)
+                        stats = controller.stats
+                        add_data(reply.status, controller)
                     yield reply
                     sent()
                     if ended and not points and not validations:
@@ -201,35 +208,35 @@ class ControlService(rpc.ControlServiceServicer):
                     if not ended:
                         await _ends_within(WATCH_EVERY_S, changed.wait())
 
-    def _readers_of(self, run: Controller) -> Readers:
+    def _readers_of(self, controller: Controller) -> Readers:
         """Return where to count a reader. Those of earlier jobs do not hold the next job back."""
-        current = self._jobs.run
-        return self._jobs.readers if current is not None and current.job_id == run.job_id else Readers()
+        current = self._jobs.controller
+        return self._jobs.readers if current is not None and current.job_id == controller.job_id else Readers()
 
-    def _continued(self, run: Controller) -> Controller:
-        """Return the current run of a job. When a follower is lost, a new run takes over the job."""
-        current = self._jobs.run
-        return current if current is not None and current.job_id == run.job_id else run
+    def _continued(self, controller: Controller) -> Controller:
+        """Return the current controller of a job. When a follower is lost, a new controller takes over the job."""
+        current = self._jobs.controller
+        return current if current is not None and current.job_id == controller.job_id else controller
 
     async def Pull(self, request: pb.PullRequest, context: Context) -> AsyncIterator[pb.PullResponse]:
         """Stream θ of one version."""
         async with AbortOnError(context):
-            run = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
-            if run.job.is_script:
+            controller = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
+            if controller.job.is_script:
                 raise RequestError(
-                    f"job {run.job_id} is a script, so the server has no parameters: save the model "
+                    f"job {controller.job_id} is a script, so the server has no parameters: save the model "
                     "in your script, with `if run.is_main: torch.save(…)`"
                 )
-            owner = self._owner_of(run)
-            start, itemsize = 0, np.dtype(run.job.train.dtype).itemsize
-            with self._readers_of(run).pulling() as sent:
-                captured = await run.capture(request.best)
+            owner = self._owner_of(controller)
+            start, itemsize = 0, np.dtype(controller.job.train.dtype).itemsize
+            with self._readers_of(controller).pulling() as sent:
+                captured = await controller.capture(request.best)
                 async for piece in captured.theta:
                     yield pb.PullResponse(
-                        job_id=run.job_id,
+                        job_id=controller.job_id,
                         key=owner,
                         layout=captured.layout if start == 0 else None,
-                        dtype=run.job.train.dtype,
+                        dtype=controller.job.train.dtype,
                         version=captured.version,
                         offset=start // itemsize,
                         payload=bytes(piece),
@@ -247,13 +254,13 @@ class ControlService(rpc.ControlServiceServicer):
         changes = {field.name: value for field, value in request.ListFields() if field.name not in ("job_id", "user")}
         async with AbortOnError(context):
             self._jobs.current_job(self._target_job_id(context, request, "set"))
-            run = await self._jobs.set_policy(changes)
-            if (record := self._jobs.job_list.get(run.job_id)) is not None:
+            controller = await self._jobs.set_policy(changes)
+            if (record := self._jobs.job_list.get(controller.job_id)) is not None:
                 values = ", ".join(f"{name} = {value}" for name, value in changes.items())
                 log_event("job_changed", record, f"was set to {values}", _caller(context, request.user))
             # The answer must stay true after a restart.
             await self._jobs.until_saved("the mode has changed")
-        return pb.SetPolicyResponse(version=run.engine.version, job_json=run.job.to_json())
+        return pb.SetPolicyResponse(version=controller.engine.version, job_json=controller.job.to_json())
 
     async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
         """End a running or waiting job."""
@@ -264,7 +271,7 @@ class ControlService(rpc.ControlServiceServicer):
             if not self._jobs.job_list.is_waiting(job_id):
                 await self._jobs.save_script(who.key.name)
             version = await completed(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))
-            if self._jobs.run is not None and self._jobs.run.job_id == job_id:
+            if self._jobs.controller is not None and self._jobs.controller.job_id == job_id:
                 # The answer must stay true after a restart.
                 await self._jobs.until_saved(f"the job is stopped at version {version}")
         return pb.StopResponse(version=version)
@@ -297,11 +304,11 @@ class ControlService(rpc.ControlServiceServicer):
             if (record := jobs.job_list.get(job_id)) is None:
                 jobs.current_job(job_id)
                 raise NotReady("no job was submitted")
-        output, run = jobs.outputs.of(job_id), jobs.run
+        output, controller = jobs.outputs.of(job_id), jobs.controller
         return pb.ReadOutputResponse(
             output=output.read(request.after, request.all),
             job=summarise(jobs, record),
-            exit_status=run.exit_status if run is not None and run.job_id == job_id else 0,
+            exit_status=controller.exit_status if controller is not None and controller.job_id == job_id else 0,
             newest=output.newest,
         )
 

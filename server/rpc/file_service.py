@@ -77,8 +77,8 @@ class FileService(rpc.FileServiceServicer):
                 raise StateError(f"the server cannot read the files of job {record.name}: {error.strerror}") from None
 
     def _is_running(self, job_id: str) -> bool:
-        run = self._jobs.run
-        return run is not None and run.job_id == job_id and not run.engine.ended
+        controller = self._jobs.controller
+        return controller is not None and controller.job_id == job_id and not controller.engine.ended
 
 
 async def _write(file: Path, data: bytearray, replace: bool) -> None:

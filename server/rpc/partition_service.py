@@ -119,8 +119,8 @@ class PartitionService(rpc.PartitionServiceServicer):
             for part in () if snapshot is None else chunks(snapshot, self._follower.place.partition):
                 yield pb.ReadResponse(chunk=part)
             return
-        run = self._follower.run
-        copied = None if run is None else await run.captured(request.number)
+        runner = self._follower.runner
+        copied = None if runner is None else await runner.captured(request.number)
         table = request.table if request.HasField("table") else -1
         if isinstance(copied, Snapshot):
             for part in chunks(copied, self._follower.place.partition):
@@ -152,11 +152,11 @@ class FollowerControl(rpc.ControlServiceServicer):
 
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:  # noqa: ARG002
         """Return which server this is."""
-        run = self._follower.run
+        runner = self._follower.runner
         return pb.StatusResponse(
             state=pb.JOB_STATE_FOLLOWING if self._follower.cluster else pb.JOB_STATE_IDLE,
             reason=f"this is {self._follower.place}; ask the coordinator, partition 0, for the job",
-            version=0 if run is None else run.engine.version,
+            version=0 if runner is None else runner.engine.version,
         )
 
     async def _refuse(self, _request: Any, context: Context) -> Any:

@@ -36,28 +36,28 @@ class ScriptService(rpc.ScriptServiceServicer):
         self._arriving: list[bytes] = []
 
     def _job(self, caller: pb.Caller) -> ScriptController:
-        run = self._jobs.run
-        if not isinstance(run, ScriptController) or run.job_id != caller.job_id:
+        controller = self._jobs.controller
+        if not isinstance(controller, ScriptController) or controller.job_id != caller.job_id:
             raise NotReady(f"the script {caller.job_id!r} is not running")
-        return run
+        return controller
 
-    def _run(self, caller: pb.Caller, context: Context) -> ScriptController:
+    def _controller_for(self, caller: pb.Caller, context: Context) -> ScriptController:
         """Return the job of a process. Call this again after every wait, because another job may have begun."""
-        run = self._job(caller)
-        run.check_caller(caller.process, identity_of(context).name)
-        return run
+        controller = self._job(caller)
+        controller.check_caller(caller.process, identity_of(context).name)
+        return controller
 
     async def RunBlock(self, request: pb.RunBlockRequest, context: Context) -> pb.RunBlockResponse:
         """Let the main process run a block before the others."""
         async with AbortOnError(context):
-            run, caller = self._job(request.caller), request.caller
-            self._jobs.job_list.owned(run.job_id, key := identity_of(context), computes=True)
+            controller, caller = self._job(request.caller), request.caller
+            self._jobs.job_list.owned(controller.job_id, key := identity_of(context), computes=True)
             self._jobs.quotas.remember(key.name, ("process", caller.process))
             self._jobs.quotas.remember(key.name, ("block", request.block), len(request.value))
-            run.watch.note_waiting(caller.process, run.clock())
+            controller.watch.note_waiting(caller.process, controller.clock())
             if not request.is_done:
-                return pb.RunBlockResponse(value=run.blocks.enter(caller.process, caller.loop, request.block))
-            run.blocks.leave(caller.process, request.block, request.value)
+                return pb.RunBlockResponse(value=controller.blocks.enter(caller.process, caller.loop, request.block))
+            controller.blocks.leave(caller.process, request.block, request.value)
             return pb.RunBlockResponse(value=b"")
 
     async def SaveState(
@@ -68,20 +68,20 @@ class ScriptService(rpc.ScriptServiceServicer):
             messages, began = aiter(requests), time.monotonic()
             offer = await _next(messages)
             self._jobs.quotas.remember(identity_of(context).name, ("offer", offer.caller.process), offer.ByteSize())
-            while (answer := (run := self._run(offer.caller, context)).answer_offer(offer)) is None:
-                if not offer.is_last and time.monotonic() > max(began, run.received_at) + COMPARE_S:
+            while (answer := (controller := self._controller_for(offer.caller, context)).answer_offer(offer)) is None:
+                if not offer.is_last and time.monotonic() > max(began, controller.received_at) + COMPARE_S:
                     answer = pb.SaveStateResponse()
                     break
                 await asyncio.sleep(_POLL_S + min(time.monotonic() - began, 10) / 100)
             # A cancelled call may never resume this generator.
-            context.add_done_callback(lambda _context: run.end_upload(offer))  # type: ignore[arg-type]
+            context.add_done_callback(lambda _context: controller.end_upload(offer))  # type: ignore[arg-type]
             yield answer
             if answer.send:
-                await self._receive(run, offer, messages, context)
+                await self._receive(controller, offer, messages, context)
 
     async def _receive(
         self,
-        run: ScriptController,
+        controller: ScriptController,
         offer: pb.SaveStateRequest,
         rest: AsyncIterator[pb.SaveStateRequest],
         context: Context,
@@ -89,24 +89,26 @@ class ScriptService(rpc.ScriptServiceServicer):
         self._arriving.clear()
         chunks = self._arriving = []
         hasher, began, size = hashlib.sha256(), time.monotonic(), 0
-        key = identity_of(context).limited_as(run.owner)
+        key = identity_of(context).limited_as(controller.owner)
         try:
-            if run.loops.open is not None:
-                self._jobs.quotas.make_room(key, run.loops.open.run)
+            if controller.loops.open is not None:
+                self._jobs.quotas.make_room(key, controller.loops.open.run)
             while (
-                (message := await _next(rest)) and self._run(offer.caller, context) is run and chunks is self._arriving
+                (message := await _next(rest))
+                and self._controller_for(offer.caller, context) is controller
+                and chunks is self._arriving
             ):
                 chunks.append(message.payload)
                 hasher.update(chunks[-1])
-                size, run.received_at = size + sys.getsizeof(chunks[-1]), time.monotonic()
+                size, controller.received_at = size + sys.getsizeof(chunks[-1]), time.monotonic()
                 self._jobs.check_state(key, size)
-                run.watch.note_waiting(offer.caller.process, run.received_at)
+                controller.watch.note_waiting(offer.caller.process, controller.received_at)
                 if message.last:
-                    return run.save(offer, [*chunks], hasher.hexdigest(), time.monotonic() - began)
+                    return controller.save(offer, [*chunks], hasher.hexdigest(), time.monotonic() - began)
             raise NotReady("the job has continued without this process")
         except Busy as error:
             # Every later state would be refused too.
-            run.feed(ev.Broken(str(error)))
+            controller.feed(ev.Broken(str(error)))
             raise
         finally:
             chunks.clear()
@@ -114,12 +116,12 @@ class ScriptService(rpc.ScriptServiceServicer):
     async def LoadState(self, request: pb.LoadStateRequest, context: Context) -> AsyncIterator[pb.LoadStateResponse]:
         """Stream the state that the process was told to load."""
         async with AbortOnError(context):
-            run = self._run(request.caller, context)
-            state = run.loadable(request.caller.process, request.round)
+            controller = self._controller_for(request.caller, context)
+            state = controller.loadable(request.caller.process, request.round)
             try:
                 chunks = await self._jobs.loop_states.read(state)
             except NotReady:
-                run.loops.forget(state)
+                controller.loops.forget(state)
                 raise
             for chunk in chunks:
                 yield pb.LoadStateResponse(payload=chunk)

@@ -28,27 +28,27 @@ class SharedStatus:
         self._built_at = -math.inf
         self._status = pb.StatusResponse()
 
-    def get(self, run: Controller) -> pb.StatusResponse:
+    def get(self, controller: Controller) -> pb.StatusResponse:
         """Return the status, at most `every_s` old and without the dataset statistics. Do not modify it."""
-        key, now = (run.job_id, run.phase, self._jobs.changed), time.monotonic()
+        key, now = (controller.job_id, controller.phase, self._jobs.changed), time.monotonic()
         if key != self._key or now >= self._built_at + self._every_s:
             self._key, self._built_at = key, now
-            self._status = describe(self._jobs, run, with_data=False)
+            self._status = describe(self._jobs, controller, with_data=False)
         return self._status
 
 
-def add_data(status: pb.StatusResponse, run: Controller) -> None:
+def add_data(status: pb.StatusResponse, controller: Controller) -> None:
     """Add the dataset statistics and moments. With many features, they take megabytes."""
-    if run.stats is not None:
-        status.stats.CopyFrom(run.stats)
-    if run.moments is not None:
-        status.moments = run.moments.to_flat().tobytes()
+    if controller.stats is not None:
+        status.stats.CopyFrom(controller.stats)
+    if controller.moments is not None:
+        status.moments = controller.moments.to_flat().tobytes()
 
 
-def describe(jobs: JobManager, run: Controller | None = None, with_data: bool = True) -> pb.StatusResponse:
-    """Return the status of the server, its workers and its job; `run` is the job if it is not the current one."""
-    run = run or jobs.run
-    if run is None:
+def describe(jobs: JobManager, controller: Controller | None = None, with_data: bool = True) -> pb.StatusResponse:
+    """Return the status of the server, its workers and the job of `controller`, by default the current job."""
+    controller = controller or jobs.controller
+    if controller is None:
         workers = [_idle_worker(session) for session in jobs.sessions.values()]
         return pb.StatusResponse(
             state=pb.JOB_STATE_IDLE,
@@ -59,14 +59,14 @@ def describe(jobs: JobManager, run: Controller | None = None, with_data: bool = 
             fallbacks=jobs.fallbacks(),
             waiting_jobs=len(jobs.job_list.waiting),
         )
-    reply = describe_job(run, with_data)
+    reply = describe_job(controller, with_data)
     reply.reason, reply.waiting_jobs = reply.reason or jobs.waits_for, len(jobs.job_list.waiting)
-    if (record := jobs.job_list.get(run.job_id)) is not None:
+    if (record := jobs.job_list.get(controller.job_id)) is not None:
         reply.name, reply.key = record.name, record.key
     reply.partitions.extend(jobs.partitions())
     reply.refusals.extend(jobs.refusals.values())
     reply.fallbacks.extend(jobs.fallbacks())
-    if run is jobs.run:
+    if controller is jobs.controller:
         reply.waiting_for.extend(jobs.waits())
         reply.lacks_state, reply.durability = jobs.lacks_state, jobs.durability
         if (saver := jobs.saver) is not None:
@@ -91,7 +91,7 @@ def describe_waiting(jobs: JobManager, job_id: str) -> pb.StatusResponse:
 
 def list_jobs(jobs: JobManager) -> pb.ListJobsResponse:
     """Return the finished jobs, then the current one, then the waiting ones."""
-    current = "" if jobs.run is None else jobs.run.job_id
+    current = "" if jobs.controller is None else jobs.controller.job_id
     records = sorted(jobs.job_list.records, key=lambda each: (bool(each.waiting), each.job_id == current))
     return pb.ListJobsResponse(jobs=[summarise(jobs, each) for each in records], keeps_results=jobs.keeps_results)
 
@@ -100,32 +100,36 @@ def summarise(jobs: JobManager, record: JobRecord) -> pb.JobSummary:
     """Return the entry of a job in the list of jobs."""
     if record.waiting:
         state, reason = "waiting", jobs.queue.obstacle
-    elif (run := jobs.run) is not None and record.job_id == run.job_id:
-        record, state, reason = with_progress(record, run), run.phase, run.engine.reason or jobs.waits_for
+    elif (controller := jobs.controller) is not None and record.job_id == controller.job_id:
+        record, state, reason = (
+            with_progress(record, controller),
+            controller.phase,
+            controller.engine.reason or jobs.waits_for,
+        )
     else:
         state, reason, *_ = record.end or ("failed", "the server has no snapshot of it")
     fields = {name: value for name, value in record if name not in ("waiting", "end", "job_json")}
     return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
 
 
-def describe_job(run: Controller, with_data: bool = True) -> pb.StatusResponse:
+def describe_job(controller: Controller, with_data: bool = True) -> pb.StatusResponse:
     """Return the status of a job and its workers, on a server or in the user's process."""
-    engine, sessions, now = run.engine, run.sessions.values(), run.clock()
+    engine, sessions, now = controller.engine, controller.sessions.values(), controller.clock()
     until = engine.ended_at if engine.ended else now
     reply = pb.StatusResponse(
-        job_id=run.job_id,
-        job_json=_without_arguments(run.job).to_json(),
-        state=to_enum(pb.JobState, run.phase),
+        job_id=controller.job_id,
+        job_json=_without_arguments(controller.job).to_json(),
+        state=to_enum(pb.JobState, controller.phase),
         reason=engine.reason,
         cause=to_enum(pb.Cause, engine.cause if engine.ended else ""),
         failure=to_enum(pb.FailureKind, engine.failure),
         version=engine.version,
         clock=engine.clocks,
-        total_steps=run.total_steps,
+        total_steps=controller.total_steps,
         steps_per_epoch=engine.steps_per_epoch,
-        validation=run.last_validation,
-        best=run.best_validation,
-        workers=_workers(run, now),
+        validation=controller.last_validation,
+        best=controller.best_validation,
+        workers=_workers(controller, now),
         shards=[
             pb.ShardStatus(shard=i, clock=clock, worker=shard.holder or "", term=shard.term, rows=shard.rows)
             for i, (clock, shard) in enumerate(zip(engine.clocks, engine.shards, strict=True))
@@ -136,20 +140,20 @@ def describe_job(run: Controller, with_data: bool = True) -> pb.StatusResponse:
         bytes_received=sum(session.received for session in sessions),
         bytes_sent=sum(session.sent for session in sessions),
         bytes_shared=sum(session.shared for session in sessions),
-        snapshot_bytes=run.snapshot_bytes,
+        snapshot_bytes=controller.snapshot_bytes,
         seconds=0.0 if math.isnan(engine.train_started) else until - engine.train_started,
         samples=engine.samples,
-        table_rows=run.table_rows,
-        removed_rows=run.removed_rows,
-        submitted_by=run.submitted_by,
-        platforms=[platform.to_proto() for platform in run.platforms],
-        unrepeatable=run.unrepeatable,
-        bottleneck=run.bottleneck,
+        table_rows=controller.table_rows,
+        removed_rows=controller.removed_rows,
+        submitted_by=controller.submitted_by,
+        platforms=[platform.to_proto() for platform in controller.platforms],
+        unrepeatable=controller.unrepeatable,
+        bottleneck=controller.bottleneck,
     )
     if engine.ended:
         reply.test.extend(pb.Metric(name=name, value=value) for name, value in engine.test_scores.items())
     if with_data:
-        add_data(reply, run)
+        add_data(reply, controller)
     if not math.isnan(engine.loss):
         reply.loss = engine.loss
     return reply
@@ -160,13 +164,13 @@ def _without_arguments(job: Job) -> Job:
     return job.model_copy(update={"script": job.script and job.script.model_copy(update={"arguments": ()})})
 
 
-def _workers(run: Controller, now: float) -> list[pb.WorkerStatus]:
-    engine = run.engine
+def _workers(controller: Controller, now: float) -> list[pb.WorkerStatus]:
+    engine = controller.engine
     furthest, waits, doing = max(engine.clocks), why_they_wait(engine), activities(engine)
     nothing = Activity("", since=now)
     statuses = []
     for name, worker in engine.workers.items():
-        session = run.sessions.get(name)
+        session = controller.sessions.get(name)
         if session is None:
             continue
         activity = doing.get(name, nothing)
@@ -197,8 +201,8 @@ def _workers(run: Controller, now: float) -> list[pb.WorkerStatus]:
                 platform=session.join.platform,
             )
         )
-    others = [s for name, s in run.sessions.items() if name not in engine.workers]
-    return statuses + [_idle_worker(s) for s in others if engine.ended or run.takes_part(s)]
+    others = [s for name, s in controller.sessions.items() if name not in engine.workers]
+    return statuses + [_idle_worker(s) for s in others if engine.ended or controller.takes_part(s)]
 
 
 def _state(worker: WorkerState) -> pb.WorkerState:

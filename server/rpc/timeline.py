@@ -20,8 +20,8 @@ async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb
     job_id, most = jobs.job_list.id_of(request.job_id), min(request.max_points, POINTS_PER_REPLY)
     reply, has_ended = pb.TimelineResponse(job_id=job_id), True
     if jobs.job_list.end_of(job_id) is None or jobs.job_list.is_waiting(job_id):
-        run = await jobs.find(job_id)
-        reply, has_ended = _of_current_job(run, request.max_spans, most), run.engine.ended
+        controller = await jobs.find(job_id)
+        reply, has_ended = _of_current_job(controller, request.max_spans, most), controller.engine.ended
     if most and has_ended and not reply.steps:
         kept = jobs.outputs.curve(reply.job_id)
         # A full disk may have cut the file short.
@@ -30,7 +30,7 @@ async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb
     return reply
 
 
-def _of_current_job(run: Controller, max_spans: int, max_points: int) -> pb.TimelineResponse:
+def _of_current_job(controller: Controller, max_spans: int, max_points: int) -> pb.TimelineResponse:
     numbers: dict[str, int] = {}
 
     def messages(spans: Iterable[Span]) -> list[pb.Span]:
@@ -41,12 +41,16 @@ def _of_current_job(run: Controller, max_spans: int, max_points: int) -> pb.Time
             for name, shard, step, start, end, lost in spans
         ]
 
-    began = run.engine.train_started
-    reply = pb.TimelineResponse(job_id=run.job_id, spans=messages(run.timeline.since(began, max_spans or KEPT)))
-    if not run.engine.ended:
-        reply.unfinished.extend(messages(run.timeline.unfinished(began, run.clock())))
+    began = controller.engine.train_started
+    reply = pb.TimelineResponse(
+        job_id=controller.job_id, spans=messages(controller.timeline.since(began, max_spans or KEPT))
+    )
+    if not controller.engine.ended:
+        reply.unfinished.extend(messages(controller.timeline.unfinished(began, controller.clock())))
     reply.workers.extend(numbers)
-    reply.deaths.extend(pb.Death(worker=name, start=start, end=end) for name, start, end in run.timeline.deaths(began))
+    reply.deaths.extend(
+        pb.Death(worker=name, start=start, end=end) for name, start, end in controller.timeline.deaths(began)
+    )
     if max_points:
-        reply.MergeFrom(run.history.curve(max_points))
+        reply.MergeFrom(controller.history.curve(max_points))
     return reply

@@ -48,27 +48,36 @@ class WorkerService(rpc.WorkerServiceServicer):
 
     async def Report(self, request: pb.ReportRequest, context: Context) -> pb.ReportResponse:
         """Keep the output, pass the report to the running job, and name that job."""
-        jobs, run, key = self._jobs, self._jobs.run, identity_of(context)
+        jobs, controller, key = self._jobs, self._jobs.controller, identity_of(context)
         async with AbortOnError(context):
             sizes = [(each.name, len(each.error)) for each in request.processes]
             if len(dict(sizes)) < len(sizes):
                 raise RequestError(f"worker {request.worker!r} reports two processes with the same name")
             for name, size in {("", 0), *sizes, *((each.process, 0) for each in request.output)}:
                 jobs.quotas.remember(key.name, (request.worker, request.host, name), size)
-        if run is not None and not key.computes_for(run.owner):
-            run = None
+        if controller is not None and not key.computes_for(controller.owner):
+            controller = None
         if request.output and self._may_print(request.job_id, key):
             # This comes first, so that a client has all output when it sees the end of the job.
             output = jobs.outputs.of(request.job_id)
-            output.take(request, run.shows if run is not None and run.job_id == request.job_id else output.was_shown)
+            output.take(
+                request,
+                controller.shows
+                if controller is not None and controller.job_id == request.job_id
+                else output.was_shown,
+            )
         response = pb.ReportResponse(pause_s=min(max(PAUSE_S, _PAUSE_EACH_S * len(jobs.sessions)), _LONGEST_PAUSE_S))
-        if run is not None and run.phase not in _ENDED and (record := jobs.job_list.get(run.job_id)) is not None:
-            response.job_id, response.attempt = run.job_id, record.submitted_at
+        if (
+            controller is not None
+            and controller.phase not in _ENDED
+            and (record := jobs.job_list.get(controller.job_id)) is not None
+        ):
+            response.job_id, response.attempt = controller.job_id, record.submitted_at
             if (request.job_id, request.attempt) != (response.job_id, response.attempt):
-                response.job_json = run.job.to_json()
+                response.job_json = controller.job.to_json()
             # Without an attempt, the worker only asks about the job or sends its output.
             idle = pb.ReportRequest(worker=request.worker, host=request.host)
-            run.instruct(request if request.attempt else idle, response)
+            controller.instruct(request if request.attempt else idle, response)
         record = jobs.job_list.get(request.job_id)
         if record is not None and to_word(pb.JobState, (summary := summarise(jobs, record)).state) in _ENDED:
             response.ended.CopyFrom(pb.JobEnded(job_id=record.job_id, status=summary.state, reason=summary.reason))

@@ -1,4 +1,4 @@
-"""The engine of a script. `Rounds` assigns the work, so the engine only keeps the leases and the figures."""
+"""The engine of a script. `RoundScheduler` assigns the work, so the engine only keeps the leases and the figures."""
 
 from __future__ import annotations
 

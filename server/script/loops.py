@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from paramserver.server.script.processes import Processes
-from paramserver.server.script.rounds import Rounds
-from paramserver.server.script.saved_state import Choice, Run, SavedState
+from paramserver.server.script.rounds import RoundScheduler
+from paramserver.server.script.saved_state import Choice, RunIdentity, SavedState
 from paramserver.wire.job.identity import SHARDS, differences
 
 #: How long the processes wait for each other at the start of a loop, and for the main process after a restart.
@@ -18,7 +18,7 @@ HEAD_START_S = 5.0
 class Request(NamedTuple):
     """A process wants to take part in a loop; see `Loop` in the protocol."""
 
-    run: Run
+    run: RunIdentity
     #: 0 if the server chooses.
     shards: int
     #: None if the process has no state yet.
@@ -86,7 +86,7 @@ class Answer(NamedTuple):
 class Loop:
     """A loop that this start of the job has trained in."""
 
-    run: Run
+    run: RunIdentity
     shards: int
     saved: SavedState | None
     #: The open round; -1 before the first process is admitted.
@@ -112,7 +112,7 @@ class Loops:
     A process can only take part in a round if it has the state of that round:
 
     - The main process opens a loop, from its saved state if there is one. A new loop gets one shard for each process.
-    - A new process waits until the main process has saved a state from which it can catch up; see `Rounds`.
+    - A new process waits until the main process has saved a state from which it can catch up; see `RoundScheduler`.
     - A process that has a state says in which round it is. If it is ahead, because the server was restarted, the loop
       moves forward to its round. If no such process is left, the loop moves back to its saved state.
     - A loop is finished when the main process has saved its last state. Every process then continues with that state.
@@ -127,11 +127,15 @@ class Loops:
     Args:
         find: returns the states of a run that can be loaded.
         is_alive: returns whether an admitted process is answering.
-        last_plan: see `Rounds`.
+        last_plan: see `RoundScheduler`.
     """
 
     def __init__(
-        self, processes: Processes, find: Callable[[Run], Choice], is_alive: Callable[[str], bool], last_plan: int
+        self,
+        processes: Processes,
+        find: Callable[[RunIdentity], Choice],
+        is_alive: Callable[[str], bool],
+        last_plan: int,
     ) -> None:
         self.processes, self._find, self._is_alive = processes, find, is_alive
         self.waiting: dict[str, Request] = {}
@@ -140,7 +144,7 @@ class Loops:
         self.all: dict[int, Loop] = {}
         self.open: Loop | None = None
         #: Those of the open loop.
-        self.rounds = Rounds(1, 0, last_plan)
+        self.rounds = RoundScheduler(1, 0, last_plan)
         #: What `find` has returned for the waiting processes.
         self._found: dict[str, Choice] = {}
         #: See `ScriptSection.expected`, and the time between two reports of a worker.
@@ -379,4 +383,4 @@ class Loops:
     def _begin(self, name: str, loop: Loop, round: int, effects: list[Effect]) -> None:
         effects.append(Begin(name, round, tuple(loop.admitted)))
         loop.round, loop.admitted, loop.leaving, loop.upload = round, [], [], None
-        self.rounds = Rounds(loop.shards, round, self.rounds.plan.number)
+        self.rounds = RoundScheduler(loop.shards, round, self.rounds.plan.number)

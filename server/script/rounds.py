@@ -80,7 +80,7 @@ class _Closed(NamedTuple):
     before: tuple[int, int]
 
 
-class Rounds:
+class RoundScheduler:
     """Takes the admitted processes through the rounds. Call `decide` after every other method that changes something.
 
     - A round closes when every process of the plan has the sum. No process uses a sum before that.

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from paramserver.wire.job.identity import FILE, differences
 
 
-class Run(BaseModel, frozen=True):
+class RunIdentity(BaseModel, frozen=True):
     """One loop of one job, as it was started."""
 
     #: The name of the key that owns the job.
@@ -27,7 +27,7 @@ class Run(BaseModel, frozen=True):
     identity: dict[str, str] = {}
     origin: dict[str, str] = {}
 
-    def differences(self, before: Run) -> list[str]:
+    def differences(self, before: RunIdentity) -> list[str]:
         """Describe how this run differs from an earlier one."""
         found = differences(before.identity, self.identity)
         if not self.shares_attempt(before):
@@ -38,7 +38,7 @@ class Run(BaseModel, frozen=True):
             found += [f"the script now reads {name.removeprefix(FILE)}" for name in new]
         return found
 
-    def shares_attempt(self, other: Run) -> bool:
+    def shares_attempt(self, other: RunIdentity) -> bool:
         """Return whether both belong to the same start of the same job."""
         return (self.job_id, self.attempt) == (other.job_id, other.attempt)
 
@@ -46,7 +46,7 @@ class Run(BaseModel, frozen=True):
 class SavedState(BaseModel, frozen=True):
     """Describes a state, whose bytes only the processes understand."""
 
-    run: Run
+    run: RunIdentity
     #: The number of rounds that it includes.
     round: int
     #: The loop had ended.
@@ -68,7 +68,7 @@ class Choice(NamedTuple):
     takes_over: bool = False
 
 
-def choose(run: Run, saved: Sequence[SavedState]) -> Choice:
+def choose(run: RunIdentity, saved: Sequence[SavedState]) -> Choice:
     """Choose among all states of a server, which are ordered from the newest to the oldest."""
     own = [each for each in saved if (each.run.key, each.run.loop) == (run.key, run.loop)]
     earlier = [each for each in own if each.run.series == run.series]

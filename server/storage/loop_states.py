@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.server.script.saved_state import Choice, Run, SavedState, choose
+from paramserver.server.script.saved_state import Choice, RunIdentity, SavedState, choose
 from paramserver.server.storage.state_directory import KEPT
 from paramserver.system.disk import sync_folder
 from paramserver.system.linux.malloc import release_free_memory
@@ -61,7 +61,7 @@ class LoopStates:
                     continue
             log.error("%s is damaged, so its state is passed over", file)
 
-    def find(self, run: Run) -> Choice:
+    def find(self, run: RunIdentity) -> Choice:
         """Return the newest undamaged state from which a loop may continue, see `choose`."""
         choice, damaged = choose(run, [*reversed(self._states.values())]), 0
         for state in choice.states:
@@ -140,7 +140,7 @@ class LoopStates:
         await in_thread(self._thread, _remove_files, [*map(self._file, obsolete)])
         return error
 
-    def _obsolete(self, serial: int, run: Run) -> list[int]:
+    def _obsolete(self, serial: int, run: RunIdentity) -> list[int]:
         """Return the states that a new one makes needless. One that is only in memory replaces none on disk."""
         earlier = {each: state.run for each, state in self._states.items() if each < serial}
         own = {each: other for each, other in earlier.items() if other.key == run.key}

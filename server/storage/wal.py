@@ -58,15 +58,15 @@ Deliver = Callable[[Sequence[Message]], None]
 
 
 class LoggedEngine(Protocol):
-    """The engine of a run, see `Engine`."""
+    """The engine of a job, see `Engine`."""
 
     version: int
     phase: str
     reason: str
 
 
-class LoggedRun(Protocol):
-    """The run whose gradients are logged."""
+class LoggedJob(Protocol):
+    """The job whose gradients are logged."""
 
     @property
     def job(self) -> Job: ...
@@ -75,21 +75,23 @@ class LoggedRun(Protocol):
 
 
 class WriteAheadLog:
-    """The log of one run. Belongs to the event loop; a thread writes.
+    """The log of one job. Belongs to the event loop; a thread writes.
 
     Args:
-        others: number of other servers that log their part of the same run.
+        others: number of other servers that log their part of the same job.
     """
 
-    def __init__(self, run: LoggedRun, directory: StateDirectory, others: int = 0, linger_s: float = LINGER_S) -> None:
-        self._run = run
+    def __init__(
+        self, logged: LoggedJob, directory: StateDirectory, others: int = 0, linger_s: float = LINGER_S
+    ) -> None:
+        self._logged = logged
         self._directory = directory
         self._linger_s = linger_s
         #: Called when a snapshot should be taken as soon as possible.
         self.request_snapshot: Callable[[], None] = lambda: None
         #: Called when the durable version advances or a write fails.
         self.on_progress: Callable[[], None] = lambda: None
-        self._writer = WalWriter(directory, run.engine.version)
+        self._writer = WalWriter(directory, logged.engine.version)
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="log")
         #: Deferred messages in order, each with the version that it waits for. Work may overtake promises, see `defer`.
         self._work: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
@@ -103,13 +105,13 @@ class WriteAheadLog:
         #: Number of callers that wait until everything pending is written.
         self._waiting = 0
         #: Version that is durable on each server, this one first.
-        self._on_disk = [run.engine.version] * (1 + others)
+        self._on_disk = [logged.engine.version] * (1 + others)
         #: Why each server cannot write; empty if it can.
         self._errors = [""] * (1 + others)
         #: While training waits for a disk: the reason, the loop time when it began, and the durable version then.
         self._trouble: tuple[str, float, int] | None = None
         #: The newest version that must be durable before it is announced. Versions made in rounds are exempt.
-        self._promised = run.engine.version
+        self._promised = logged.engine.version
         #: Number of versions that θ may be ahead of the disk while work is given out.
         self._ahead = AHEAD_VERSIONS
         #: No version from this one onwards is durable until it has a snapshot; None if no snapshot is missing.
@@ -154,11 +156,11 @@ class WriteAheadLog:
     @property
     def _in_rounds(self) -> bool:
         """Whether gradients need no log, because their rounds are computed again after a crash."""
-        return self._run.job.train.mode == "sync"
+        return self._logged.job.train.mode == "sync"
 
     @property
     def _logs(self) -> bool:
-        return self._run.engine.phase == "train" and not self._in_rounds
+        return self._logged.engine.phase == "train" and not self._in_rounds
 
     def append(self, update: Apply, elapsed_s: float, store: Store) -> None:
         """Log the gradient of an update. Its values must not change until they are on disk."""
@@ -261,12 +263,12 @@ class WriteAheadLog:
         self._writer.close()
 
     def _begin_segment(self, continues: bool) -> None:
-        version = self._run.engine.version
+        version = self._logged.engine.version
         self._active, self._bytes, self._errors[0] = True, 0, ""
         self._segment_id = os.urandom(SEGMENT_ID_BYTES)
         if not continues:
             self._missing_base, self._promised = version, max(self._promised, version)
-        self._add(NewSegment(version, self._run.job.train, continues, self._segment_id))
+        self._add(NewSegment(version, self._logged.job.train, continues, self._segment_id))
 
     async def _write_while(self, condition: Callable[[], bool]) -> None:
         """Wait while a condition holds, and write pending entries without delay meanwhile."""

@@ -1,8 +1,6 @@
 # The public names. Editors and type checkers read this file, and so does `__init__.py`.
 
-from paramserver.client.connection.client import Checkpoint as Checkpoint
 from paramserver.client.connection.client import Client as Client
-from paramserver.client.connection.client import Point as Point
 from paramserver.client.connection.client import Update as Update
 from paramserver.client.connection.client import Validation as Validation
 from paramserver.client.privacy import Privacy as Privacy
@@ -20,7 +18,6 @@ from paramserver.launch.local.cluster import LocalCluster as LocalCluster
 from paramserver.launch.ray_cluster import RayCluster as RayCluster
 from paramserver.models.batches import Batch as Batch
 from paramserver.models.model import Model as Model
-from paramserver.server.controller.timeline import Span as Span
 from paramserver.tabular.estimators import Classifier as Classifier
 from paramserver.tabular.estimators import Regressor as Regressor
 from paramserver.training.results.result import Result as Result
@@ -28,24 +25,18 @@ from paramserver.training.results.trained_model import TrainedModel as TrainedMo
 from paramserver.training.results.trained_model import load as load
 from paramserver.training.runs.resume import resume as resume
 from paramserver.training.train_call import train as train
-from paramserver.wire.errors import Busy as Busy
 from paramserver.wire.errors import DataError as DataError
 from paramserver.wire.errors import JobError as JobError
 from paramserver.wire.errors import JobFailed as JobFailed
-from paramserver.wire.errors import JobLost as JobLost
 from paramserver.wire.errors import ModelError as ModelError
 from paramserver.wire.errors import NotAllowed as NotAllowed
-from paramserver.wire.errors import NotFinite as NotFinite
-from paramserver.wire.errors import NotReady as NotReady
-from paramserver.wire.errors import NotSaved as NotSaved
 from paramserver.wire.errors import ParamserverError as ParamserverError
-from paramserver.wire.errors import ProtocolError as ProtocolError
 from paramserver.wire.errors import RequestError as RequestError
 from paramserver.wire.errors import StateError as StateError
 from paramserver.wire.errors import Unreachable as Unreachable
 from paramserver.wire.job.schema import Job as Job
 from paramserver.wire.tensors.embeddings import Table as Table
-from paramserver.worker.custom_loop import Step as Step
+from paramserver.worker.custom_loop import ShardStep as ShardStep
 from paramserver.worker.custom_loop import Worker as Worker
 
 __version__: str

@@ -17,7 +17,7 @@ import numpy as np
 from paramserver.lab.simulation import simulate
 from paramserver.server.engine.stopping import error_feedback_advice
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.methods import METHODS, Step, checked_result, generator
+from paramserver.wire.job.methods import METHODS, OptimizerStep, checked_result, generator
 from paramserver.wire.tensors.layout import Array
 
 __all__ = ["check"]
@@ -105,7 +105,7 @@ def _optimizers() -> _Calls:
                 theta = np.ones_like(gradient)
                 state = {each: np.zeros_like(gradient) for each in getattr(method, "state", ())}
                 for number in (1, 2):
-                    step = Step(number, learning_rate=0.1, delay=number - 1)
+                    step = OptimizerStep(number, learning_rate=0.1, delay=number - 1)
                     result = method.update(theta.copy(), gradient.copy(), state, step, generator(number))
                     theta = checked_result(result, theta.shape, theta.dtype, "update")
                 return theta

@@ -59,7 +59,7 @@ def test_only_characters_that_the_encoding_lacks_are_replaced(
 def test_every_help_can_be_printed(monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
     written = redirect(monkeypatch, encoding)
     names = [each.name or each.callback.__name__ for each in app.registered_commands]
-    for name in sorted({*names, "key"} - {"serve", "work"}):
+    for name in sorted({*names, "key"}):
         app([name, "--help"], prog_name="paramserver", standalone_mode=False)
         assert f"paramserver {name}" in written.getvalue().decode(encoding)
     assert b"\\u" not in written.getvalue()

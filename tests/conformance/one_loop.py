@@ -111,11 +111,11 @@ class Server:
         """Wait for pending writes, because files must not change while they are copied."""
         if isinstance(self.jobs, Follower):
             await asyncio.get_running_loop().run_in_executor(self.jobs._thread, lambda: None)
-            if self.jobs.run is not None and self.jobs.run.wal is not None:
-                await self.jobs.run.wal.until_written()
+            if self.jobs.controller is not None and self.jobs.controller.wal is not None:
+                await self.jobs.controller.wal.until_written()
             return
-        if self.jobs.run is not None and self.jobs.run.wal is not None:
-            await self.jobs.run.wal.until_durable()
+        if self.jobs.controller is not None and self.jobs.controller.wal is not None:
+            await self.jobs.controller.wal.until_durable()
         await self.jobs.until_idle()
 
     async def end(self) -> None:
@@ -155,8 +155,8 @@ class OneLoop:
 
     @property
     def engine(self) -> Engine:
-        assert self.jobs.run is not None
-        return self.jobs.run.engine
+        assert self.jobs.controller is not None
+        return self.jobs.controller.engine
 
     async def train(self, job: Job, workers: list[Identity]) -> Outcome:
         """Run a job to its end."""

@@ -154,7 +154,7 @@ FEATURES = [
         optimizer={"name": "lbfgs", "curvature": True},
         data={"batch_size": 0},
     ),
-    rounds("tolerance", stop={"tolerance": 10.0, "patience": 5}, train={"dtype": "float64"}),
+    rounds("tolerance", stop={"tolerance": 10.0}, train={"dtype": "float64"}),
     rounds("wide", **WIDE, optimizer={"momentum": 0.9, "clip_norm": 9.0}),
     # Robust aggregation.
     rounds("median", train={"aggregate": "median"}),

@@ -103,13 +103,13 @@ def reference(number: int) -> Outcome:
     """Train with one worker, one for each site, or in turns, without sockets, files, partitions or kills."""
     feature = FEATURES[number]
     training = Training(make_job(feature, 1), ACCESS)
-    turns, switches = Turns(feature.turns, lambda: training.run.engine), dict(feature.switches)
+    turns, switches = Turns(feature.turns, lambda: training.controller.engine), dict(feature.switches)
 
     async def compute(computation: GradientComputation, theta: Theta, shard: int, step: int, out: Theta) -> Gradient:
         if feature.turns:
             await turns.wait(shard)
         if (changes := switches.pop((shard, step), None)) is not None:
-            training.run.set_policy(changes)
+            training.controller.set_policy(changes)
         return await at_once(computation, theta, shard, step, out)
 
     async def train_at_sites() -> None:
@@ -117,23 +117,23 @@ def reference(number: int) -> Outcome:
         sessions = [WorkerSession(Identity(site, site=site), SITES[site], compute) for site in reversed(SITES)]
         await training.wait([asyncio.create_task(each.follow(LocalStream(training))) for each in sessions])
 
-    if training.run.job.data.sites:
+    if training.controller.job.data.sites:
         asyncio.run(train_at_sites())
     else:
         training.finish(*[compute] * (feature.workers if feature.turns else 1))
     assert not switches
-    run, engine = training.run, training.run.engine
-    assert run.store is not None
-    last = run.store.frozen(best=False)
-    best = run.store.best or last
+    controller, engine = training.controller, training.controller.engine
+    assert controller.store is not None
+    last = controller.store.frozen(best=False)
+    best = controller.store.best or last
     last_hash, best_hash = (
-        theta_sha256(theta_by_name(run.store.layout, each.theta, each.tables)) for each in (last, best)
+        theta_sha256(theta_by_name(controller.store.layout, each.theta, each.tables)) for each in (last, best)
     )
     validations = tuple(
         (v.step, v.version, {"loss": v.loss} | {metric.name: metric.value for metric in v.metrics})
-        for v in run.history.validations
+        for v in controller.history.validations
     )
-    assert bool(validations) == bool(run.job.data.validation)
+    assert bool(validations) == bool(controller.job.data.validation)
     return Outcome(
         *(engine.phase, engine.reason, engine.version, tuple(engine.clocks), engine.samples, engine.loss),
         tuple(sorted(engine.staleness.items())),

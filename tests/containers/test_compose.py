@@ -1,4 +1,4 @@
-"""`make compose`: the commands of docs/compose.md on a real Docker engine, in a copy of this repository."""
+"""`make compose`: the commands of docs/containers.md on a real Docker engine, in a copy of this repository."""
 
 from __future__ import annotations
 
@@ -195,7 +195,7 @@ def test_the_code_of_a_job_finds_no_key_that_can_do_more_than_compute(clone: She
 
 
 def test_the_file_for_two_servers_trains_the_same_model(clone: Shell) -> None:
-    page = (ROOT / "docs/compose.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/containers.md").read_text(encoding="utf-8")
     ((text, name),) = re.findall(r"```yaml\n(# (\S+)\n.*?)```", page, re.DOTALL)
     (clone.folder / name).write_text(text, encoding="utf-8")
     clone.environment |= {"COMPOSE_FILE": f"docker-compose.yml:{name}", "JOB": "huber.toml"}
@@ -205,7 +205,8 @@ def test_the_file_for_two_servers_trains_the_same_model(clone: Shell) -> None:
 
 def test_each_site_sees_only_its_own_rows(clone: Shell) -> None:
     file = "examples/sites/compose.yml"
-    (up,) = re.findall(rf"docker compose --file {file} up .*", (ROOT / "docs/compose.md").read_text(encoding="utf-8"))
+    page = (ROOT / "docs/containers.md").read_text(encoding="utf-8")
+    (up,) = re.findall(rf"docker compose --file {file} up .*", page)
     clone.environment["COMPOSE_FILE"] = file
     clone.run(up)
     lines = {

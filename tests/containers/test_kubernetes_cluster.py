@@ -1,4 +1,4 @@
-"""`make kubernetes`: the commands of docs/kubernetes.md on a real cluster, which must be able to pull `IMAGE`."""
+"""`make kubernetes`: the commands of docs/containers.md on a real cluster, which must be able to pull `IMAGE`."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ SERVER, WORKER = "paramserver", "paramserver-worker"
 
 
 def printed(part: str) -> str:
-    """Return the block of commands in docs/kubernetes.md that contains `part`."""
-    page = (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8")
+    """Return the block of commands in docs/containers.md that contains `part`."""
+    page = (ROOT / "docs/containers.md").read_text(encoding="utf-8")
     (block,) = (block for block in re.findall(r"```bash\n(.*?)```", page, re.DOTALL) if part in block)
     return textwrap.dedent(block).replace("IMAGE", os.environ["IMAGE"])
 

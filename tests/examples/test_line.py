@@ -1,4 +1,4 @@
-"""The README's commands for separate processes fit the textbook line."""
+"""The commands for separate processes in the README and the tutorial fit the textbook line."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 def test_a_server_and_two_workers_print_slope_and_intercept_in_sync_and_async(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    workers = re.findall(r"^    paramserver (work .*)", README, re.MULTILINE)
-    [(train, printed)] = re.findall(r"\$ paramserver (train examples/line.*)\n…\n(.*)", README)
+    page = (ROOT / "docs/textbook.md").read_text(encoding="utf-8")
+    *workers, train = re.findall(r"^    paramserver ((?:work|train) .*)", page, re.MULTILINE)
+    [printed] = re.findall(r"and prints `(.*?)`", page)
     cluster = Cluster(tmp_path)
     try:
         # The default port may be in use.
@@ -38,7 +39,7 @@ def test_a_server_and_two_workers_print_slope_and_intercept_in_sync_and_async(tm
 
 def test_two_workers_that_each_own_a_file_fit_the_line_of_all_rows(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    section = README.partition("## Each worker owns its data")[2].partition("\n## ")[0]
+    section = README.partition("## A server, two workers and a client")[2].partition("\n## ")[0]
     serve, *workers, train = map(shlex.split, re.findall(r"^\$ paramserver (.*)", section, re.MULTILINE))
     cluster = Cluster(tmp_path)
     try:
@@ -49,14 +50,14 @@ def test_two_workers_that_each_own_a_file_fit_the_line_of_all_rows(tmp_path: Pat
     finally:
         cluster.end()
     assert status == 0, said
-    assert section.partition("…\n")[2].splitlines()[0] in said.splitlines()
+    assert {*re.findall(r"^…\n(.*)", section, re.MULTILINE)} < {*said.splitlines()}
     assert "warning" not in said
     [line] = re.findall(r"slope (\S+), intercept (\S+)", said)
     assert [*map(float, line)] == pytest.approx([2, 1], abs=0.03)
 
 
 def test_the_readme_is_short_and_its_times_are_the_measured_ones() -> None:
-    assert len(README.splitlines()) < 170
+    assert len(README.splitlines()) <= 150
     performance = (ROOT / "docs/performance.md").read_text(encoding="utf-8")
     ratios = [float(ratio) for ratio in re.findall(r"^\| \d × \d \| \S+ \| \S+ \| (\S+) \| \S+ \|", performance, re.M)]
     assert f"a step took {min(ratios):.1f} to {max(ratios):.1f} times as long" in README

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 #: Code, followed by its output.
 EXAMPLES = [
     pytest.param(*found, id=f"{name}-{number}")
-    for name in ("README.md", "docs/models.md", "docs/own-model.md", "docs/scikit-learn.md")
+    for name in ("README.md", "docs/tables.md", "docs/pytorch.md", "docs/extending.md")
     for number, found in enumerate(
         re.findall(r"```python\n([^`]*)```\n\n```\n(.*?)```", (ROOT / name).read_text(encoding="utf-8"), re.DOTALL)
     )
@@ -23,6 +23,8 @@ EXAMPLES = [
 @pytest.mark.long
 @pytest.mark.parametrize(("code", "output"), EXAMPLES)
 def test_an_example_prints_its_output(code: str, output: str, tmp_path: Path) -> None:
+    for framework in re.findall(r"^import (torch|jax)\b", code, re.MULTILINE):
+        pytest.importorskip(framework, reason=f"needs {framework}: make test-all")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
+from paramserver.lab.simulation import Moment
 from paramserver.testing import check
 
 X = np.random.default_rng(0).normal(size=(200, 20))
@@ -58,7 +59,7 @@ def test_without_error_feedback_every_push_is_compressed_and_nothing_is_kept() -
     for step in range(steps):
         kept = np.random.default_rng([0, 0, step]).permutation(20)[:2]
         w[kept] -= 0.02 * 10 * (2 * X.T @ (X @ w - Y) / 200)[kept]
-    seen: list[ps.Moment] = []
+    seen: list[Moment] = []
     result = ps.simulate(
         Line, (X, Y), workers=1, push=Tenth, error_feedback=False, steps=steps, until=seen.append, **SGD
     )

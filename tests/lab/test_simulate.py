@@ -11,6 +11,7 @@ import pytest
 from scipy import sparse
 
 import paramserver as ps
+from paramserver.lab.simulation import Moment
 
 X = np.random.default_rng(0).normal(size=(400, 5))
 Y = X @ np.arange(5.0)
@@ -44,7 +45,7 @@ def test_workers_wait_for_the_slowest_only_in_sync_mode() -> None:
 
 
 def test_a_moment_counts_the_gradients_and_their_bytes() -> None:
-    seen: list[ps.Moment] = []
+    seen: list[Moment] = []
     simulate([3] * 4, steps=5, until=seen.append)
     size = 6 * 4
     assert (seen[-1].seconds, seen[-1].gradients, seen[-1].pushed_bytes) == (5 * 3, 5 * 4, 5 * 4 * size)
@@ -124,10 +125,10 @@ def test_a_simulation_without_living_workers_ends(balance: str) -> None:
 
 
 def test_a_callback_sees_every_version_and_can_end_training() -> None:
-    seen: list[ps.Moment] = []
+    seen: list[Moment] = []
     losses: list[float] = []
 
-    def until(moment: ps.Moment) -> bool:
+    def until(moment: Moment) -> bool:
         seen.append(moment)
         losses.append(moment.scores()["loss"])
         return moment.version == 7

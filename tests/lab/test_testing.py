@@ -40,7 +40,8 @@ def test_the_examples_pass(name: str) -> None:
 
 @pytest.mark.long
 def test_the_classes_in_the_documentation_pass() -> None:
-    blocks = re.findall(r"```python\n(.*?)```", DOCUMENT.read_text(encoding="utf-8"), re.DOTALL)
+    _, methods = DOCUMENT.read_text(encoding="utf-8").split("\n## Your own methods\n")
+    blocks = re.findall(r"```python\n(.*?)```", methods, re.DOTALL)
     found: dict[str, Any] = {}
     for block in blocks:
         if "class " in block:

@@ -133,9 +133,9 @@ def assert_as_in_process(cluster: Cluster, control: Control, tables: dict[str, A
     alone = Training(Job.from_dict(tables), Access.unrestricted(cluster.folder)).finish(at_once)
     with Client(control.address) as client:
         found, _ = client.pull()
-    assert alone.run.store is not None
-    assert theta_sha256(found) == hash_parameters(alone.run.store)
-    assert control.status().loss == alone.run.engine.loss
+    assert alone.controller.store is not None
+    assert theta_sha256(found) == hash_parameters(alone.controller.store)
+    assert control.status().loss == alone.controller.engine.loss
 
 
 @pytest.mark.exhaustive

@@ -1,4 +1,4 @@
-"""The training loop in docs/own-model.md works on the job that is named below it, and ends with this job."""
+"""The training loop in docs/extending.md works on the job that is named below it, and ends with this job."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.long
 def test_the_loop_ends_with_its_job(cluster: Cluster) -> None:
-    text = (ROOT / "docs/own-model.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/extending.md").read_text(encoding="utf-8")
     found = re.search(r"## Your own training loop.*?```python\n(.*?)```.*?paramserver train (\S+)", text, re.DOTALL)
     assert found is not None
     code, job = found.groups()

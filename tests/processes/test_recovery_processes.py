@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 from safetensors.numpy import load_file
 
-from paramserver import Client, Point, RequestError
+from paramserver import Client, RequestError
+from paramserver.client.connection.client import Point
 from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256

@@ -54,7 +54,7 @@ def job_of(folder: Path, steps: int, servers: int = 1, **sections: dict[str, Any
 
 def undisturbed(folder: Path, steps: int, **sections: dict[str, Any]) -> str:
     (folder / "slow").unlink(missing_ok=True)
-    store = Training(job_of(folder, steps, **sections), Access.unrestricted(folder)).finish(None).run.store
+    store = Training(job_of(folder, steps, **sections), Access.unrestricted(folder)).finish(None).controller.store
     assert store is not None
     return hash_parameters(store)
 

@@ -128,7 +128,7 @@ def test_a_new_run_says_how_it_differs_from_the_unfinished_one(
     assert "a new run begins" not in caplog.text
     assert unfinished_run(ps.Job.from_toml("new.toml")) is None
     assert f"{run}: optimizer.learning_rate is 0.2, not 0.1. To continue that run instead" in caplog.text
-    assert f"--resume {run}" in caplog.text
+    assert f"ps.resume({str(run)!r})" in caplog.text
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.long)])

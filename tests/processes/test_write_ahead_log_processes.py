@@ -17,7 +17,7 @@ import pytest
 from paramserver import Client, Worker
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
-from paramserver.worker.custom_loop import Step
+from paramserver.worker.custom_loop import ShardStep
 from tests.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
 from tests.processes.test_partitions import Servers
 from tests.processes.test_recovery_processes import STEPS, kill, resource_limit, slow_job, start
@@ -254,7 +254,7 @@ def test_in_rounds_a_push_is_acknowledged_with_its_round(cluster: Cluster) -> No
     }
     control = start(cluster)
     control.submit(tables, "j")
-    done: list[Step] = []
+    done: list[ShardStep] = []
     with Worker(control.address, base=str(cluster.folder)) as worker:
         for step in worker.steps():
             with pytest.raises(ParamserverError, match="push all steps of its round first"):

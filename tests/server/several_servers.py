@@ -204,7 +204,7 @@ class Servers:
         return found
 
     async def until_durable(self) -> None:
-        run = self.coordinator.run
+        run = self.coordinator.controller
         if run is not None and run.wal is not None:
             await run.wal.until_durable()
 
@@ -288,18 +288,18 @@ class Servers:
         self.workers = {name: asyncio.create_task(self.work(name, c)) for name, c in computes.items()}
         due = sorted(actions)
         while due or not self._ended():
-            run = self.coordinator.run
+            run = self.coordinator.controller
             if due and run is not None and run.engine.version >= due[0]:
                 actions[due.pop(0)](self)
             for worker in self.workers.values():
                 if worker.done() and not worker.cancelled():
                     worker.result()
             await asyncio.sleep(0)
-        assert self.coordinator.run is not None
-        assert self.coordinator.run.engine.phase == "done", self.coordinator.run.engine.reason
+        assert self.coordinator.controller is not None
+        assert self.coordinator.controller.engine.phase == "done", self.coordinator.controller.engine.reason
 
     def _ended(self) -> bool:
-        run = self.coordinator.run
+        run = self.coordinator.controller
         return self.coordinator.followers.is_open and run is not None and run.phase in ("done", "failed", "stopped")
 
     def kill_worker(self, name: str, compute: Compute = at_once) -> None:
@@ -309,7 +309,7 @@ class Servers:
 
     async def theta(self) -> dict[str, Array]:
         """Return all parameters, a table as its keys and rows."""
-        run = self.coordinator.run
+        run = self.coordinator.controller
         assert run is not None
         assert run.store is not None
         captured = await run.capture()

@@ -78,7 +78,7 @@ def test_the_last_site_to_join_and_a_site_that_fails_cost_in_proportion_to_the_n
         await crowd.submit()
         for _ in range(sites - 1):
             crowd.join()
-        run = crowd.jobs.run
+        run = crowd.jobs.controller
         assert run is not None
         return instructions(crowd.join), instructions(lambda: run.engine.handle(Failed("w0", "no memory"), 0.0))
 
@@ -90,7 +90,7 @@ def test_all_clients_that_watch_share_one_status() -> None:
     async def run() -> None:
         crowd = Crowd(2)
         await crowd.submit()
-        shared, run = SharedStatus(crowd.jobs, every_s=1000.0), crowd.jobs.run
+        shared, run = SharedStatus(crowd.jobs, every_s=1000.0), crowd.jobs.controller
         assert run is not None
         first = shared.get(run)
         assert shared.get(run) is first

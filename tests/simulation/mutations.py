@@ -415,7 +415,7 @@ MUTATIONS = (
         "server.controller.checkpointer:Checkpointer.save",
         "return await asyncio.shield(self._take())",
         "self._take(); from paramserver.server.storage.state_directory import Saved; "
-        "return Saved('', self._run.engine.version, '')",
+        "return Saved('', self._controller.engine.version, '')",
         POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
@@ -634,9 +634,9 @@ MUTATIONS = (
     Mutation(
         "report the end during the last update",
         "server.controller.job_manager:JobManager.until_idle",
-        "await run.until_handled()",
+        "await controller.until_handled()",
         # The wait and this flag each hide the end from clients, so the fault must remove both.
-        "run._awaited = None",
+        "controller._awaited = None",
         RESETS_IN_ONLY_STEP,
         seed=15,
     ),

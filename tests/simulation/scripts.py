@@ -25,7 +25,7 @@ from paramserver.server.controller.script_controller import ScriptController
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.script.loops import Admit
-from paramserver.server.script.saved_state import Choice, Run, SavedState, choose
+from paramserver.server.script.saved_state import Choice, RunIdentity, SavedState, choose
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
@@ -104,7 +104,7 @@ class States:
     def __init__(self) -> None:
         self.saved: list[SavedState] = []
 
-    def find(self, run: Run) -> Choice:
+    def find(self, run: RunIdentity) -> Choice:
         return choose(run, self.saved[::-1])
 
     def add(self, state: SavedState, _chunks: Sequence[bytes]) -> Future[str]:

@@ -82,8 +82,10 @@ class Situations:
         ended = [session for session in self._receiving.get(number, ()) if session not in sessions]
         self.counts["a stream ends in the middle of a sum"] += len(ended)
         self._receiving[number] = [each for each in sessions if each.push is not None and each.push.header.rest]
-        if isinstance(jobs, Follower) and jobs.run is not None:
-            if not any(first + count > after for (first, count), (after, _) in pairwise(sorted(jobs.run.engine._held))):
+        if isinstance(jobs, Follower) and jobs.runner is not None:
+            if not any(
+                first + count > after for (first, count), (after, _) in pairwise(sorted(jobs.runner.engine._held))
+            ):
                 self._overlapping.discard(number)
             elif number not in self._overlapping:
                 self._overlapping.add(number)

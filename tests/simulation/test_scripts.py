@@ -11,7 +11,7 @@ SEEDS = 200
 
 _LOOPS, _PROCESSES = "server.script.loops:Loops.", "server.script.processes:Processes."
 _CONTROLLER = "server.controller.script_controller:ScriptController."
-_ROUNDS, _ADDER = "server.script.rounds:Rounds.", "worker.adding.adder:Adder."
+_ROUNDS, _ADDER = "server.script.rounds:RoundScheduler.", "worker.adding.adder:Adder."
 _PARTICIPANT = "worker.adding.participant:Participant."
 
 MUTATIONS = (

@@ -52,6 +52,11 @@ MAX_EVENTS = 20_000
 DISORDERLY = {"stop worker", "stop server", "part", "switch"}
 
 
+def _current(jobs: Any) -> Any:
+    """Return the controller of a first server, or the command runner of a follower; None if it has no job."""
+    return None if jobs is None else jobs.controller if isinstance(jobs, JobManager) else jobs.runner
+
+
 class World:
     """A run of one seed."""
 
@@ -195,7 +200,7 @@ class World:
                 self._look(self._first)
                 if len(self.hosts) == 1 or self._leads > leads:
                     break
-        if self._jobs is None or self._jobs.run is None:
+        if self._jobs is None or self._jobs.controller is None:
             raise Violation("the last job is gone")
 
     def _victims(self, number: int) -> list[Host]:
@@ -204,9 +209,9 @@ class World:
         return self.hosts if chosen == len(self.hosts) else [self.hosts[chosen]]
 
     def _why(self) -> str:
-        if self._jobs is None or self._jobs.run is None:
+        if self._jobs is None or self._jobs.controller is None:
             return "the server has no job"
-        engine = self._jobs.run.engine
+        engine = self._jobs.controller.engine
         waits = "; ".join(wait.reason for wait in engine.waits(self.clock.now))
         waits += self._jobs.waits_for
         return f"phase {engine.phase}, clocks {engine.clocks}, version {engine.version}; {waits}"
@@ -235,8 +240,8 @@ class World:
 
     def server_ended(self, host: Host) -> None:
         jobs = host.decides
-        if jobs is not None and jobs.run is not None and jobs.followers.is_open and not self._disk_failed:
-            run = jobs.run
+        if jobs is not None and jobs.controller is not None and jobs.followers.is_open and not self._disk_failed:
+            run = jobs.controller
             if run.engine.phase in ("train", "done", "stopped"):
                 self.oracles[run.job_id].promise_version(run.engine.version)
 
@@ -249,7 +254,7 @@ class World:
         """Once all servers are running, check that everything acknowledged was restored."""
         jobs = self._jobs
         assert jobs is not None
-        run = jobs.run
+        run = jobs.controller
         submitted = [oracle for oracle in self.oracles.values() if oracle.submitted]
         if not submitted or not submitted[-1].survives:
             return
@@ -273,9 +278,8 @@ class World:
             raise Violation(f"the job ended with {oracle.promised_end}, and came back{self._describe_run(self._first)}")
 
     def _describe_run(self, host: Host) -> str:
-        if host.jobs is None or host.jobs.run is None:
+        if (run := _current(host.jobs)) is None:
             return ""
-        run = host.jobs.run
         engine = run.engine
         return f" with job {run.job_id}, phase {engine.phase}, version {engine.version}, clocks {engine.clocks}"
 
@@ -302,8 +306,8 @@ class World:
         number = self._number_of(context)
         work = decode_server_message(message)[0].work
         assert self._jobs is not None
-        assert self._jobs.run is not None
-        oracle = self.oracles[self._jobs.run.job_id]
+        assert self._jobs.controller is not None
+        oracle = self.oracles[self._jobs.controller.job_id]
         for assignment in work.assignments:
             if assignment.kind == pb.Assignment.KIND_GRADIENT:
                 oracle.assigned(assignment.shard, assignment.term, assignment.step, number)
@@ -320,8 +324,8 @@ class World:
         """Require an acknowledged gradient to be durable, with everything that was applied before it."""
         c = decode_server_message(message)[0].acknowledged
         assert self._jobs is not None
-        assert self._jobs.run is not None
-        run = self._jobs.run
+        assert self._jobs.controller is not None
+        run = self._jobs.controller
         oracle = self.oracles[run.job_id]
         version = oracle.version_with(c.shard, c.step)
         if run.job.server.durability == "log":
@@ -341,7 +345,7 @@ class World:
             if not jobs.followers.is_open:
                 # The servers are still agreeing on where the next run begins.
                 return
-        run = jobs.run
+        run = _current(jobs)
         if run is None or run.store is None:
             return
         oracle = self.oracles[run.job_id]
@@ -355,7 +359,12 @@ class World:
             first = self._jobs
             # Until the servers agree on where to begin, the coordinator still has the previous run.
             is_led = isinstance(first, JobManager) and first.followers.is_open and first.cluster == jobs.cluster != b""
-            if is_led and first is not None and first.run is not None and engine.version > first.run.engine.version:
+            if (
+                is_led
+                and first is not None
+                and first.controller is not None
+                and engine.version > first.controller.engine.version
+            ):
                 raise Violation(f"{host.name} is at {engine.version}, nobody ordered that")
             return
         if isinstance(run.wal, WriteAheadLog) and run.job.train.mode != "sync":
@@ -374,7 +383,7 @@ class World:
             self._leads += 1
             self.tell(f"all servers are connected{self._describe_run(self._first)}")
             self._check_start()
-        run = jobs.run
+        run = jobs.controller
         if run is not None:
             # Only current leases may have gradients that some servers lack. Ended leases must be forgotten.
             most = 2 * len(run.engine.shards)
@@ -556,7 +565,7 @@ class World:
             return
         if oracle.survives and not self._disk_failed:
             oracle.promise_end(status.state, status.version)
-        run = self._jobs.run if self._jobs is not None else None
+        run = self._jobs.controller if self._jobs is not None else None
         if run is not None and run.job_id == status.job_id and run.engine.ended and not oracle.corrupted:
             columns = run.history.columns()
             oracle.ended(status.state, columns["step"].tolist(), columns["loss"].tolist())
@@ -564,7 +573,7 @@ class World:
                 self._check_best(run, oracle)
 
     def _check_best(self, run: Controller, oracle: Oracle) -> None:
-        runs = [host.jobs.run for host in self.hosts if host.jobs is not None]
+        runs = [_current(host.jobs) for host in self.hosts]
         stores = [each.store for each in runs if each is not None]
         if len(stores) < len(self.hosts) or not (oracle.survives or len(self.hosts) == 1):
             # A server is down, or the job did not wait for the last command.
@@ -781,7 +790,7 @@ class _ObservedStore(Store):
     ) -> float | None:
         norm = super().apply(version, step, gradients, squares, noise)
         jobs, gradients = self._host.jobs, [each for c in gradients for each in (c, *c.rest)]
-        if jobs is None or jobs.run is None or jobs.run.store is not self:
+        if (current := _current(jobs)) is None or current.store is not self:
             # The log is being replayed by a run that has no workers yet.
             self._oracle.restored(self._host.number, version, self.theta)
             self._check_rows()

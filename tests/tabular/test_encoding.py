@@ -44,7 +44,7 @@ def trained(tmp_path: Any) -> Any:
     def train(**data: Any) -> tuple[Job, Training, Encoding]:
         described = job(**data)
         training = Training(described, Access.unrestricted(tmp_path)).finish(at_once)
-        run = training.run
+        run = training.controller
         assert run.engine.phase == "done", run.engine.reason
         assert run.stats is not None
         scaling = None if run.moments is None else Standardizer.from_moments(run.moments)
@@ -104,7 +104,7 @@ def test_among_many_categories_only_repeated_ones_get_a_feature(
     assert encoding.feature_names() == [*sorted(f"name=name {each}" for each in range(repeated)), "name: other"]
     other = [repeated] * 2
     assert open_test(described, encoding, Access.unrestricted(tmp_path)).x.argmax(axis=1).tolist() == [0, *other]
-    status = pb.StatusResponse(job_json=described.to_json(), stats=training.run.stats)
+    status = pb.StatusResponse(job_json=described.to_json(), stats=training.controller.stats)
     assert any(
         "'name' has many different categories" in text and note in text for text in TrainingData.of(status).notes
     )

@@ -32,9 +32,9 @@ def train(folder: Path, use: str, **data: Any) -> tuple[Job, dict[str, Any], pb.
         }
     )
     training = Training(job, access=Access.unrestricted()).finish(at_once, at_once)
-    assert training.run.engine.phase == "done", training.run.engine.reason
-    moments = b"" if training.run.moments is None else training.run.moments.to_flat().tobytes()
-    status = pb.StatusResponse(job_json=job.to_json(), stats=training.run.stats, moments=moments)
+    assert training.controller.engine.phase == "done", training.controller.engine.reason
+    moments = b"" if training.controller.moments is None else training.controller.moments.to_flat().tobytes()
+    status = pb.StatusResponse(job_json=job.to_json(), stats=training.controller.stats, moments=moments)
     return job, training.theta, status
 
 
@@ -139,3 +139,11 @@ def test_hashed_categories_keep_their_names(tmp_path: Path) -> None:
     # More categories than are listed.
     (folder / "part-2.csv").write_text("city,user,y\nBari,one more,1\n")
     assert [*learnt()[0]] == ["city=", "city=Bari", "city=Graz", "city=Oslo"]
+
+
+@pytest.mark.parametrize(("third", "warns"), [("NA", True), ("NULL", True), ("none", False)])
+def test_a_class_that_looks_like_a_missing_label_is_reported(tmp_path: Path, third: str, warns: bool) -> None:
+    for name in ("train.csv", "test.csv"):
+        (tmp_path / name).write_text("x,y\n" + f"1.5,a\n2.5,b\n0.5,{third}\n" * 8, encoding="utf-8")
+    notes = TrainingData.of(train(tmp_path, "logistic_regression", label="y")[2]).notes
+    assert any(f"the label {third!r} counts as a class" in note for note in notes) == warns

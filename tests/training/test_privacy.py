@@ -267,7 +267,7 @@ def test_a_finished_job_erases_its_secret_and_continues_with_a_new_one(tmp_path:
 
 def test_the_secret_is_erased_from_the_archive_and_after_a_crash(tmp_path: Path) -> None:
     job = make_job(privacy={"noise": 2.0}, data={"batch_size": 20, "batch_of": "step"}, train={"steps": 3})
-    done = Training(job).finish(at_once).run.snapshot()
+    done = Training(job).finish(at_once).controller.snapshot()
     assert done.engine is not None
     stopped = replace(done, engine=done.engine.model_copy(update={"phase": "stopped"}))
 

@@ -232,7 +232,7 @@ def test_settings_are_the_keys_of_a_job_file(tmp_path: Path) -> None:
         ((Line, (X, Y)), {"num_workers": 4}, "no argument 'num_workers', did you mean 'workers'"),
         ((Line, (X, Y)), {"n_jobs": 4}, "no argument 'n_jobs': use workers"),
         (("logistic_regression", (X, Y)), {"C": 1.0}, r"no argument 'C': use alpha=0\.5 / C"),
-        ((Line, (X, Y)), {"patience": 5}, r"patience belongs to tolerance.*use early_stopping=5"),
+        ((Line, (X, Y)), {"patience": 5}, r"patience.*use early_stopping"),
         ((Seeded, (X, Y)), {"seed": 1}, r"give options=\{'seed': 1\} or train=\{'seed': 1\}"),
     ],
 )

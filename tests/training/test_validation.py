@@ -18,6 +18,7 @@ from paramserver.server.storage.snapshot import theta_by_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
 from paramserver.worker.blas_threads import single_threaded_blas
+from paramserver.worker.custom_loop import ShardStep
 from tests.in_process import Training, at_once
 from tests.training.runs.test_training import run_cli
 
@@ -164,7 +165,7 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
     tables["data"]["validation"] = "validation.csv"
 
     def best(workers: int, **changes: Any) -> tuple[pb.Validation, str, int]:
-        run = Training(tables | changes, Access.unrestricted(tmp_path)).finish(*[at_once] * workers).run
+        run = Training(tables | changes, Access.unrestricted(tmp_path)).finish(*[at_once] * workers).controller
         assert run.best_validation is not None
         assert run.store is not None
         assert run.store.best is not None
@@ -216,7 +217,7 @@ def test_a_custom_loop_leaves_validation_to_the_model(tmp_path: Path, walk: dict
         client = threading.Thread(target=lambda: found.append(ps.train(ps.Job.from_dict(walk), **how)))
         client.start()
         with ps.Worker(cluster.address, base=tmp_path) as worker:
-            group: list[ps.Step] = []
+            group: list[ShardStep] = []
             rounds = []
             for step in worker.steps():
                 step.push({"w": -np.ones(1, np.float32)}, loss=1.0, samples=step.batch.n)

@@ -1,4 +1,4 @@
-"""The bytes and batches in the wire format documents match the implementation."""
+"""The bytes and batches in the wire format document match the implementation."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from paramserver.wire.transport.framing import encode
 from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, dealt_rows, epoch_order
 
 DOCS = Path(__file__).parents[2] / "docs"
-WORKER = (DOCS / "wire-format.md").read_text(encoding="utf-8")
-OPTIONAL = (DOCS / "wire-format-optional.md").read_text(encoding="utf-8")
+DOCUMENT = (DOCS / "wire-format.md").read_text(encoding="utf-8")
 
 MESSAGES = [
     (pb.TrainRequest(join=pb.Join(protocol=4, worker="w1")), None),
@@ -43,7 +42,7 @@ MESSAGES = [
 
 
 def golden() -> list[bytes]:
-    dumps = re.findall(r"```hex\n(.*?)```", OPTIONAL, re.DOTALL)
+    dumps = re.findall(r"```hex\n(.*?)```", DOCUMENT, re.DOTALL)
     return [
         b"".join(
             bytes.fromhex(re.match(r" *((?:[0-9a-f]{2} )*[0-9a-f]{2})(?= {3})", line)[1])  # type: ignore[index]
@@ -65,18 +64,18 @@ def test_golden_bytes(message: pb.TrainRequest | pb.TrainResponse, payload: np.n
 def test_the_shards_of_the_example() -> None:
     data = DataSection(source="any", shards=3)
     first, second, third = (" ".join(map(str, dealt_rows(data, 5, shard, 10))) for shard in range(3))
-    assert f"the three shards of 10 rows are the rows {first}, {second} and {third}." in WORKER
+    assert f"the three shards of 10 rows are the rows {first}, {second} and {third}." in DOCUMENT
 
 
 def test_the_words_and_batches_of_the_example() -> None:
-    words = re.search(r"^ {4}((?:[0-9a-f]{16} ?){4})$", WORKER, re.MULTILINE)
+    words = re.search(r"^ {4}((?:[0-9a-f]{16} ?){4})$", DOCUMENT, re.MULTILINE)
     assert words is not None
     key = np.array([5 << 32 | 2, 1], dtype=np.uint64)
     drawn = np.random.Philox(key=key).random_raw(4)
     assert [int(word, 16) for word in words[1].split()] == drawn.tolist()
-    assert f"({int(key[0])}, 1)" in WORKER
-    assert f"the order {' '.join(map(str, epoch_order(5, 2, 1, 10)))} in this epoch" in " ".join(WORKER.split())
+    assert f"({int(key[0])}, 1)" in DOCUMENT
+    assert f"the order {' '.join(map(str, epoch_order(5, 2, 1, 10)))} in this epoch" in " ".join(DOCUMENT.split())
     for batches in (ShardBatches(10, 4), StepBatches(10, 14, 41, 2, 4)):
         order = BatchOrder(5, 2, batches)
         first, second, third = (" ".join(map(str, order.rows_of(step))) for step in (3, 4, 5))
-        assert f"rows {first}, {second} and {third}." in " ".join(WORKER.split())
+        assert f"rows {first}, {second} and {third}." in " ".join(DOCUMENT.split())

@@ -90,7 +90,7 @@ def test_heartbeats_continue_while_data_is_read_or_user_code_runs(monkeypatch: p
         training = Training(
             job, on_message=lambda _: HEARD.set(), executor=thread, access=Access.unrestricted()
         ).finish(None)
-    assert training.run.engine.phase == "done", training.run.engine.reason
+    assert training.controller.engine.phase == "done", training.controller.engine.reason
     assert WAITED == {
         "the constructor": 1,
         "tables": 1,

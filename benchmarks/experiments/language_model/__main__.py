@@ -1,6 +1,6 @@
 """A language model on slow links: one machine alone, and four with an exchange in every step or with local steps.
 
-python -m benchmarks.experiments.language_model [--ways alone local] [--write]
+python -m benchmarks.experiments.language_model [--ways alone local]
 
 It needs PyTorch, and Linux with the rights for `benchmarks.machines`. Ways that do not run keep their earlier results.
 """
@@ -18,7 +18,7 @@ from typing import Any
 
 from benchmarks.deployment import Deployment
 from benchmarks.machines import Machine, Network, Process
-from benchmarks.page import ROOT, table, write_between
+from benchmarks.page import ROOT, table
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 
@@ -111,7 +111,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.experiments.language_model")
     parser.add_argument("--ways", nargs="*", choices=WAYS, default=list(WAYS))
     parser.add_argument("--out", type=Path, default=RESULTS, help="file of the results (default: %(default)s)")
-    parser.add_argument("--write", action="store_true", help="put the table into docs/experiments.md")
     chosen, more = parser.parse_known_args()
     os.environ[KEY_VARIABLE] = new_key()
     new = [row for way in chosen.ways for row in measure(way, more)]
@@ -121,9 +120,7 @@ def main() -> None:
         writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)
-    print("\n".join(lines := tell(rows)))
-    if chosen.write:
-        write_between(ROOT / "docs/experiments.md", "language_model", lines)
+    print("\n".join(tell(rows)))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import numpy as np
 
 from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, State, StepInfo, state_with
 from paramserver.wire.job import methods
-from paramserver.wire.job.methods import Step, checked_result, generator, method_errors
+from paramserver.wire.job.methods import OptimizerStep, checked_result, generator, method_errors
 
 
 def custom_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
@@ -21,7 +21,7 @@ def custom_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
                 theta.copy(),
                 gradient,
                 arrays,
-                Step(step.number, step.learning_rate, step.delay, step.tensors),
+                OptimizerStep(step.number, step.learning_rate, step.delay, step.tensors),
                 generator(step.seed, step.number),
             )
         # Check all values before changing θ or the state.

@@ -5,13 +5,13 @@ from __future__ import annotations
 import signal
 import sys
 from collections.abc import Sequence
-from importlib.metadata import version
 from types import FrameType
 from typing import Annotated, Any, NoReturn
 
 import typer
 from typer.core import TyperGroup
 
+from paramserver.cli.forwarding import ForwardingCommand
 from paramserver.cli.key_command import key_app
 from paramserver.cli.launch_command import check, launch
 from paramserver.cli.local_commands import dashboard, demo, plan, serve, train, work
@@ -29,14 +29,30 @@ from paramserver.cli.server_commands import (
     stop,
     watch,
 )
+from paramserver.cli.version import describe_version
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.system.signals import ENDING, Terminated, handle
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security.keys import use_no_key
 
+#: The commands in the order of --help, under their headings.
+GROUPS = {
+    "Start here": ("demo", "serve", "work", "train"),
+    "Scripts and clusters": ("launch", "check", "plan"),
+    "Use a trained model": ("predict", "evaluate", "export"),
+    "Watch a server": ("jobs", "status", "watch", "logs", "dashboard"),
+    "Control a server": ("stop", "resume", "set", "prioritize", "checkpoint", "backup", "key"),
+}
+
 
 class _Commands(TyperGroup):
     """The group of all commands. An interrupted command prints how to continue, if that is possible."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
+        width = max(map(len, self.commands))
+        for heading, names in GROUPS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(100)) for name in names])
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -51,7 +67,7 @@ app = typer.Typer(
     help="Train PyTorch, JAX, numpy and tabular models on several processes or machines. Start with `demo`.",
     # Plain text wraps better at 80 columns than panels, which also show a type beside every flag.
     rich_markup_mode=None,
-    context_settings={"max_content_width": 110},
+    context_settings={"max_content_width": 110, "help_option_names": ["-h", "--help"]},
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -60,7 +76,7 @@ app = typer.Typer(
 
 def _print_version(asked: bool) -> None:
     if asked:
-        print(f"paramserver {version('paramserver')}")
+        print(describe_version())
         raise typer.Exit
 
 
@@ -81,18 +97,16 @@ def _root(
         )
 
 
-#: `serve` and `work` parse their arguments themselves.
-_FORWARD_ARGUMENTS = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
-#: The options of `launch` end at the file, so that a script can have the same ones.
-_SETTINGS: dict[object, dict[str, Any]] = {each: {"allow_interspersed_args": False} for each in (launch, check)}
-_SETTINGS |= dict.fromkeys((serve, work), _FORWARD_ARGUMENTS)
-
-# In the order of --help: to begin with, separate processes, a shared server, and results.
-for _command in (demo, train, launch, check, serve, work, jobs, status, watch, logs, dashboard, stop, resume):
-    app.command(context_settings=_SETTINGS.get(_command))(_command)
+for _forwarding in (serve, work):
+    app.command(cls=ForwardingCommand)(_forwarding)
+for _with_script in (launch, check):
+    # The options end at the file, so that a script can have the same ones.
+    app.command(context_settings={"allow_interspersed_args": False})(_with_script)
+for _local in (demo, train, plan, predict, evaluate, dashboard):
+    app.command()(_local)
+for _remote in (export, jobs, status, watch, logs, stop, resume, prioritize, checkpoint, backup):
+    app.command()(_remote)
 app.command("set")(set_policy)
-for _other in (prioritize, checkpoint, backup, predict, evaluate, export, plan):
-    app.command()(_other)
 app.add_typer(key_app, name="key")
 
 
@@ -103,7 +117,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     for number in ENDING:
         handle(number, _interrupt)
     given = sys.argv[1:] if arguments is None else list(arguments)
-    if "--insecure" in given and given[0] not in ("serve", "work", "launch"):
+    if "--insecure" in given and given[0] not in ("serve", "work", "launch", "check"):
         # Every command that connects accepts `--insecure`, even after the command's name.
         given = ["--insecure", *(each for each in given if each != "--insecure")]
     try:

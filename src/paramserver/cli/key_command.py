@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import typer
 
 from paramserver.cli.output import print_json
-from paramserver.cli.server_commands import TIMEOUT_S, AsJson, Server, Timeout
+from paramserver.cli.server_commands import TIMEOUT_S, AsJson, Server
 from paramserver.client.connection.retry import RetryPolicy, open_channel
 from paramserver.system.new_files import PRIVATE, atomically
 from paramserver.v1 import paramserver_pb2 as pb
@@ -98,13 +98,12 @@ def add(
         typer.Option(metavar="PATH", help="Write the key to this file, unless it has this name's valid key already."),
     ] = None,
     server: Server = DEFAULT_SERVER,
-    timeout: Timeout = TIMEOUT_S,
 ) -> None:
     """Make a named key and print it. The server cannot show it again."""
-    if file is not None and _is_kept(file, name, role, server, timeout):
+    if file is not None and _is_kept(file, name, role, server):
         print(f"{file} has the key {name} already", file=sys.stderr)
         return
-    text = _call(server, timeout, "AddKey", pb.AddKeyRequest(name=name, role=role, replace=replace)).key
+    text = _call(server, "AddKey", pb.AddKeyRequest(name=name, role=role, replace=replace)).key
     if file is None:
         print(read_named_key(text, "the server's answer").text)
         print(f"give this line to {name}, who sets {KEY_VARIABLE} to it", file=sys.stderr)
@@ -117,9 +116,9 @@ def add(
 
 
 @key_app.command("list")
-def list_keys(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
+def list_keys(server: Server = DEFAULT_SERVER, as_json: AsJson = False) -> None:
     """Show the named keys of a server."""
-    reply = _call(server, timeout, "ListKeys", pb.ListKeysRequest())
+    reply = _call(server, "ListKeys", pb.ListKeysRequest())
     rows = [
         {"name": each.name, "role": each.role, "state": _state(each, reply.signer), "added": _time(each.added_s)}
         for each in reply.keys
@@ -135,13 +134,13 @@ def list_keys(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_
 
 
 @key_app.command()
-def revoke(name: Name, server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S) -> None:
+def revoke(name: Name, server: Server = DEFAULT_SERVER) -> None:
     """Refuse a named key from now on, and disconnect everybody who uses it. Its jobs continue."""
-    _call(server, timeout, "RevokeKey", pb.RevokeKeyRequest(name=name))
+    _call(server, "RevokeKey", pb.RevokeKeyRequest(name=name))
     print(f"the key {name} is revoked")
 
 
-def _is_kept(file: Path, name: str, role: str, server: str, timeout_s: float) -> bool:
+def _is_kept(file: Path, name: str, role: str, server: str) -> bool:
     """Return whether a file has the valid key of this name and role.
 
     Raises:
@@ -154,7 +153,7 @@ def _is_kept(file: Path, name: str, role: str, server: str, timeout_s: float) ->
         return False
     if not text.startswith(f"{name}:"):
         raise RequestError(f"{file} exists and does not hold a key of {name}: choose another file")
-    reply = _call(server, timeout_s, "ListKeys", pb.ListKeysRequest())
+    reply = _call(server, "ListKeys", pb.ListKeysRequest())
     holder = read_named_key(text, str(file)).holder
     return holder.role == role and any(
         (each.name, each.id, _state(each, reply.signer)) == (name, holder.id, "valid") for each in reply.keys
@@ -171,10 +170,10 @@ def _time(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
 
 
-def _call(server: str, timeout_s: float, method: str, request: Any) -> Any:
+def _call(server: str, method: str, request: Any) -> Any:
     address = addresses_of(server)[0]
     with open_channel(address) as channel:
         stub = KeyServiceStub(channel)  # type: ignore[no-untyped-call]
-        reply = RetryPolicy(lambda: address, timeout_s).call(lambda _: getattr(stub, method)(request))
+        reply = RetryPolicy(lambda: address, TIMEOUT_S).call(lambda _: getattr(stub, method)(request))
     make_printable(reply)
     return reply

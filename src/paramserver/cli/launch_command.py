@@ -37,7 +37,7 @@ def _option(metavar: str, text: str, default: str | bool = False) -> typer.model
 
 def launch(
     file: Annotated[str, typer.Argument(metavar="FILE", help="A script that calls join, or a job file (.toml).")],
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGUMENTS", help="Those of the script.")] = None,
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGUMENTS", help="Passed to the script.")] = None,
     processes: Annotated[
         str,
         _option("N|auto", "Processes on each machine. auto: one per GPU, or per core (a script: at most 4).", "auto"),
@@ -50,14 +50,18 @@ def launch(
     run: Annotated[Path | None, _option("DIR", "Directory for logs and saved states.", "runs/ and the name")] = None,
     name: Annotated[str, _option("TEXT", "The name of the job. Another name is another run.")] = "",
     detach: Annotated[bool, typer.Option("--detach", help="With --server: submit the job and return.")] = False,
-    restarts: Annotated[int, typer.Option(min=0, help="How often a killed process is started again.")] = MAX_RESTARTS,
+    restarts: Annotated[
+        int, typer.Option(min=0, metavar="N", help="How often a killed process is started again.")
+    ] = MAX_RESTARTS,
     shards: Annotated[
         int, typer.Option(min=0, metavar="N", help="Scripts: parts of a batch.", show_default="one for each process")
     ] = 0,
-    threads: Annotated[int, typer.Option(min=1, help="Scripts: threads of each process. The bits depend on it.")] = 1,
+    threads: Annotated[
+        int, typer.Option(min=1, metavar="N", help="Scripts: threads of each process. The bits depend on it.")
+    ] = 1,
     continue_from: Annotated[str, _option("ID", "Scripts: continue from this earlier run, although it differs.")] = "",
     hang_limit: Annotated[
-        float, _option("SECONDS", "Scripts: restart a process that hangs this long.", "1800, in a loop")
+        float, _option("S", "Scripts: restart a process that hangs this long.", "1800, in a loop")
     ] = 0,
     module: Annotated[bool, typer.Option("-m", "--module", help="FILE is a module, as with python -m.")] = False,
     server_per_machine: Annotated[
@@ -130,8 +134,8 @@ def launch(
 
 def check(
     file: Annotated[str, typer.Argument(metavar="FILE", help="A script that calls join.")],
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGUMENTS", help="Those of the script.")] = None,
-    shards: Annotated[int, typer.Option(min=2, metavar="N", help="Parts of a batch, and so processes.")] = 2,
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGUMENTS", help="Passed to the script.")] = None,
+    shards: Annotated[int, typer.Option(min=2, metavar="N", help="Number of parts and of processes.")] = 2,
     steps: Annotated[int, typer.Option(min=2, metavar="N", help="Steps in all, spread over three epochs.")] = 18,
     module: Annotated[bool, typer.Option("-m", "--module", help="FILE is a module, as with python -m.")] = False,
 ) -> None:

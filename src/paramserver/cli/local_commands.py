@@ -36,8 +36,7 @@ def demo(
         str | None,
         typer.Option(metavar="MODE", help="Only train, in mode sync, async or ssp.", show_default="show all"),
     ] = None,
-    workers: Annotated[int, typer.Option(help="Number of worker processes.")] = 4,
-    servers: Annotated[int, typer.Option(help="Number of server processes that share the parameters.")] = 1,
+    workers: Annotated[int, typer.Option(metavar="N", help="Number of worker processes.")] = 4,
     as_json: AsJson = False,
 ) -> None:
     """Show what a parameter server does.
@@ -49,10 +48,10 @@ def demo(
     from paramserver.lab.demo.show import show_demo
 
     if mode is None and workers > 1 and not as_json:
-        show_demo(workers, servers)
+        show_demo(workers)
         return
     with progress_on_stderr() as progress:
-        result = run_demo(mode or "sync", workers, progress, servers)
+        result = run_demo(mode or "sync", workers, progress)
     if as_json:
         print_json(result._asdict())
     else:
@@ -60,14 +59,13 @@ def demo(
 
 
 def train(
-    job_file: Annotated[
-        Path | None, typer.Argument(metavar="JOB.toml", help="The job file.", show_default=False)
-    ] = None,
+    job_file: Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")],
     workers: Annotated[
         int | None,
         typer.Option(
+            metavar="N",
             help="Number of worker processes. 0: train in this process, for debugging.",
-            show_default="one for each core if that saves time, otherwise 0; with --resume: as before",
+            show_default="one for each core if that saves time, otherwise 0",
         ),
     ] = None,
     mode: Annotated[
@@ -77,8 +75,9 @@ def train(
     servers: Annotated[
         int | None,
         typer.Option(
+            metavar="N",
             help="Number of server processes that share the parameters.",
-            show_default="server.partitions of the job; with --resume: as before",
+            show_default="server.partitions of the job",
         ),
     ] = None,
     server: Annotated[
@@ -91,10 +90,6 @@ def train(
             help="Directory for snapshots and results. The same command with the same directory continues the run.",
             show_default="an unfinished run of this job in runs/, or runs/<timestamp>-<model>",
         ),
-    ] = None,
-    resume: Annotated[
-        Path | None,
-        typer.Option(metavar="RUN_DIR", help="Continue a run without its job file, with the job that it has saved."),
     ] = None,
     name: Annotated[
         str, typer.Option(metavar="TEXT", help="With --server: the name of the job.", show_default="that of its model")
@@ -116,13 +111,10 @@ def train(
     After an interruption, the same command continues.
     """
     from paramserver.training.directory.files import RESULT, new_run
-    from paramserver.training.runs.resume import resume as resume_run
     from paramserver.training.runs.same_job import unfinished_run
     from paramserver.training.train_call import submit
     from paramserver.training.train_call import train as train_job
 
-    if (job_file is None) == (resume is None) or (resume and (server or run or mode)):
-        raise RequestError("give either a job file, or --resume RUN_DIR without --server, --run and --mode")
     if server and transport != "auto":
         raise RequestError(
             "--transport is for workers on this machine; for a running server, start its workers with: "
@@ -133,13 +125,11 @@ def train(
     if (detach or name) and not server:
         option = "--detach" if detach else "--name"
         raise RequestError(f"{option} needs --server: without it, the run has a server of its own, which ends with it")
-    job, chosen = None if job_file is None else Job.from_toml(job_file), resume or run
+    job = Job.from_toml(job_file)
     settings: dict[str, Any] = {} if mode is None else {"mode": mode}
-    if job is not None and chosen is None:
-        chosen = unfinished_run(job, name, **settings)
-    with nullcontext(chosen) if chosen or job is None else new_run(job) as directory:
-        assert directory is not None
-        if detach and job is not None and server:
+    chosen = run or unfinished_run(job, name, **settings)
+    with nullcontext(chosen) if chosen else new_run(job) as directory:
+        if detach and server:
             submitted = submit(job, server, directory, name, servers, **settings)
             if isinstance(submitted, Result):
                 report(submitted, as_json)
@@ -149,23 +139,18 @@ def train(
         try:
             # A live view would overwrite the prompt of a debugger.
             with progress_on_stderr(server, is_live=workers != 0) as progress:
-                if job is None:
-                    result = resume_run(
-                        directory, workers, progress, transport=transport, servers=servers, dashboard=dashboard
-                    )
-                else:
-                    result = train_job(
-                        job,
-                        workers=workers,
-                        servers=servers,
-                        server=server,
-                        run=directory,
-                        progress=progress,
-                        transport=transport,
-                        job_name=name,
-                        dashboard=dashboard,
-                        **settings,
-                    )
+                result = train_job(
+                    job,
+                    workers=workers,
+                    servers=servers,
+                    server=server,
+                    run=directory,
+                    progress=progress,
+                    transport=transport,
+                    job_name=name,
+                    dashboard=dashboard,
+                    **settings,
+                )
         except JobFailed:
             # The file is missing if the disk is full.
             if as_json and (written := directory / RESULT).exists():
@@ -187,7 +172,8 @@ def report(result: Result, as_json: bool) -> None:
 def plan(
     job_file: Annotated[Path, typer.Argument(metavar="JOB.toml", help="The job file.")],
     workers: Annotated[
-        int | None, typer.Option(help="Largest number of workers to try.", show_default="one for each core")
+        int | None,
+        typer.Option(metavar="N", help="Largest number of workers to try.", show_default="one for each core"),
     ] = None,
     server: Annotated[
         str | None,

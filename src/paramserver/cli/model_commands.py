@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from paramserver.cli.output import print_json, print_metrics
-from paramserver.cli.server_commands import TIMEOUT_S, AsJson, Timeout, client_of
+from paramserver.cli.server_commands import AsJson, client_of
 from paramserver.system.new_files import atomically
 from paramserver.system.streams import print_data_as_utf8
 from paramserver.wire.errors import RequestError
@@ -79,11 +79,12 @@ def evaluate(
     server: Annotated[
         str | None,
         typer.Option(
-            metavar="ADDR", help="Get the model from this server.", show_default=f"without arguments: {DEFAULT_SERVER}"
+            metavar="ADDR",
+            help="Get the model from this server.",
+            show_default=f"{DEFAULT_SERVER}, if no model is named",
         ),
     ] = None,
     base: Base = None,
-    timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
     """Score a trained model on data with labels.
@@ -95,7 +96,7 @@ def evaluate(
     if data is not None and run is not None:
         metrics = load(run, server=server, base=base).evaluate(data)
     elif run is None or server:
-        with client_of(run or "", server or DEFAULT_SERVER, timeout) as client:
+        with client_of(run or "", server or DEFAULT_SERVER) as client:
             metrics = client.evaluate(base)
     else:
         raise RequestError(f"give the data to score the model on, as in: paramserver evaluate {run} test.csv")

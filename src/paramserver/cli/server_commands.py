@@ -40,10 +40,10 @@ RECENT_JOBS = 20
 
 
 @contextmanager
-def client_of(job: str, server: str, timeout_s: float) -> Iterator[Client]:
-    """Yield a client whose calls refer to a job, and wait no longer than `timeout_s` for the server."""
-    with Client(server, timeout_s) as client:
-        client.absent_s = timeout_s
+def client_of(job: str, server: str) -> Iterator[Client]:
+    """Yield a client whose calls refer to a job, and wait no longer than `TIMEOUT_S` for the server."""
+    with Client(server, TIMEOUT_S) as client:
+        client.absent_s = TIMEOUT_S
         if job:
             client.follow(job)
         yield client
@@ -54,11 +54,10 @@ def jobs(
     show_all: Annotated[
         bool, typer.Option("--all", help=f"List all finished jobs, not only the last {RECENT_JOBS}.")
     ] = False,
-    timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
     """List the jobs of a server, in the order in which they run."""
-    with Client(server, timeout) as client:
+    with Client(server, TIMEOUT_S) as client:
         summaries = client.jobs()
     hidden = 0 if show_all or as_json else max(0, sum(job.state in ENDED for job in summaries) - RECENT_JOBS)
     if as_json:
@@ -127,10 +126,9 @@ def logs(
     job: JobName = "",
     server: Server = DEFAULT_SERVER,
     show_all: Annotated[bool, typer.Option("--all", help="Show all processes of a script, with their names.")] = False,
-    timeout: Timeout = TIMEOUT_S,
 ) -> None:
     """Show the output and the tracebacks of a job."""
-    with client_of(job, server, timeout) as client:
+    with client_of(job, server) as client:
         reply = client.output(all=show_all)
         pieces, newest = list(reply.output), reply.newest
         while reply.output and pieces[-1].number < newest:
@@ -153,7 +151,6 @@ def export(
     ],
     job: OwnJob = "",
     server: Server = DEFAULT_SERVER,
-    timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
 ) -> None:
     """Write a job's parameters, or a script's files, to disk.
@@ -167,7 +164,7 @@ def export(
     from paramserver.wire.tensors.layout import theta_sha256
 
     if out.is_dir() or not out.suffix:
-        with Client(server, timeout) as client:
+        with Client(server, TIMEOUT_S) as client:
             check_choice(job, chosen := client.output(job).job, client.address)
             if not (files := fetch_results(client, chosen.job_id, out)):
                 raise RequestError(
@@ -176,7 +173,7 @@ def export(
         print_answer(as_json, {"files": [*map(str, files)]}, *files)
         return
     check_format(out)
-    with Client(server, timeout) as client:
+    with Client(server, TIMEOUT_S) as client:
         status, theta, version = client.result(job)
     epoch = status.best.epoch if status.HasField("best") and status.best.version == version else None
     write_theta(out, theta)
@@ -210,77 +207,68 @@ def set_policy(
     server: Server = DEFAULT_SERVER,
     mode: Annotated[str | None, typer.Option(metavar="MODE", help="sync, async or ssp.")] = None,
     backup_workers: Annotated[
-        int | None, typer.Option(help="sync: number of slowest shards (or sites) that a round does not wait for.")
+        int | None,
+        typer.Option(metavar="N", help="sync: number of slowest shards (or sites) that a round does not wait for."),
     ] = None,
     staleness: Annotated[
-        int | None, typer.Option(help="ssp: maximum number of steps between the fastest and the slowest shard.")
+        int | None,
+        typer.Option(metavar="N", help="ssp: maximum number of steps between the fastest and the slowest shard."),
     ] = None,
     max_delay: Annotated[
-        int | None, typer.Option(help="async, ssp: maximum age of a gradient in versions. 0: no limit.")
+        int | None, typer.Option(metavar="N", help="async, ssp: maximum age of a gradient in versions. 0: no limit.")
     ] = None,
-    timeout: Timeout = TIMEOUT_S,
-    as_json: AsJson = False,
 ) -> None:
     """Change the mode or the limits of the running job. Options that you leave out keep their values."""
-    with client_of(job, server, timeout) as client:
+    with client_of(job, server) as client:
         train = client.set_policy(mode, backup_workers=backup_workers, staleness=staleness, max_delay=max_delay).train
     policy = train.model_dump(include={"mode", "backup_workers", "staleness", "max_delay"})
-    print_answer(as_json, policy, ", ".join(f"{name} = {value}" for name, value in policy.items()))
+    print(", ".join(f"{name} = {value}" for name, value in policy.items()))
 
 
 def backup(
     folder: Annotated[Path, typer.Argument(metavar="DIR", help="A new folder for the backup.")],
     server: Server = DEFAULT_SERVER,
-    timeout: Timeout = TIMEOUT_S,
 ) -> None:
     """Copy the keys, jobs and results of a running server.
 
     This needs the server's own key. To restore the server, start it with a copy of the folder as its --state.
     """
-    has_key = back_up(server, folder, timeout)
+    has_key = back_up(server, folder, TIMEOUT_S)
     print(f"the backup is in {folder}" + ("; it holds the server's key, so keep it secret" if has_key else ""))
 
 
-def checkpoint(server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
+def checkpoint(server: Server = DEFAULT_SERVER) -> None:
     """Make the server write a snapshot of the job now."""
-    with Client(server, timeout) as client:
+    with Client(server, TIMEOUT_S) as client:
         saved = client.checkpoint()
-    lines = f"{saved.file}: version {saved.version}", f"θ sha256 {saved.theta_sha256 or '–'}"
-    print_answer(as_json, saved._asdict(), *lines)
+    print(f"{saved.file}: version {saved.version}", f"θ sha256 {saved.theta_sha256 or '–'}", sep="\n")
 
 
-def stop(
-    job: OwnJob = "", server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False
-) -> None:
+def stop(job: OwnJob = "", server: Server = DEFAULT_SERVER) -> None:
     """Stop a running or waiting job. Its parameters can still be exported, and `resume` continues it."""
-    with client_of(job, server, timeout) as client:
+    with client_of(job, server) as client:
         version = client.stop()
-    text = f"stopped; the parameters have version {version}" if version else "stopped"
-    print_answer(as_json, {"version": version}, text)
+    print(f"stopped; the parameters have version {version}" if version else "stopped")
 
 
 def resume(
     job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job.")],
     server: Server = DEFAULT_SERVER,
-    timeout: Timeout = TIMEOUT_S,
-    as_json: AsJson = False,
 ) -> None:
     """Continue a stopped or failed job. It waits behind the jobs that are already in the queue."""
-    with client_of(job, server, timeout) as client:
+    with client_of(job, server) as client:
         if not client.resume(None, job):
             raise NotReady(f"the server has no snapshot of job {job}: run its `paramserver train` command again")
         reply = client.status(job)
-    print_answer(as_json, summary(reply), f"job {reply.name} {describe_state(reply)}")
+    print(f"job {reply.name} {describe_state(reply)}")
 
 
 def prioritize(
     job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a waiting job.")],
     server: Server = DEFAULT_SERVER,
-    timeout: Timeout = TIMEOUT_S,
-    as_json: AsJson = False,
 ) -> None:
     """Move a waiting job to the front of the queue. This needs an admin's key."""
-    with client_of(job, server, timeout) as client:
+    with client_of(job, server) as client:
         client.prioritize(job)
         reply = client.status(job)
-    print_answer(as_json, summary(reply), f"job {reply.name} {describe_state(reply)}")
+    print(f"job {reply.name} {describe_state(reply)}")

@@ -32,7 +32,7 @@ from paramserver.tabular.training_data import encoding_of
 from paramserver.training.in_process.client import InProcessClient, LocalStream, Training
 from paramserver.training.progress.callbacks import ProgressArgument, asks_to_stop, progress_function
 from paramserver.training.results.result import Result
-from paramserver.training.runs.training_run import TrainingRun
+from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.settings.arguments import Arguments
 from paramserver.training.settings.given_shards import is_list_of_shards
 from paramserver.training.settings.keywords import Settings
@@ -179,7 +179,7 @@ def simulate(
     job.check_without_sites("a simulation")
     check_model(job, access)
     warn_of_idle_workers(job, len(simulated))
-    with TrainingRun(job, None, access) as training, SimulatedClient(job, access, simulated, until) as client:
+    with TrainingAttempt(job, None, access) as training, SimulatedClient(job, access, simulated, until) as client:
         return training.run(client, progress_function(progress))
 
 
@@ -239,12 +239,12 @@ class SimulatedClient(InProcessClient):
 
     def timeline(self) -> tuple[list[Span], list[Death]]:
         """Return which worker computed when, and which were dead, see `Client.timeline`."""
-        timeline, began = self._training.run.timeline, self._training.run.engine.train_started
+        timeline, began = self._training.controller.timeline, self._training.controller.engine.train_started
         return timeline.since(began), timeline.deaths(began)
 
     def _on_message(self, training: Training) -> None:
         super()._on_message(training)
-        engine, limit_s = training.run.engine, training.run.job.stop.max_seconds
+        engine, limit_s = training.controller.engine, training.controller.job.stop.max_seconds
         if limit_s and self._limit is None and not math.isnan(engine.train_started):
             self._limit = asyncio.create_task(self._end_after(limit_s))
         if self._until is not None and engine.version > self._seen_version:
@@ -260,12 +260,12 @@ class SimulatedClient(InProcessClient):
         self._training.stop()
 
     def _moment(self) -> Moment:
-        run = self._training.run
-        workers = [*run.engine.workers.values(), *run.engine.leases.left.values()]
+        controller = self._training.controller
+        workers = [*controller.engine.workers.values(), *controller.engine.leases.left.values()]
         return Moment(
-            version=run.engine.version,
-            seconds=self._time.now - run.engine.train_started,
-            epoch=run.engine.samples / sum(shard.rows for shard in run.engine.shards),
+            version=controller.engine.version,
+            seconds=self._time.now - controller.engine.train_started,
+            epoch=controller.engine.samples / sum(shard.rows for shard in controller.engine.shards),
             gradients=sum(worker.pushes for worker in workers),
             pushed_bytes=sum(session.received for session in self._training.sessions.values()),
             _pull=lambda: self.pull()[0],
@@ -275,25 +275,27 @@ class SimulatedClient(InProcessClient):
     def _scores(self) -> dict[str, float]:
         (model, batch), (theta, _) = self._validation, self._pull()
         with np.errstate(all="ignore"):
-            loss, metrics = evaluate(model, with_rows(model, theta, batch, self._training.run.job.train.seed), batch)
+            loss, metrics = evaluate(
+                model, with_rows(model, theta, batch, self._training.controller.job.train.seed), batch
+            )
         return {"loss": loss} | metrics
 
     @cached_property
     def _validation(self) -> tuple[Model, Batch]:
-        job = self._training.run.job
+        job = self._training.controller.job
         model = load_model(job.task.use, job.task.options, self._access)
         encoding = encoding_of(job, self._status())
         return model, open_test(job, encoding, self._access, "validation", model)
 
     async def _train(self, training: Training, workers: Sequence[SimulatedWorker]) -> None:
-        seeds = np.random.SeedSequence(training.run.job.train.seed).spawn(len(workers))
-        own = _own_shards(training.run.job, len(workers))
+        seeds = np.random.SeedSequence(training.controller.job.train.seed).spawn(len(workers))
+        own = _own_shards(training.controller.job, len(workers))
         lives = [
             asyncio.create_task(self._live(training, f"w{number}", worker, np.random.default_rng(seed), own[number]))
             for number, (worker, seed) in enumerate(zip(workers, seeds, strict=True))
         ]
         self._time.on_standstill = lambda: self.stop("no simulated worker can go on")
-        if training.run.job.server.balance == "speed" and training.run.engine.policy.sums:
+        if training.controller.job.server.balance == "speed" and training.controller.engine.policy.sums:
             lives.append(asyncio.create_task(self._tick(training)))
         await training.wait(lives)
 
@@ -303,7 +305,7 @@ class SimulatedClient(InProcessClient):
             # A push that arrives at the same time comes first.
             await self._time.until(math.nextafter(number * CHECK_EVERY_S, math.inf), is_background=True)
             training.tick()
-            if training.run.engine.ended:
+            if training.controller.engine.ended:
                 return
 
     async def _live(

@@ -31,7 +31,9 @@ def declared_tables(model: Model, learns: bool = False) -> dict[str, Table]:
     if not isinstance(tables, dict) or not all(isinstance(table, Table) for table in tables.values()):
         raise ModelError(f"tables returned {describe(tables)}; a dict of Table by name is expected")
     if tables and not hasattr(model, "keys"):
-        raise ModelError(f"{type(model).__name__} has tables but no method 'keys'; see docs/embeddings.md")
+        raise ModelError(
+            f"{type(model).__name__} has tables but no method 'keys'; see docs/extending.md#embedding-tables"
+        )
     try:
         check_tables(tables, ())
     except RequestError as error:

@@ -55,7 +55,7 @@ class Model(Protocol):
       private job then clips the examples without computing their gradients one by one. ε holds only if each row of a
       layer depends on its own example alone.
     - `averaged` names the parameters that `optimizer.groups` must average, see `TensorGroup`.
-    - `tables()` and `keys(batch)` declare embedding tables and the rows that a batch needs. See docs/embeddings.md.
+    - `tables()` and `keys(batch)` declare embedding tables and the rows that a batch needs. See docs/extending.md.
 
     A step must not change the state of the model: two workers must compute the same gradient from the same parameters
     and batch. A worker calls one method at a time, but not always from the same thread.

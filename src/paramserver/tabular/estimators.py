@@ -20,7 +20,7 @@ from paramserver.tabular.solvers import prefers_mini_batches
 from paramserver.tabular.training_data import read_encoding
 from paramserver.training.results.learning_checks import STILL_FALLING
 from paramserver.training.results.trained_model import TrainedModel
-from paramserver.training.runs import training_run
+from paramserver.training.runs import attempt
 from paramserver.training.settings.arguments import Arguments
 from paramserver.training.settings.held_out import hold_out
 from paramserver.training.train_call import train
@@ -469,11 +469,11 @@ def _one_part() -> Iterator[None]:
     def is_shown(record: logging.LogRecord) -> bool:
         return not record.getMessage().startswith(STILL_FALLING)
 
-    training_run.log.addFilter(is_shown)
+    attempt.log.addFilter(is_shown)
     try:
         yield
     finally:
-        training_run.log.removeFilter(is_shown)
+        attempt.log.removeFilter(is_shown)
 
 
 def _check_labels(y: NDArray[Any]) -> None:

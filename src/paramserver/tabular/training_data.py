@@ -28,6 +28,9 @@ from paramserver.wire.statistics.labels import FEW_TEXTS, MANY_CLASSES, format_l
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.notes import left_out_note
 
+#: What other programs write for a missing value. It may also be a real class, as "NA" is for North America.
+_LIKE_MISSING = {"NA", "N/A", "#N/A", "<NA>", "n/a", "NaN", "nan", "NULL", "null", "?"}
+
 #: A description of the data names at most this many sites.
 _MOST_SITES = 20
 #: There is a warning if the rows of a site count more than this many times as much as those of the largest one.
@@ -82,6 +85,11 @@ class TrainingData:
         notes = [*stats.notes, *filter(None, [single_label_warning(job, stats), _small_site_warning(job, stats)])]
         if stats.left_out_rows:
             notes.append(left_out_note(job.data.missing, stats.left_out_rows))
+        for name in sorted(_LIKE_MISSING.intersection(stats.names)):
+            notes.append(
+                f"the label {name!r} counts as a class. If it stands for a missing label, remove these rows, or empty "
+                'their label cells and set missing="drop"'
+            )
         options = job.task.options
         has_guessed = options.get("output", "auto") == "auto" and options.get("loss", "squared") == "squared"
         is_float = stats.label_type == "float"

@@ -33,9 +33,9 @@ from paramserver.system.temporary import TemporaryFolder, remove_abandoned
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.progress.callbacks import ProgressArgument, progress_function
 from paramserver.training.results.result import Result
+from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.runs.same_job import finished_result, open_run
-from paramserver.training.runs.server_run import ServerRun
-from paramserver.training.runs.training_run import TrainingRun
+from paramserver.training.runs.server_attempt import ServerAttempt
 from paramserver.training.settings.arguments import Arguments
 from paramserver.training.settings.keywords import Settings
 from paramserver.wire.errors import DataError, RequestError
@@ -92,7 +92,7 @@ def train(
         model: an object or a class with the methods of `Model`, the name of a built-in model such as `"mlp"`,
             `"file.py:Name"`, or a `Job`. Classes can be defined in a notebook or in the running script.
             Or a PyTorch module with `loss=…`, which then gets the trained parameters: see
-            docs/pytorch-on-the-server.md.
+            docs/pytorch.md#without-a-loop.
         data: arrays `(X, y)`, a table such as a DataFrame together with `label`, or a name as in `data.source` of a
             job, such as `"train.csv"`. Not needed if `model` is a `Job`. A list of pairs `(X, y)` gives each shard its
             own rows, except with PyTorch and JAX.
@@ -171,7 +171,7 @@ def train(
             # Worker processes give the same result.
             workers = default_workers(job)
         warn_of_idle_workers(job, workers)
-        with _in_files(arguments, directory, workers) as job, TrainingRun(job, directory, access) as training:
+        with _in_files(arguments, directory, workers) as job, TrainingAttempt(job, directory, access) as training:
             return training.run_locally(workers, show, restarts, transport, on_start, dashboard)
 
 
@@ -193,7 +193,7 @@ def _train_in_process(
     with (
         # `load` and `resume` need the objects of this program.
         _in_files(arguments, directory, 0) if directory and arguments.can_be_sent else nullcontext(job) as stored,
-        TrainingRun(job, directory, arguments.access) as training,
+        TrainingAttempt(job, directory, arguments.access) as training,
         training.in_this_process(stored) as client,
     ):
         workers = default_workers(job)
@@ -238,7 +238,7 @@ def submit(
             return on_server.detach(client)
 
 
-def _server_run(arguments: Arguments, directory: RunDirectory | None, server: Server, name: str) -> ServerRun:
+def _server_run(arguments: Arguments, directory: RunDirectory | None, server: Server, name: str) -> ServerAttempt:
     check_job_name(name)
     job = arguments.for_remote_workers()
     if isinstance(server, RayCluster) and server.servers > 1:
@@ -246,7 +246,7 @@ def _server_run(arguments: Arguments, directory: RunDirectory | None, server: Se
         job = with_partitions(job, server.servers).in_folder(job.folder)
     if job.data.test:
         check_model(job, arguments.access)
-    return ServerRun(with_project(job.in_folder(arguments.base)), directory, arguments.access, name)
+    return ServerAttempt(with_project(job.in_folder(arguments.base)), directory, arguments.access, name)
 
 
 def warn_of_idle_workers(job: Job, workers: int) -> None:

@@ -52,8 +52,9 @@ def add_log_format(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--log-format",
         choices=("text", "json"),
+        metavar="text|json",
         default="text",
-        help="format of the log on stderr; json writes one object per line (default: %(default)s)",
+        help="Format of the log on stderr; json writes one object per line.  [default: %(default)s]",
     )
 
 

@@ -11,9 +11,9 @@ import grpc
 import numpy as np
 import pytest
 
-from paramserver import Busy, Client, Job, JobFailed, NotReady, RequestError, Unreachable
+from paramserver import Client, Job, JobFailed, RequestError, Unreachable
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ProtocolError
+from paramserver.wire.errors import Busy, NotReady, ProtocolError
 from paramserver.wire.job.states import to_enum
 from paramserver.wire.tensors.layout import Layout
 from tests.jobs import make_job

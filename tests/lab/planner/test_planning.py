@@ -16,7 +16,7 @@ from paramserver.lab.planner import planning
 from paramserver.lab.trials import runner
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import NotFinite
+from paramserver.wire.errors import Busy, NotFinite, NotReady
 from tests.jobs import make_job
 
 JOB = """
@@ -125,7 +125,7 @@ def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed(mo
                 client.submit(long_job(), name="theirs")
 
         # Another user's job starts between two trials.
-        with pytest.raises(ps.Busy, match=r"runs job theirs of .*: repeat this when the job has ended"):
+        with pytest.raises(Busy, match=r"runs job theirs of .*: repeat this when the job has ended"):
             ps.plan(long_job(), server=cluster.address, progress=submit_theirs)
         status = client.status()
         assert not status.waiting_jobs
@@ -135,7 +135,7 @@ def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed(mo
 def test_a_server_without_workers_is_refused(control: tuple[Any, str]) -> None:
     service, address = control
     service.script["Status"] = [lambda *_: pb.StatusResponse(state=pb.JOB_STATE_IDLE)]
-    with pytest.raises(ps.NotReady, match=r"has no workers: start some with `paramserver work --server 127.0.0.1:\d+`"):
+    with pytest.raises(NotReady, match=r"has no workers: start some with `paramserver work --server 127.0.0.1:\d+`"):
         ps.plan(long_job(), server=address)
 
 

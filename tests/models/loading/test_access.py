@@ -247,7 +247,7 @@ def test_the_error_that_a_worker_sends_does_not_quote_a_file_that_is_not_data(
 ) -> None:
     (base / name).write_text(content)
     job = {"task": {"use": "linear_regression"}, "data": {"source": name, "label": label, "shards": 1}}
-    reason = Training(job, Access(base, Trust.BASE)).finish(None).run.engine.reason
+    reason = Training(job, Access(base, Trust.BASE)).finish(None).controller.engine.reason
     assert f"{name}: cannot be read as data: the worker's log says why" in reason
     assert "s3cret" not in reason
     assert "the next message is about this error" in caplog.text

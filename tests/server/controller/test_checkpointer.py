@@ -41,17 +41,17 @@ def test_snapshots_continue_after_one_failed_copy(tmp_path: Path, monkeypatch: p
     training = Saved(tmp_path / "state", often(train__steps=1_000_000))
     snapshot, has_memory = Controller.snapshot, True
 
-    def copied(run: Controller) -> Any:
+    def copied(controller: Controller) -> Any:
         if not has_memory:
             raise MemoryError("Unable to allocate 191. MiB")
-        return snapshot(run)
+        return snapshot(controller)
 
     monkeypatch.setattr(Controller, "snapshot", copied)
 
     async def scenario() -> None:
         nonlocal has_memory
         running = asyncio.create_task(training.train(at_once))
-        await until(lambda: training.run.engine.version > 3 and training.checkpointer._last is not None)
+        await until(lambda: training.controller.engine.version > 3 and training.checkpointer._last is not None)
         has_memory = False
         await until(lambda: "failed" in training.checkpointer.describe())
         said = training.checkpointer.describe()
@@ -66,7 +66,7 @@ def test_snapshots_continue_after_one_failed_copy(tmp_path: Path, monkeypatch: p
         await until(lambda: "failed" not in training.checkpointer.describe())
         assert training.checkpointer.disk_error == ""
         assert training.checkpointer.saved_at > saved_at
-        training.run.feed(ev.StopRequested("that will do"))
+        training.controller.feed(ev.StopRequested("that will do"))
         await running
 
     asyncio.run(scenario())
@@ -87,6 +87,8 @@ def test_the_last_theta_is_saved_once_there_is_disk_space(tmp_path: Path, monkey
             nonlocal is_full
             await until(lambda: "No space left on device" in self.checkpointer.describe())
             is_full = False
-            await until(lambda: f"snapshot of version {self.run.engine.version}," in self.checkpointer.describe())
+            await until(
+                lambda: f"snapshot of version {self.controller.engine.version}," in self.checkpointer.describe()
+            )
 
     Ended(tmp_path / "state", often()).finish(at_once)

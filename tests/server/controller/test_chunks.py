@@ -76,8 +76,8 @@ class Pushing:
         sections = {"task": {"use": "t"}, "data": {"source": "d", "shards": 1}, "train": {"steps": 9}}
         self.session = session
         job = Job.from_dict(sections)
-        self.run = Controller(Snapshot("job", job), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
-        self.run.welcome(session)
+        self.controller = Controller(Snapshot("job", job), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
+        self.controller.welcome(session)
         self.take(pull=pb.PullWork())
         self.take(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1))
         self.take(pull=pb.PullWork())
@@ -94,10 +94,10 @@ class Pushing:
 
     def take(self, payload: np.ndarray | None = None, **kind: object) -> None:
         data = memoryview(b"") if payload is None else payload.data.cast("B")
-        self.run.take(self.session, pb.TrainRequest(**kind), data)
+        self.controller.take(self.session, pb.TrainRequest(**kind), data)
 
     def push(self, offset: int, count: int) -> None:
-        term = self.run.engine.shards[0].term
+        term = self.controller.engine.shards[0].term
         self.take(np.ones(count, np.float32), push=pb.Push(shard=0, term=term, samples=1, offset=offset))
 
     @property
@@ -110,8 +110,8 @@ def test_theta_and_pushes_must_use_the_chunk_size_of_their_transport(
     session: type[Session], times: int, other: int
 ) -> None:
     worker = Pushing(session(pb.Join(protocol=PROTOCOL, worker="w")))
-    assert worker.run.store is not None
-    assert worker.run.store.chunk_for(True) == 2 * CHUNK
+    assert worker.controller.store is not None
+    assert worker.controller.store.chunk_for(True) == 2 * CHUNK
     assert worker.starts == list(range(times * CHUNK, worker.size, times * CHUNK))
     worker.push(0, other * CHUNK)
     [refusal] = worker.refusals
@@ -119,5 +119,5 @@ def test_theta_and_pushes_must_use_the_chunk_size_of_their_transport(
     worker.take(pull=pb.PullWork())
     for start in range(0, worker.size, times * CHUNK):
         worker.push(start, min(times * CHUNK, worker.size - start))
-    assert worker.run.engine.version == 1
+    assert worker.controller.engine.version == 1
     assert len(worker.refusals) == 1

@@ -59,14 +59,14 @@ def trained(start: Snapshot, stop_at: int | None = None) -> Snapshot:
     """Train from a snapshot, and return the last one as a server would read it from its disk."""
 
     def on_message(training: Training) -> None:
-        if stop_at is not None and training.run.engine.version >= stop_at:
-            training.run.feed(ev.StopRequested("enough"))
+        if stop_at is not None and training.controller.engine.version >= stop_at:
+            training.controller.feed(ev.StopRequested("enough"))
 
     training = Training(start, on_message=on_message, access=Access.unrestricted())
-    if not training.run.engine.ended:
+    if not training.controller.engine.ended:
         training.finish(None)
-    assert training.run.engine.phase != "failed", training.run.engine.reason
-    return parse(memoryview(b"".join(training.run.snapshot().pieces(""))))
+    assert training.controller.engine.phase != "failed", training.controller.engine.reason
+    return parse(memoryview(b"".join(training.controller.snapshot().pieces(""))))
 
 
 def beginning(job: Job) -> Snapshot:

@@ -139,10 +139,10 @@ def test_features_that_a_sparse_shard_lacks_are_zeros() -> None:
 def test_moments_are_combined_if_the_job_asks_for_them(standardize: bool) -> None:
     data = {"source": "builtin:linear", "shards": 3, "standardize": standardize}
     job = Job.from_dict({"task": {"use": "linear_regression"}, "data": data, "train": {"steps": 1}})
-    run = Training(job, access=Access.unrestricted()).finish(at_once).run
-    assert (run.moments is not None) == standardize
-    if run.moments is not None:
-        assert run.moments.count == 1000
+    controller = Training(job, access=Access.unrestricted()).finish(at_once).controller
+    assert (controller.moments is not None) == standardize
+    if controller.moments is not None:
+        assert controller.moments.count == 1000
 
 
 @pytest.mark.parametrize(("large", "other"), [(1e160, 0.0), (-1e300, 1e300), (1e200, 1.0)])
@@ -154,7 +154,7 @@ def test_values_whose_deviation_overflows_end_the_job_at_once(tmp_path: Path, la
     )
     data = {"source": f"{tmp_path}/far_apart.py:load", "shards": 2, "standardize": True}
     job = Job.from_dict({"task": {"use": "linear_regression"}, "data": data, "train": {"steps": 1}})
-    engine = Training(job, access=Access.unrestricted()).finish(at_once, at_once).run.engine
+    engine = Training(job, access=Access.unrestricted()).finish(at_once, at_once).controller.engine
     assert engine.phase == "failed"
     assert engine.reason.startswith("feature 1 has no finite deviation over all shards")
     assert f"its mean is {large:g} in one of them" in engine.reason

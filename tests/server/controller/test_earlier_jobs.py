@@ -59,20 +59,20 @@ async def until(condition: Callable[[], bool]) -> None:
 
 async def ended(jobs: JobManager, job_id: str, wanted: Job) -> Controller:
     await jobs.queue.submit(job_id, wanted)
-    run = jobs.run
-    assert run is not None
-    await until(lambda: run.engine.ended)
-    return run
+    controller = jobs.controller
+    assert controller is not None
+    await until(lambda: controller.engine.ended)
+    return controller
 
 
 async def broken(jobs: JobManager, job_id: str) -> End:
     """Make a job fail after it has a snapshot."""
     await jobs.queue.submit(job_id, job(steps=10**9))
-    run = jobs.run
-    assert run is not None
-    await until(lambda: run.engine.version > 3)
+    controller = jobs.controller
+    assert controller is not None
+    await until(lambda: controller.engine.version > 3)
     await jobs.save()
-    run.feed(ev.Broken("a file is gone", "data"))
+    controller.feed(ev.Broken("a file is gone", "data"))
     return End("failed", "a file is gone", "data")
 
 
@@ -97,20 +97,20 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             assert await told(jobs, "broken") == failed[:2]
             status, reason = await told(jobs, "unknown")
             assert (status, reason.split(":")[0]) == ("failed", "it is unknown how job unknown ended")
-            run = await jobs.find("broken")
-            assert run is not None
-            assert End(run.engine.phase, run.engine.reason, run.engine.failure) == failed
+            controller = await jobs.find("broken")
+            assert controller is not None
+            assert End(controller.engine.phase, controller.engine.reason, controller.engine.failure) == failed
             # If the job were started again, it would have a new store.
             await jobs.queue.submit("first", job())
-            assert jobs.run is not None
-            assert jobs.run.job_id == "last"
+            assert jobs.controller is not None
+            assert jobs.controller.job_id == "last"
         (tmp_path / FINISHED / "notes.txt").write_text("not a snapshot")
         async with serving(tmp_path) as jobs:
             assert [jobs.job_list.end_of(job_id) for job_id in ("first", "broken")] == [DONE, failed]
-            run = await jobs.find("first")
-            assert run is not None
-            assert b"".join([bytes(piece) async for piece in (await run.capture()).theta]) == theta.tobytes()
-            assert End(run.engine.phase, run.engine.reason) == DONE
+            controller = await jobs.find("first")
+            assert controller is not None
+            assert b"".join([bytes(piece) async for piece in (await controller.capture()).theta]) == theta.tobytes()
+            assert End(controller.engine.phase, controller.engine.reason) == DONE
 
     asyncio.run(scenario())
 
@@ -127,8 +127,8 @@ def test_a_missing_result_is_an_error_and_does_not_restart_training(tmp_path: Pa
                     JobFailed, match=r"linear_regression is over \(done: .*\), and the server no longer has its"
                 ):
                     await call
-            assert jobs.run is not None
-            assert jobs.run.job_id == "last"
+            assert jobs.controller is not None
+            assert jobs.controller.job_id == "last"
 
     asyncio.run(scenario(None, "snapshot"))
     asyncio.run(scenario(tmp_path / "a", "none"))

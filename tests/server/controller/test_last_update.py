@@ -56,7 +56,7 @@ def overflows_in_last_step(place: int) -> Any:
 
 @pytest.mark.parametrize("mode", ["sync", "async", "ssp"])
 def test_a_job_is_not_done_if_its_last_update_overflows(mode: str) -> None:
-    engine = Training(job(mode=mode), access=Access.unrestricted()).finish(overflows_in_last_step(0)).run.engine
+    engine = Training(job(mode=mode), access=Access.unrestricted()).finish(overflows_in_last_step(0)).controller.engine
     assert (engine.phase, engine.failure) == ("failed", "not_finite")
     assert engine.reason.startswith("the run diverged: lower learning_rate=1e+30")
     assert "holds -inf at element 0" in engine.reason
@@ -82,13 +82,13 @@ class Logged(test_wal.Logged):
 def test_a_restarted_server_detects_the_overflow_again(tmp_path: Path) -> None:
     logged = job(mode="async").model_copy(update={"server": ServerSection(durability="log")})
     training = Logged(tmp_path, logged).finish(overflows_in_last_step(0))
-    assert training.run.engine.phase == "failed"
+    assert training.controller.engine.phase == "failed"
 
     async def restart() -> str:
         directory = StateDirectory(tmp_path)
         jobs = JobManager(directory)
-        assert jobs.run is not None
-        reason = f"{jobs.run.engine.phase}: {jobs.run.engine.reason}"
+        assert jobs.controller is not None
+        reason = f"{jobs.controller.engine.phase}: {jobs.controller.engine.reason}"
         await jobs.close()
         directory.close()
         return reason
@@ -97,7 +97,7 @@ def test_a_restarted_server_detects_the_overflow_again(tmp_path: Path) -> None:
 
 
 def test_tables_are_checked_too() -> None:
-    store = Training(make_job(), access=Access.unrestricted()).finish(at_once).run.store
+    store = Training(make_job(), access=Access.unrestricted()).finish(at_once).controller.store
     assert store is not None
     assert store.tables is not None
     assert store.why_unusable() == ""
@@ -114,5 +114,5 @@ def test_a_job_is_not_done_if_the_server_fails_at_its_last_update(monkeypatch: p
         return apply(store, version, *arguments)
 
     monkeypatch.setattr(Store, "apply", fail)
-    engine = Training(job(), access=Access.unrestricted()).finish(overflows_in_last_step(0)).run.engine
+    engine = Training(job(), access=Access.unrestricted()).finish(overflows_in_last_step(0)).controller.engine
     assert (engine.phase, engine.reason) == ("failed", "the server failed at version 3: MemoryError: no room")

@@ -23,14 +23,14 @@ class TwoJobs:
     def __init__(self) -> None:
         self.session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
         for number in (1, 2):
-            self.run = Controller(
+            self.controller = Controller(
                 Snapshot(f"job {number}", JOB), {"w": self.session}, clock=lambda: 0.0, term=number, load=load_nothing
             )
-            self.run.welcome(self.session)
+            self.controller.welcome(self.session)
         self.session._outbox.clear()
 
     def take(self, **kind: object) -> None:
-        self.run.take(self.session, pb.TrainRequest(**kind), memoryview(b""))
+        self.controller.take(self.session, pb.TrainRequest(**kind), memoryview(b""))
 
     @property
     def works(self) -> int:
@@ -51,25 +51,25 @@ def test_messages_of_the_previous_job_change_nothing(late: dict[str, object]) ->
     jobs = TwoJobs()
     jobs.take(**late)
     assert jobs.works == 0
-    assert jobs.run.engine.phase == "statistics"
+    assert jobs.controller.engine.phase == "statistics"
     jobs.take(pull=pb.PullWork(job_id="job 2"))
     assert jobs.works == 1
 
 
 def test_messages_for_the_first_job_of_a_stream_need_no_job_id() -> None:
     session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
-    run = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
-    run.welcome(session)
-    run.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
-    assert run.engine.shards[0].busy
+    controller = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
+    controller.welcome(session)
+    controller.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+    assert controller.engine.shards[0].busy
 
 
 def test_shared_memory_that_is_offered_too_late_is_not_opened() -> None:
     """The worker has heard that the job is over, and has freed its memory."""
     session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
-    run = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
-    run.welcome(session)
-    run.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
-    run.feed(ev.StopRequested("enough"))
-    run.take(session, pb.TrainRequest(slot=pb.Slot(number=0, memory=1)), memoryview(b""))
+    controller = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
+    controller.welcome(session)
+    controller.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+    controller.feed(ev.StopRequested("enough"))
+    controller.take(session, pb.TrainRequest(slot=pb.Slot(number=0, memory=1)), memoryview(b""))
     assert not session.slots

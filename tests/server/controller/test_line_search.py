@@ -45,7 +45,7 @@ def loss_of(theta: dict[str, Array]) -> float:
 def test_a_regression_ends_by_itself_at_the_least_squares() -> None:
     x, y = load_diabetes(return_X_y=True)
     training = Training(make_job()).finish(at_once, at_once)
-    engine = training.run.engine
+    engine = training.controller.engine
     rounds = min(engine.clocks)
     assert (engine.phase, engine.reason) == ("done", f"converged after {rounds} rounds")
     assert rounds < 40
@@ -53,7 +53,7 @@ def test_a_regression_ends_by_itself_at_the_least_squares() -> None:
     least = np.mean((whole @ np.linalg.lstsq(whole, y, rcond=None)[0] - y) ** 2)
     assert loss_of(training.theta) == pytest.approx(least, rel=1e-9)
     # The history has the lowest loss so far, not those of trials.
-    losses = training.run.history.columns()["loss"]
+    losses = training.controller.history.columns()["loss"]
     assert losses.tolist() == sorted(losses, reverse=True)
     assert losses[-1] == pytest.approx(least, rel=1e-9)
 
@@ -61,7 +61,7 @@ def test_a_regression_ends_by_itself_at_the_least_squares() -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["steps", "target", "stopped"])
 def test_the_result_is_the_best_theta_however_training_ends(how: str) -> None:
-    losses = Training(make_job()).finish(at_once).run.history.columns()["loss"]
+    losses = Training(make_job()).finish(at_once).controller.history.columns()["loss"]
     for steps in range(1, 12):
         sections: dict[str, Any] = {}
         if how == "steps":
@@ -74,10 +74,10 @@ def test_the_result_is_the_best_theta_however_training_ends(how: str) -> None:
             computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: dict[str, Array]
         ) -> Gradient:
             if how == "stopped" and (shard, step) == (2, steps):  # noqa: B023 (called before the next turn)
-                training.run.feed(ev.StopRequested("enough"))  # noqa: B023
+                training.controller.feed(ev.StopRequested("enough"))  # noqa: B023
             return await at_once(computation, theta, shard, step, out)
 
-        engine = training.finish(compute).run.engine
+        engine = training.finish(compute).controller.engine
         assert engine.phase == ("stopped" if how == "stopped" else "done")
         assert loss_of(training.theta) == pytest.approx(losses[steps - 1], rel=1e-9)
         assert engine.loss == losses[steps - 1]
@@ -137,12 +137,12 @@ def test_with_validation_data_the_last_theta_is_scored_too() -> None:
             "standardize": True,
         }
     )
-    run = Training(job).finish(at_once).run
-    assert run.engine.reason.startswith("converged")
-    assert run.last_validation is not None
-    assert run.last_validation.version == run.engine.version
-    assert run.best_validation is not None
-    assert run.best_validation.loss == min(validation.loss for validation in run.history.validations)
+    controller = Training(job).finish(at_once).controller
+    assert controller.engine.reason.startswith("converged")
+    assert controller.last_validation is not None
+    assert controller.last_validation.version == controller.engine.version
+    assert controller.best_validation is not None
+    assert controller.best_validation.loss == min(validation.loss for validation in controller.history.validations)
 
 
 @pytest.mark.long

@@ -24,8 +24,10 @@ class PartialPush:
     def __init__(self) -> None:
         job = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d", "shards": 1}, "train": {"steps": 9}})
         self.session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
-        self.run = Controller(Snapshot("job", job), {"w": self.session}, clock=lambda: 0.0, term=0, load=load_nothing)
-        self.run.welcome(self.session)
+        self.controller = Controller(
+            Snapshot("job", job), {"w": self.session}, clock=lambda: 0.0, term=0, load=load_nothing
+        )
+        self.controller.welcome(self.session)
         self.values = np.zeros(SIZE, np.float32)
         self.take(pull=pb.PullWork())
         self.take(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1))
@@ -38,7 +40,7 @@ class PartialPush:
         self.push(0)
 
     def take(self, payload: memoryview | None = None, **kind: object) -> None:
-        self.run.take(self.session, pb.TrainRequest(**kind), memoryview(b"") if payload is None else payload)
+        self.controller.take(self.session, pb.TrainRequest(**kind), memoryview(b"") if payload is None else payload)
 
     def send(self, chunk: int, **kind: object) -> None:
         values = self.values[: SIZE - 1] if chunk == 0 else self.values[SIZE - 1 :]
@@ -59,11 +61,11 @@ class PartialPush:
 
 def test_a_policy_switch_refuses_a_partly_received_push() -> None:
     half = PartialPush()
-    half.run.set_policy({"mode": "async"})
+    half.controller.set_policy({"mode": "async"})
     half.push(1)
-    assert half.run.engine.version == 0
+    assert half.controller.engine.version == 0
     # Without the refusal, the worker would skip the new assignment as a duplicate.
     assert half.answers == ["STALE", "work"]
     half.push(0)
     half.push(1)
-    assert half.run.engine.version == 1
+    assert half.controller.engine.version == 1

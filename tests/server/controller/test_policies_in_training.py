@@ -34,14 +34,14 @@ def make_job(steps: int = STEPS, **train: Any) -> Job:
 def recorded(training: Training) -> list[ev.Apply]:
     """Return the updates as they are carried out; the list fills while the training runs."""
     applied: list[ev.Apply] = []
-    carry_out = training.run._carry_out
+    carry_out = training.controller._carry_out
 
     def listen(effect: ev.Effect) -> Action[ev.Event | None]:
         if isinstance(effect, ev.Apply):
             applied.append(effect._replace(gradients=tuple(ev.addends(effect.gradients))))
         return carry_out(effect)
 
-    training.run._carry_out = listen  # type: ignore[method-assign]
+    training.controller._carry_out = listen  # type: ignore[method-assign]
     return applied
 
 
@@ -69,7 +69,7 @@ def test_with_a_backup_worker_a_round_does_not_wait_for_a_straggler_or_apply_its
     training = Training(job)
     applied = recorded(training)
     training.finish(at_once, at_once, at_once, slower(9))
-    engine = training.run.engine
+    engine = training.controller.engine
     assert (engine.phase, engine.version, engine.clocks) == ("done", STEPS, [STEPS] * SHARDS)
     assert all(len(update.gradients) == 3 for update in applied)
     assert refusals(training)["superseded"] > 0
@@ -92,27 +92,27 @@ def test_every_step_counts_once_across_policy_switches() -> None:
     modes = []
 
     def switch(training: Training) -> None:
-        due = [version for version in plan if training.run.engine.version >= version]
+        due = [version for version in plan if training.controller.engine.version >= version]
         for version in due:
-            store = training.run.store
+            store = training.controller.store
             assert store is not None
             before = store.theta.tobytes(), store.version
-            training.run.set_policy(plan.pop(version))
+            training.controller.set_policy(plan.pop(version))
             assert (store.theta.tobytes(), store.version) == before
-            modes.append(training.run.job.train.mode)
+            modes.append(training.controller.job.train.mode)
 
     job = make_job(steps=40)
     training = Training(job, on_message=switch)
     applied = recorded(training)
     training.finish(at_once, slower(1), slower(5))
     assert modes == ["async", "ssp", "sync", "async", "sync"]
-    assert training.run.engine.phase == "done"
+    assert training.controller.engine.phase == "done"
     assert set(refusals(training)) <= {"stale", "superseded"}
     names = [(c.shard, c.step) for update in applied for c in update.gradients]
     assert len(names) == len(set(names))
     assert_same(training.theta, replay(job, applied))
-    assert Job.from_json(training.run.job.to_json()).train.backup_workers == 1
-    assert training.run.submitted == job
+    assert Job.from_json(training.controller.job.to_json()).train.backup_workers == 1
+    assert training.controller.submitted == job
 
 
 def test_a_snapshot_after_a_switch_continues_under_the_new_policy() -> None:
@@ -120,9 +120,9 @@ def test_a_snapshot_after_a_switch_continues_under_the_new_policy() -> None:
     kept: list[Snapshot] = []
 
     def switch(training: Training) -> None:
-        if not kept and training.run.engine.version >= 20:
-            training.run.set_policy({"mode": "sync"})
-            kept.append(training.run.snapshot())
+        if not kept and training.controller.engine.version >= 20:
+            training.controller.set_policy({"mode": "sync"})
+            kept.append(training.controller.snapshot())
 
     Training(make_job(mode="async"), on_message=switch).finish(at_once, slower(7))
     (snapshot,) = kept
@@ -134,7 +134,7 @@ def test_a_snapshot_after_a_switch_continues_under_the_new_policy() -> None:
     restarted = Training(snapshot)
     applied = recorded(restarted)
     restarted.finish(at_once, at_once)
-    assert (restarted.run.engine.phase, restarted.run.engine.clocks) == ("done", [STEPS] * SHARDS)
+    assert (restarted.controller.engine.phase, restarted.controller.engine.clocks) == ("done", [STEPS] * SHARDS)
     rounds = [{c.step for c in update.gradients} for update in applied]
     assert rounds == [{step} for step in range(min(clocks), STEPS)]
     assert sum(len(update.gradients) for update in applied) == SHARDS * STEPS - sum(clocks)
@@ -150,10 +150,10 @@ def test_a_snapshot_after_a_switch_continues_under_the_new_policy() -> None:
 )
 def test_a_wrong_policy_is_refused_and_changes_nothing(changes: dict[str, Any], told: str) -> None:
     training = Training(make_job())
-    before = training.run.job
+    before = training.controller.job
     with pytest.raises(JobError, match=told):
-        training.run.set_policy(changes)
-    assert training.run.job == before
+        training.controller.set_policy(changes)
+    assert training.controller.job == before
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.script.saved_state import Run, SavedState
+from paramserver.server.script.saved_state import RunIdentity, SavedState
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import Busy
 from tests.server.controller.test_earlier_jobs import ended, job, serving
@@ -47,7 +47,9 @@ def test_the_states_of_earlier_edits_make_room_but_those_of_earlier_loops_do_not
         async with limited(tmp_path) as jobs:
 
             async def save(edit: int, loop: int) -> None:
-                run = Run(key="alice", series="", job_id="a", attempt=edit, loop=loop, identity={"file": str(edit)})
+                run = RunIdentity(
+                    key="alice", series="", job_id="a", attempt=edit, loop=loop, identity={"file": str(edit)}
+                )
                 jobs.quotas.make_room("alice", run)
                 await jobs.loop_states.add(SavedState(run=run, round=1, is_last=False, digest=""), [bytes(450_000)])
 
@@ -65,7 +67,7 @@ def test_the_states_of_earlier_edits_make_room_but_those_of_earlier_loops_do_not
 def test_the_description_of_a_state_counts_for_more_than_its_bytes_on_disk(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with limited(tmp_path) as jobs:
-            run = Run(key="alice", series="", job_id="a", attempt=0, origin={"file": "x" * 20_000})
+            run = RunIdentity(key="alice", series="", job_id="a", attempt=0, origin={"file": "x" * 20_000})
             await jobs.loop_states.add(SavedState(run=run, round=1, is_last=True, digest=""), [b""])
             with pytest.raises(Busy, match="the key alice is limited"):
                 jobs.quotas.make_room("alice", run)
@@ -76,7 +78,7 @@ def test_the_description_of_a_state_counts_for_more_than_its_bytes_on_disk(tmp_p
 def test_the_states_that_a_named_key_saves_for_a_job_of_the_server_key_count(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with limited(tmp_path) as jobs:
-            run = Run(key="admin", series="", job_id="a", attempt=0)
+            run = RunIdentity(key="admin", series="", job_id="a", attempt=0)
             await jobs.loop_states.add(SavedState(run=run, round=1, is_last=True, digest=""), [bytes(2 * 10**6)])
             with pytest.raises(Busy, match="the key lent is limited"):
                 jobs.quotas.make_room("lent", run)

@@ -26,10 +26,10 @@ class Training:
 
     def __init__(self) -> None:
         self.session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
-        self.run = Controller(
+        self.controller = Controller(
             Snapshot("job", Job.from_dict(JOB)), {"w": self.session}, clock=lambda: 0.0, term=0, load=load_nothing
         )
-        self.run.welcome(self.session)
+        self.controller.welcome(self.session)
         for shard in range(2):
             self.pull()
             shard_stats = pb.ShardStats(shard=shard, term=self._term(shard), rows=1, features=1)
@@ -38,7 +38,7 @@ class Training:
         initial = pb.Initial(shard=0, term=self._term(0), tensors=[pb.Tensor(name="t", shape=[1])])
         self._take(pb.TrainRequest(initial=initial), 0.0)
         self.pull()
-        assert self.run.engine.phase == "train"
+        assert self.controller.engine.phase == "train"
 
     def pull(self) -> None:
         self._take(pb.TrainRequest(pull=pb.PullWork()))
@@ -49,10 +49,10 @@ class Training:
         self._take(pb.TrainRequest(push=push), value)
 
     def _term(self, shard: int) -> int:
-        return self.run.engine.shards[shard].term
+        return self.controller.engine.shards[shard].term
 
     def _take(self, message: pb.TrainRequest, *values: float) -> None:
-        self.run.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
+        self.controller.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
 
 BAD = [{"samples": 0}, {"loss": float("nan")}, {"version": 1}]
@@ -62,14 +62,14 @@ BAD = [{"samples": 0}, {"loss": float("nan")}, {"version": 1}]
 def test_only_the_valid_push_after_a_refused_one_counts(numbers: dict[str, float]) -> None:
     training = Training()
     training.push(0, 1000.0, **numbers)
-    assert training.run.engine.workers["w"].rejected == {"numbers": 1}
+    assert training.controller.engine.workers["w"].rejected == {"numbers": 1}
     # The refused step is assigned again.
     training.pull()
     training.push(0, 1.0)
     training.push(1, 2.0)
-    assert training.run.engine.phase == "done"
-    assert training.run.store is not None
-    assert training.run.store.theta.tolist() == [-3.0]
+    assert training.controller.engine.phase == "done"
+    assert training.controller.store is not None
+    assert training.controller.store.theta.tolist() == [-3.0]
 
 
 @pytest.mark.parametrize("numbers", BAD, ids=str)
@@ -79,5 +79,5 @@ def test_a_worker_that_keeps_sending_invalid_values_gets_no_more_work(numbers: d
         training.push(0, 1000.0, **numbers)
         training.pull()
     # The job has no other worker, so it ends, and says why.
-    assert training.run.engine.phase == "failed"
-    assert "3 bad pushes" in training.run.engine.reason
+    assert training.controller.engine.phase == "failed"
+    assert "3 bad pushes" in training.controller.engine.reason

@@ -54,12 +54,12 @@ def disturbed(asked: Job, plan: dict[int, str]) -> tuple[Training, list[int]]:
     workers: dict[str, asyncio.Task[None]] = {}
 
     def replace(training: Training) -> None:
-        versions.append(training.run.engine.version)
+        versions.append(training.controller.engine.version)
         victim = plan.pop(versions[-1], None)
         if victim is not None:
             training.sessions.pop(victim)
             workers.pop(victim).cancel()
-            training.run.feed(ev.Left(victim, "it was killed"))
+            training.controller.feed(ev.Left(victim, "it was killed"))
             workers[f"{victim}'"] = training.start_worker(f"{victim}'")
 
     async def train(training: Training) -> None:
@@ -81,7 +81,7 @@ def test_a_dead_worker_loses_its_residuals_but_no_step(wire: dict[str, Any], pol
     plan = {8: "b", 9: "a", 20: "b'"}
     training, versions = disturbed(job(wire, **policy), plan)
     assert not plan
-    assert (training.run.engine.phase, training.run.engine.clocks) == ("done", [37] * 4)
+    assert (training.controller.engine.phase, training.controller.engine.clocks) == ("done", [37] * 4)
     assert versions == sorted(versions), "θ never goes back"
     assert all(np.isfinite(value).all() for value in training.theta.values())
 

@@ -30,10 +30,10 @@ class Training:
     def __init__(self) -> None:
         self.session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
         self.now = 0.0
-        self.run = Controller(
+        self.controller = Controller(
             Snapshot("job", Job.from_dict(JOB)), {"w": self.session}, clock=lambda: self.now, term=0, load=load_nothing
         )
-        self.run.welcome(self.session)
+        self.controller.welcome(self.session)
         self.take(pb.TrainRequest(pull=pb.PullWork()))
         self.take(pb.TrainRequest(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1)))
         self.take(pb.TrainRequest(pull=pb.PullWork()))
@@ -48,7 +48,7 @@ class Training:
         self.take(pb.TrainRequest(push=push), 1.0, 1.0)
 
     def take(self, message: pb.TrainRequest, *values: float) -> None:
-        self.run.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
+        self.controller.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
     def read(self) -> list[pb.TrainResponse]:
         """Return the messages sent to the worker since the last call."""
@@ -68,7 +68,7 @@ def test_an_update_that_fails_ends_the_job_with_the_reason(
     training = Training()
     training.push(0)
     training.read()
-    store = training.run.store
+    store = training.controller.store
     assert store is not None
     before = int(store._shared.sequence[0])
     assert store.is_whole
@@ -78,7 +78,7 @@ def test_an_update_that_fails_ends_the_job_with_the_reason(
 
     monkeypatch.setattr(store.updater, "run_on_threads", fail)
     training.push(1)
-    engine = training.run.engine
+    engine = training.controller.engine
     assert engine.phase == "failed"
     assert engine.reason == "the server failed at version 2: MemoryError: no room for the gradient"
     ended = [message.ended for message in training.read() if message.HasField("ended")]
@@ -87,7 +87,7 @@ def test_an_update_that_fails_ends_the_job_with_the_reason(
     # A reader of the shared memory must not wait for the end of this update.
     assert int(store._shared.sequence[0]) == before + 2
     assert not store.is_whole, "θ may be changed in part"
-    assert training.run.snapshot().parameters is None, "and must not be kept"
+    assert training.controller.snapshot().parameters is None, "and must not be kept"
     # The server keeps running. It refuses later messages without failing again.
     training.push(2)
     assert engine.phase == "failed"
@@ -100,8 +100,8 @@ def test_parameters_that_do_not_fit_in_memory_end_the_job(monkeypatch: pytest.Mo
     monkeypatch.setattr("os.pwrite", refuse)
     monkeypatch.setattr("paramserver.wire.transport.shared_memory.AVAILABLE", True)
     training = Training()
-    assert training.run.engine.phase == "failed"
-    assert "there is no room for 2 parameters: [Errno 28] No space left on device" in training.run.engine.reason
+    assert training.controller.engine.phase == "failed"
+    assert "there is no room for 2 parameters: [Errno 28] No space left on device" in training.controller.engine.reason
 
 
 def test_a_server_that_cannot_begin_ends_the_job(
@@ -112,8 +112,8 @@ def test_a_server_that_cannot_begin_ends_the_job(
 
     monkeypatch.setattr("paramserver.server.partition.first_parameters.Store", refuse)
     training = Training()
-    assert training.run.engine.phase == "failed"
-    assert training.run.engine.reason.endswith("parameters: ImportError: Numba needs NumPy 2.1 or less")
+    assert training.controller.engine.phase == "failed"
+    assert training.controller.engine.reason.endswith("parameters: ImportError: Numba needs NumPy 2.1 or less")
     assert "the job cannot start" in caplog.text
 
 
@@ -125,9 +125,9 @@ def test_invalid_parameters_end_only_the_connection(monkeypatch: pytest.MonkeyPa
     runs: list[Controller] = []
     welcome = Controller.welcome
 
-    def remembered(run: Controller, joined: Session) -> None:
-        runs.append(run)
-        welcome(run, joined)
+    def remembered(controller: Controller, joined: Session) -> None:
+        runs.append(controller)
+        welcome(controller, joined)
 
     monkeypatch.setattr(Controller, "welcome", remembered)
     with pytest.raises(ValueError, match="nobody thought of"):
@@ -141,12 +141,12 @@ def test_a_failure_between_two_updates_ends_the_job_too(monkeypatch: pytest.Monk
     def fail(_: object) -> None:
         raise RuntimeError("a bug")
 
-    monkeypatch.setattr(training.run.history, "record", fail)
+    monkeypatch.setattr(training.controller.history, "record", fail)
     training.push(0)
-    assert training.run.engine.phase == "failed"
-    assert "RuntimeError: a bug" in training.run.engine.reason
-    assert training.run.store is not None
-    assert training.run.store.is_whole
+    assert training.controller.engine.phase == "failed"
+    assert "RuntimeError: a bug" in training.controller.engine.reason
+    assert training.controller.store is not None
+    assert training.controller.store.is_whole
 
 
 def test_parameters_do_not_pile_up_for_a_worker_that_reads_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -165,7 +165,7 @@ def test_parameters_do_not_pile_up_for_a_worker_that_reads_nothing(monkeypatch: 
 
 def test_training_does_not_start_if_the_data_of_workers_differ() -> None:
     sessions = {name: Session(pb.Join(protocol=PROTOCOL, worker=name)) for name in ("a", "b")}
-    run = Controller(
+    controller = Controller(
         Snapshot("job", Job.from_dict(JOB | {"data": {"source": "x", "shards": 2}})),
         sessions,
         clock=float,
@@ -174,13 +174,16 @@ def test_training_does_not_start_if_the_data_of_workers_differ() -> None:
     )
     described = []
     for each in sessions.values():
-        run.welcome(each)
-        run.take(each, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+        controller.welcome(each)
+        controller.take(each, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
         described += [answer.work.assignments[0] for answer in read(each) if answer.HasField("work")]
     for (name, worker), work, features in zip(sessions.items(), described, (1, 2), strict=True):
         shard_stats = pb.ShardStats(shard=work.shard, term=work.term, rows=1, features=features)
-        run.take(worker, pb.TrainRequest(shard_stats=shard_stats), memoryview(b""))
+        controller.take(worker, pb.TrainRequest(shard_stats=shard_stats), memoryview(b""))
         if name == "a":
-            run.take(worker, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
-    assert (run.engine.phase, "differ in their number of features" in run.engine.reason) == ("failed", True)
+            controller.take(worker, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+    assert (controller.engine.phase, "differ in their number of features" in controller.engine.reason) == (
+        "failed",
+        True,
+    )
     assert [answer.WhichOneof("kind") for answer in read(sessions["a"])] == ["ended"]

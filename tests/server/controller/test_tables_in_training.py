@@ -45,9 +45,9 @@ def of_task(use: str, job: Job) -> Job:
 
 
 def tables(training: Training) -> dict[str, dict[int, list[float]]]:
-    assert training.run.store.tables is not None
+    assert training.controller.store.tables is not None
     found = {}
-    for name, contents in training.run.store.tables.contents().items():
+    for name, contents in training.controller.store.tables.contents().items():
         keys, rows, _ = contents.in_order()
         found[name] = dict(zip(keys.tolist(), rows.tolist(), strict=True))
     return found
@@ -144,9 +144,9 @@ def test_recovery_from_any_snapshot_gives_the_same_bits() -> None:
     snapshots: list[Snapshot] = []
 
     def look(training: Training) -> None:
-        engine = training.run.engine
+        engine = training.controller.engine
         if engine.phase == "train" and engine.version in (0, 4, 11) and engine.version >= 4 * len(snapshots) - 1:
-            snapshots.append(training.run.snapshot())
+            snapshots.append(training.controller.snapshot())
 
     whole.on_message = look
     whole.finish(at_once, at_once)
@@ -159,7 +159,7 @@ def test_recovery_from_any_snapshot_gives_the_same_bits() -> None:
         )
         again.finish(at_once, at_once, at_once)
         assert tables(again) == expected
-        assert again.run.removed_rows == whole.run.removed_rows > 0
+        assert again.controller.removed_rows == whole.controller.removed_rows > 0
         assert again.theta["b"].tobytes() == whole.theta["b"].tobytes()
 
 
@@ -220,11 +220,11 @@ def test_a_worker_continues_if_its_step_is_recalled_while_it_pulls_rows() -> Non
         nonlocal asked
         asked += 1
         if asked > 40 and asked % 7 == 0 and (policy := next(changes, None)) is not None:
-            training.run.set_policy(policy)
+            training.controller.set_policy(policy)
 
     training.on_message = change
     training.finish(at_once, at_once)
-    assert training.run.engine.phase == "done"
+    assert training.controller.engine.phase == "done"
     assert next(changes, None) is None
     assert "invalid" not in refusals(training)
 
@@ -233,11 +233,11 @@ def test_a_task_whose_tables_differ_from_those_of_the_job_is_reported() -> None:
     training = Training(make_job(), access=Access.unrestricted())
 
     training.on_message = lambda t: (
-        setattr(t.run.store.tables, "tables", {"w": Table(2)}) if t.run.store is not None else None
+        setattr(t.controller.store.tables, "tables", {"w": Table(2)}) if t.controller.store is not None else None
     )
     training.finish(at_once)
-    assert training.run.engine.phase == "failed"
-    assert "the job has the tables" in training.run.engine.reason
+    assert training.controller.engine.phase == "failed"
+    assert "the job has the tables" in training.controller.engine.reason
 
 
 class Handwritten:
@@ -247,8 +247,10 @@ class Handwritten:
         self.session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
         self._heard: list[bytes] = []
         job = make_job(data={"shards": 1}, train={"steps": 2, "reduce": "sum"}, optimizer={"name": "sgd", "l1": 0.0})
-        self.run = Controller(Snapshot("job", job), {"w": self.session}, clock=lambda: 0.0, term=0, load=load_nothing)
-        self.run.welcome(self.session)
+        self.controller = Controller(
+            Snapshot("job", job), {"w": self.session}, clock=lambda: 0.0, term=0, load=load_nothing
+        )
+        self.controller.welcome(self.session)
         self.say(pull=pb.PullWork())
         self.say(shard_stats=pb.ShardStats(shard=0, term=self.term, rows=9, features=1))
         self.say(pull=pb.PullWork())
@@ -258,15 +260,15 @@ class Handwritten:
 
     @property
     def term(self) -> int:
-        return self.run.engine.shards[0].term
+        return self.controller.engine.shards[0].term
 
     @property
     def rejected(self) -> dict[str, int]:
-        return dict(self.run.engine.workers["w"].rejected)
+        return dict(self.controller.engine.workers["w"].rejected)
 
     def say(self, *values: float, keys: Any = (), **kind: Any) -> None:
         payload = np.array(keys, "<i8").tobytes() + np.array(values, "<f8").tobytes()
-        self.run.take(self.session, pb.TrainRequest(**kind), memoryview(payload))
+        self.controller.take(self.session, pb.TrainRequest(**kind), memoryview(payload))
         while self.session._outbox:
             self._heard += self.session._outbox.popleft()
 
@@ -300,9 +302,9 @@ def test_rows_are_returned_as_requested_and_updated_by_the_push() -> None:
     assert payload == first.tobytes()
     hand.push_rows(keys, 1, 2, 3, 4)
     hand.push(rows=2)
-    assert hand.run.engine.version == 1
-    assert hand.run.store.tables is not None
-    (contents,) = hand.run.store.tables.contents().values()
+    assert hand.controller.engine.version == 1
+    assert hand.controller.store.tables is not None
+    (contents,) = hand.controller.store.tables.contents().values()
     np.testing.assert_allclose(contents.in_order()[1], first - 0.5 * np.array([[1, 2], [3, 4]]))
     assert hand.rejected == {}
 
@@ -328,9 +330,9 @@ def test_invalid_row_messages_are_refused_with_the_reason(bad: Callable[[Handwri
     # The step is assigned again and then counts, without any of the invalid rows.
     hand.say(pull=pb.PullWork())
     hand.push()
-    assert hand.run.engine.version == 1
-    assert hand.run.store.tables is not None
-    assert hand.run.store.tables.counts == {"w": 0}
+    assert hand.controller.engine.version == 1
+    assert hand.controller.store.tables is not None
+    assert hand.controller.store.tables.counts == {"w": 0}
 
 
 def test_rows_for_unassigned_work_are_ignored() -> None:
@@ -340,9 +342,9 @@ def test_rows_for_unassigned_work_are_ignored() -> None:
         assert hand.answers()[-1][0].refusal.reason
         hand.push_rows([1], 1, 2, **name)
     hand.push()
-    assert hand.run.engine.version == 1
-    assert hand.run.store.tables is not None
-    assert hand.run.store.tables.counts == {"w": 0}
+    assert hand.controller.engine.version == 1
+    assert hand.controller.store.tables is not None
+    assert hand.controller.store.tables.counts == {"w": 0}
 
 
 @pytest.mark.parametrize(
@@ -355,8 +357,8 @@ def test_rows_for_unassigned_work_are_ignored() -> None:
 )
 def test_invalid_tables_end_the_job_with_the_reason(initial: dict[str, Any], reason: str) -> None:
     hand = Handwritten(**initial)
-    assert hand.run.engine.phase == "failed"
-    assert reason in hand.run.engine.reason
+    assert hand.controller.engine.phase == "failed"
+    assert reason in hand.controller.engine.reason
 
 
 def test_training_begins_once_all_initial_rows_have_arrived() -> None:
@@ -364,14 +366,16 @@ def test_training_begins_once_all_initial_rows_have_arrived() -> None:
     hand.begin([-3, 8], 1, 2, 3, 4)
     # The second one is a duplicate.
     hand.begin([-3, 8], 9, 9, 9, 9)
-    assert hand.run.store is None
+    assert hand.controller.store is None
     hand.begin([9], 5, 6, offset=2)
-    assert hand.run.engine.phase == "train"
-    assert hand.run.store.tables is not None
-    (contents,) = hand.run.store.tables.contents().values()
+    assert hand.controller.engine.phase == "train"
+    assert hand.controller.store.tables is not None
+    (contents,) = hand.controller.store.tables.contents().values()
     assert [part.tolist() for part in contents.in_order()[:2]] == [[-3, 8, 9], [[1, 2], [3, 4], [5, 6]]]
     unknown = np.array([7])
-    assert (hand.run.store.tables.rows_of(0, unknown) == initial_rows(0, "w", Table(2, 0.5), unknown, np.float64)).all()
+    assert (
+        hand.controller.store.tables.rows_of(0, unknown) == initial_rows(0, "w", Table(2, 0.5), unknown, np.float64)
+    ).all()
 
 
 def test_a_worker_that_takes_over_sends_all_initial_rows_again() -> None:
@@ -380,10 +384,10 @@ def test_a_worker_that_takes_over_sends_all_initial_rows_again() -> None:
     fields = {"tensors": [pb.Tensor(name="b", shape=[1])], "tables": [pb.Table(name="w", dim=2, scale=0.5)]}
     hand.say(0.0, initial=pb.Initial(shard=0, term=hand.term, rows=2, **fields))
     hand.begin([1], 2, 2)
-    assert hand.run.store is None
+    assert hand.controller.store is None
     hand.begin([5], 3, 3, offset=1)
-    assert hand.run.store.tables is not None
-    assert hand.run.store.tables.rows_of(0, np.array([1, 5])).tolist() == [[2, 2], [3, 3]]
+    assert hand.controller.store.tables is not None
+    assert hand.controller.store.tables.rows_of(0, np.array([1, 5])).tolist() == [[2, 2], [3, 3]]
 
 
 @pytest.mark.parametrize(
@@ -398,11 +402,11 @@ def test_a_worker_that_takes_over_sends_all_initial_rows_again() -> None:
 def test_invalid_initial_rows_end_the_job_with_the_reason(fields: dict[str, int], values: Any, reason: str) -> None:
     hand = Handwritten(rows=2)
     hand.begin([-3, 8], *values, **fields)
-    assert hand.run.engine.phase == "failed"
-    assert reason in hand.run.engine.reason
+    assert hand.controller.engine.phase == "failed"
+    assert reason in hand.controller.engine.reason
 
 
 def test_initial_rows_are_refused_in_a_job_without_tables() -> None:
     hand = Handwritten(tables=[], rows=1)
     hand.begin([1], 1, 1)
-    assert "but the job has no tables" in hand.run.engine.reason
+    assert "but the job has no tables" in hand.controller.engine.reason

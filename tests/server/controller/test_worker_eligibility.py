@@ -40,18 +40,18 @@ class Workers:
         for name, join in joins.items():
             join.protocol, join.worker = 1, name
         self.sessions = {name: Session(join) for name, join in joins.items()}
-        self.run = Controller(Snapshot("job", job), self.sessions, clock=lambda: 0.0, term=0, load=load_nothing)
+        self.controller = Controller(Snapshot("job", job), self.sessions, clock=lambda: 0.0, term=0, load=load_nothing)
         for session in self.sessions.values():
-            self.run.welcome(session)
+            self.controller.welcome(session)
 
     def say(self, name: str, payload: bytes = b"", **kind: Any) -> list[pb.TrainResponse]:
-        self.run.take(self.sessions[name], pb.TrainRequest(**kind), memoryview(payload))
+        self.controller.take(self.sessions[name], pb.TrainRequest(**kind), memoryview(payload))
         return answers(self.sessions[name])
 
     def begin(self, name: str, **initial: Any) -> pb.Assignment:
         """Take a job with one shard and one parameter to its first gradient."""
         self.say(name, pull=pb.PullWork())
-        term = self.run.engine.shards[0].term
+        term = self.controller.engine.shards[0].term
         self.say(name, shard_stats=pb.ShardStats(term=term, rows=9, features=1))
         self.say(name, pull=pb.PullWork())
         tensors = [pb.Tensor(name="b", shape=[1])]
@@ -71,7 +71,7 @@ def test_a_worker_that_lacks_a_feature_gets_no_work_and_others_continue() -> Non
     workers = Workers(job, old=pb.Join(), new=pb.Join(features=FEATURES))
     [told] = answers(workers.sessions["old"])
     assert refused(told) == "the job needs train.local_steps, which this worker does not support"
-    assert workers.run.engine.workers["old"].failure == refused(told)
+    assert workers.controller.engine.workers["old"].failure == refused(told)
     assert workers.say("old", pull=pb.PullWork()) == []
     assignment = workers.begin("new")
     push = pb.Push(term=assignment.term, samples=1, loss=1.0, pull=True)
@@ -111,13 +111,13 @@ def test_rows_are_refused_in_a_job_without_tables(payload: bytes, kind: dict[str
     [told] = workers.say("w", payload, **kind)
     assert told.refusal.code == pb.Refusal.CODE_INVALID
     assert "the job has no tables" in told.refusal.reason
-    assert workers.run.engine.version == 0
+    assert workers.controller.engine.version == 0
 
 
 def test_moments_are_refused_in_a_job_without_standardization() -> None:
     workers = Workers(make_job(), w=pb.Join())
     workers.say("w", pull=pb.PullWork())
-    shard_stats = pb.ShardStats(term=workers.run.engine.shards[0].term, rows=9, features=1)
+    shard_stats = pb.ShardStats(term=workers.controller.engine.shards[0].term, rows=9, features=1)
     [told] = workers.say("w", np.ones(2).tobytes(), shard_stats=shard_stats)
     assert "means and deviations" in told.refusal.reason
 
@@ -150,8 +150,8 @@ def test_the_notes_name_each_site_that_came_too_late_even_before_the_statistics_
             crowd.join()
         crowd.begin_training()
         crowd.join()
-        assert crowd.jobs.run is not None
-        assert crowd.jobs.run.stats is not None
-        return [note.partition(":")[0] for note in crowd.jobs.run.stats.notes]
+        assert crowd.jobs.controller is not None
+        assert crowd.jobs.controller.stats is not None
+        return [note.partition(":")[0] for note in crowd.jobs.controller.stats.notes]
 
     assert asyncio.run(notes()) == [f"a worker of site w{number} was refused" for number in (2, 3, 4)]

@@ -27,10 +27,10 @@ class Training:
 
     def __init__(self) -> None:
         self.session = Session(pb.Join(protocol=PROTOCOL, worker="w", acknowledge=True))
-        self.run = Controller(
+        self.controller = Controller(
             Snapshot("job", Job.from_dict(JOB)), {"w": self.session}, clock=lambda: 0.0, term=0, load=load_nothing
         )
-        self.run.welcome(self.session)
+        self.controller.welcome(self.session)
         for shard in range(SHARDS):
             self.take(pb.TrainRequest(pull=pb.PullWork()))
             self.take(
@@ -43,7 +43,7 @@ class Training:
         self.read()
 
     def term(self, shard: int) -> int:
-        return self.run.engine.shards[shard].term
+        return self.controller.engine.shards[shard].term
 
     def push(self, shards: range) -> None:
         """Push the first step of these shards in one message."""
@@ -51,7 +51,7 @@ class Training:
         self.take(pb.TrainRequest(pushes=pb.Pushes(pushes=pushes)), *[1.0] * len(shards))
 
     def take(self, message: pb.TrainRequest, *values: float) -> None:
-        self.run.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
+        self.controller.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
     def read(self) -> list[pb.TrainResponse]:
         """Return the messages sent to the worker since the last call."""
@@ -71,7 +71,7 @@ def test_acknowledgements_of_many_shards_at_once_do_not_disconnect_a_worker() ->
 def test_a_policy_switch_may_recall_many_steps_at_once() -> None:
     training = Training()
     training.push(range(SHARDS - 1))
-    training.run.set_policy({"mode": "ssp"})
+    training.controller.set_policy({"mode": "ssp"})
     assert not training.session.closed
     refused = [message.refusal.shard for message in training.read() if message.HasField("refusal")]
     assert sorted(refused) == list(range(SHARDS - 1))

@@ -420,19 +420,19 @@ def test_the_loss_is_weighted_by_samples() -> None:
     assert (progress.step, progress.version) == (1, 1)
 
 
-def test_training_stops_when_the_loss_is_flat_for_patience_rounds_in_a_row() -> None:
+def test_training_stops_when_the_loss_is_flat_for_three_rounds_in_a_row() -> None:
     calm_and_back = [1.0, 0.9999, 0.9998, 0.5, 0.49999, 0.49998, 0.49997, 0.4]
-    end, rounds = run_with_losses(calm_and_back, tolerance=1e-3, patience=3)
+    end, rounds = run_with_losses(calm_and_back, tolerance=1e-3)
     assert rounds == 7
     assert end == ev.End("done", "converged: the loss changed by less than 0.1 % 3 times")
 
 
-def test_training_stops_when_the_gradient_norm_has_been_small_for_patience_rounds() -> None:
-    cluster = training("a", shards=1, tolerance=1e-3, patience=2)
-    for norm in (1e-4, 1e-2, 1e-4):
+def test_training_stops_when_the_gradient_norm_has_been_small_for_three_rounds() -> None:
+    cluster = training("a", shards=1, tolerance=1e-3)
+    for norm in (1e-4, 1e-2, 1e-4, 1e-4):
         assert cluster.feed(ev.Measured(norm)) == []
     assert cluster.feed(ev.Measured(1e-4)) == [
-        ev.End("done", "converged: gradient norm 0.0001 below 0.001 2 times"),
+        ev.End("done", "converged: gradient norm 0.0001 below 0.001 3 times"),
     ]
 
 

@@ -138,7 +138,7 @@ def undisturbed(job: Job) -> World:
 @pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 2**32 - 1))
-@pytest.mark.parametrize("stop", [{}, {"tolerance": 0.2, "patience": 2}, {"target_loss": 2.2}], ids=str)
+@pytest.mark.parametrize("stop", [{}, {"tolerance": 0.2}, {"target_loss": 2.2}], ids=str)
 def test_in_sync_a_crash_at_any_moment_does_not_change_the_result(seed: int, stop: dict[str, Any]) -> None:
     job = make_job("sync", **stop)
     world, calm = run(job, random.Random(seed).randrange), undisturbed(job)

@@ -39,9 +39,9 @@ def test_a_damaged_snapshot_is_not_mistaken_for_a_missing_one(
             await until(lambda: servers.coordinator.followers.is_open)
             await servers.coordinator.queue.submit("job", Job.from_dict(tables))
             servers.workers = {"a": asyncio.create_task(servers.work("a", at_once))}
-            run = servers.coordinator.run
-            assert run is not None
-            await until(lambda: run.engine.version >= 20)
+            controller = servers.coordinator.controller
+            assert controller is not None
+            await until(lambda: controller.engine.version >= 20)
             await servers.coordinator.until_idle()
             await servers.until_durable()
             servers.workers["a"].cancel()

@@ -35,7 +35,7 @@ def test_a_follower_without_memory_does_not_block_later_snapshots(
                 await until(lambda: coordinator.followers.is_open)
                 await coordinator.queue.submit("job", Job.from_dict(sections))
                 servers.workers = {"a": asyncio.create_task(servers.work("a", at_once))}
-                await until(lambda: coordinator.run is not None and coordinator.run.engine.version > 0)
+                await until(lambda: coordinator.controller is not None and coordinator.controller.engine.version > 0)
                 await coordinator.until_idle()
                 with monkeypatch.context() as patch:
                     patch.setattr(StateDirectory, "save", no_memory)

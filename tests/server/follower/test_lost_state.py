@@ -91,9 +91,9 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
             await until(lambda: servers.coordinator.followers.is_open)
             await servers.coordinator.queue.submit("job", Job.from_dict(plain))
             servers.workers = {"a": asyncio.create_task(servers.work("a", compute))}
-            run = servers.coordinator.run
-            assert run is not None
-            await until(lambda: run.engine.version == middle)
+            controller = servers.coordinator.controller
+            assert controller is not None
+            await until(lambda: controller.engine.version == middle)
             await servers.coordinator.save()
             kept = files(tmp_path)
 
@@ -117,7 +117,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
             servers.lose(0)
             await until(servers.says("the coordinator has no job", f"version {middle} of job job"))
             servers.find(0)
-            await until(lambda: servers.coordinator.followers.is_open and servers.coordinator.run is not None)
+            await until(lambda: servers.coordinator.followers.is_open and servers.coordinator.controller is not None)
 
             may_continue.set()
             await until(servers._ended)

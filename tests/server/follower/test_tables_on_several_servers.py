@@ -120,7 +120,7 @@ def test_status_counts_the_rows_of_all_servers(monkeypatch: pytest.MonkeyPatch) 
         try:
             await servers.train(job, {"a": at_once}, {})
             total = (await servers.theta())["w.keys"].size
-            run = servers.coordinator.run
+            run = servers.coordinator.controller
             assert run is not None
             servers._jobs[1].beat()
             async with asyncio.timeout(30):

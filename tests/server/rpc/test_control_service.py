@@ -131,7 +131,7 @@ def endless(**changes: Any) -> Job:
 
 async def started(jobs: JobManager, submitted: Job, version: int = 5) -> None:
     await jobs.queue.submit("one", submitted)
-    await until(lambda: jobs.run is not None and jobs.run.engine.version >= version)
+    await until(lambda: jobs.controller is not None and jobs.controller.engine.version >= version)
     await jobs.until_idle()
 
 
@@ -154,8 +154,8 @@ def test_a_change_that_is_not_on_disk_is_an_error(tmp_path: Path, disk: Disk, du
             assert "No space left on device" in jobs.durability
             disk.is_full = False
             saved = await control.Snapshot(pb.SnapshotRequest(), context)
-            assert jobs.run is not None
-            assert saved.version == jobs.run.engine.version
+            assert jobs.controller is not None
+            assert saved.version == jobs.controller.engine.version
         directory = StateDirectory(tmp_path / "state")
         found = directory.take_newest()
         directory.close()
@@ -186,8 +186,8 @@ def test_a_restarted_server_says_which_version_is_on_disk(tmp_path: Path) -> Non
             await started(jobs, endless())
             await jobs.queue.stop("enough")
             await jobs.until_idle()
-            assert jobs.run is not None
-            version = jobs.run.engine.version
+            assert jobs.controller is not None
+            version = jobs.controller.engine.version
         async with serving(tmp_path / "state") as jobs:
             assert jobs.durability == f"snapshot of version {version}"
 
@@ -224,7 +224,7 @@ def test_a_refused_job_leaves_the_previous_job_unchanged(
             # The last snapshot may fail too. It is written once there is disk space.
             disk.is_full = is_full_at_the_end
             may_end.set()
-            await until(lambda: jobs.run is not None and jobs.run.engine.ended)
+            await until(lambda: jobs.controller is not None and jobs.controller.engine.ended)
             await jobs.until_idle()
             disk.is_full = True
             before = jobs.durability
@@ -248,15 +248,15 @@ def test_a_client_sees_every_step_when_a_new_run_continues_its_job(tmp_path: Pat
     async def scenario() -> None:
         async with serving(tmp_path / "state", may_end := asyncio.Event()) as jobs:
             await started(jobs, endless(train__steps=40), version=5)
-            assert jobs.run is not None
-            before = Controller(jobs.run.snapshot(), {}, time.monotonic, 0, load=load_nothing)
+            assert jobs.controller is not None
+            before = Controller(jobs.controller.snapshot(), {}, time.monotonic, 0, load=load_nothing)
             may_end.set()
-            await until(lambda: jobs.run is not None and jobs.run.engine.ended)
-            after, jobs.run = jobs.run, before
+            await until(lambda: jobs.controller is not None and jobs.controller.engine.ended)
+            after, jobs.controller = jobs.controller, before
             watching = ControlService(jobs).Watch(pb.WatchRequest(job_id="one"), Context())  # type: ignore[arg-type]
             first = await anext(watching)
             assert first.status.state == pb.JOB_STATE_TRAIN
-            jobs.run = after
+            jobs.controller = after
             jobs.changed.set()
             points = [*first.points]
             async for reply in watching:
@@ -278,11 +278,11 @@ def test_a_new_job_does_not_replace_an_unsaved_result(tmp_path: Path, disk: Disk
             disk.free = disk.sizes[0] + 100
             assert disk.sizes[-1] > disk.free
             may_end.set()
-            await until(lambda: jobs.run is not None and jobs.run.engine.ended)
+            await until(lambda: jobs.controller is not None and jobs.controller.engine.ended)
             with pytest.raises(StateError, match=r"job one .* takes no other job.*No space left on device"):
                 await jobs.queue.submit("two", endless())
-            assert jobs.run is not None
-            assert jobs.run.job_id == "one"
+            assert jobs.controller is not None
+            assert jobs.controller.job_id == "one"
             disk.free = sys.maxsize
             await jobs.queue.submit("two", endless())
             assert (await jobs.earlier.result("one")).engine.phase == "done"
@@ -333,8 +333,8 @@ def test_a_job_that_fails_while_the_disk_is_full_keeps_its_parameters(
             await started(jobs, endless(server__durability="log"))
             disk.is_full = True
             await until(lambda: jobs.waits()[0].reason.startswith("the job waits for the disk"))
-            assert jobs.run is not None
-            jobs.run.feed(ev.Broken("a bug"))
+            assert jobs.controller is not None
+            jobs.controller.feed(ev.Broken("a bug"))
             disk.is_full = False
             assert jobs._checkpointer is not None
             await until(lambda: jobs._checkpointer._requested is None)  # type: ignore[union-attr]

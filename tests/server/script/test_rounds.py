@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from paramserver.server.script.planning import Traits
-from paramserver.server.script.rounds import GAIN_ROUNDS, Close, Rounds
+from paramserver.server.script.rounds import GAIN_ROUNDS, Close, RoundScheduler
 from paramserver.v1 import paramserver_pb2 as pb
 
 
@@ -11,7 +11,7 @@ class Run:
     """Two processes, of which only those in `ready` have loaded the state."""
 
     def __init__(self, ready: str, spare_bytes: int = 1000) -> None:
-        self.rounds, self.now = Rounds(2, 0, last_plan=0), 0.0
+        self.rounds, self.now = RoundScheduler(2, 0, last_plan=0), 0.0
         self.spare_bytes = spare_bytes
         for name in "ab":
             self.rounds.join(name, Traits(name), 0, self.now)

@@ -81,9 +81,9 @@ class Changing(Logged):
 
     def look(self) -> None:
         super().look()
-        if self.due and self.run.engine.version >= self.due[0]:
+        if self.due and self.controller.engine.version >= self.due[0]:
             if self.due.pop(0) == 6:
-                self.run.set_policy({"mode": self.after})
+                self.controller.set_policy({"mode": self.after})
                 super().look()
             else:
                 self.checkpointer._take()
@@ -102,7 +102,7 @@ def test_after_a_switch_to_sync_the_snapshot_before_a_damaged_one_is_enough(tmp_
     assert logs(training.folder)
     flip(max(training.folder.glob("*.safetensors")))
     found = recovered(training.folder)
-    assert 6 < found.version < training.run.engine.version
+    assert 6 < found.version < training.controller.engine.version
     assert state_of(found)["theta"] == training.states[found.version]["theta"]
 
 
@@ -114,7 +114,7 @@ def test_after_a_switch_from_sync_the_snapshot_before_a_damaged_one_is_refused(t
 
         def look(self) -> None:
             super().look()
-            if self.copy is None and self.run.job.train.mode == "async" and self.log.durable >= 9:
+            if self.copy is None and self.controller.job.train.mode == "async" and self.log.durable >= 9:
                 self.copy = self.folder.with_name("crash")
                 copy_at_once(self.folder, self.copy)
 

@@ -6,21 +6,21 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
-from paramserver.server.script.saved_state import Run, SavedState
+from paramserver.server.script.saved_state import RunIdentity, SavedState
 from paramserver.server.storage.loop_states import LOOPS, LoopStates, checksum_of
 
 
-def run_of(job_id: str = "a", key: str = "ann", continue_from: str = "") -> Run:
-    return Run(key=key, series=f"{job_id}.py", job_id=job_id, attempt=1.0, continue_from=continue_from)
+def run_of(job_id: str = "a", key: str = "ann", continue_from: str = "") -> RunIdentity:
+    return RunIdentity(key=key, series=f"{job_id}.py", job_id=job_id, attempt=1.0, continue_from=continue_from)
 
 
-async def add(states: LoopStates, run: Run, round: int) -> str:
+async def add(states: LoopStates, run: RunIdentity, round: int) -> str:
     chunks = [b"round ", b"%d" % round]
     state = SavedState(run=run, round=round, is_last=False, digest="", checksum=checksum_of(chunks))
     return await states.add(state, chunks)
 
 
-def restarted(folder: Path, saves: Sequence[tuple[Run, int]], kept_jobs: int = 5) -> LoopStates:
+def restarted(folder: Path, saves: Sequence[tuple[RunIdentity, int]], kept_jobs: int = 5) -> LoopStates:
     """Save states, and return what the next server finds."""
 
     async def save() -> None:
@@ -33,7 +33,7 @@ def restarted(folder: Path, saves: Sequence[tuple[Run, int]], kept_jobs: int = 5
     return LoopStates(folder, kept_jobs)
 
 
-def rounds(states: LoopStates, run: Run) -> list[int]:
+def rounds(states: LoopStates, run: RunIdentity) -> list[int]:
     return [each.round for each in states.find(run).states]
 
 
@@ -108,7 +108,7 @@ def test_a_new_file_of_settings_begins_another_run_unless_the_script_has_written
     earlier = run_of().model_copy(update={"identity": {"file a.json": "1"}, "origin": {"file cache.json": "written"}})
     states = restarted(tmp_path, [(earlier, 3)])
 
-    def reading(name: str) -> Run:
+    def reading(name: str) -> RunIdentity:
         return run_of().model_copy(update={"attempt": 2.0, "identity": {f"file {name}": "2"}})
 
     assert rounds(states, reading("cache.json")) == [3]

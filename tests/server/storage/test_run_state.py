@@ -15,7 +15,7 @@ from tests.jobs import make_job
 
 
 def test_a_kill_at_any_rename_leaves_one_whole_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    snapshot = Training(make_job(train={"steps": 3})).finish(at_once).run.snapshot()
+    snapshot = Training(make_job(train={"steps": 3})).finish(at_once).controller.snapshot()
     state, rename, killed = tmp_path / "run/state", Path.rename, list[Path]()
     state.mkdir(parents=True)
     replace_state(state, [snapshot])

@@ -48,16 +48,16 @@ def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> N
         History().columns(),
     )
     data = bytearray(b"".join(saved.pieces("")))
-    run = Controller(parse(memoryview(data)), {}, time.monotonic, 0, load=load_nothing)
+    controller = Controller(parse(memoryview(data)), {}, time.monotonic, 0, load=load_nothing)
     gc.collect()
     # Python refuses to resize bytes that an array still refers to.
     data.clear()
-    restored: Any = run.store
+    restored: Any = controller.store
     assert restored.optimizer_state["velocity"].tolist() == [0.0] * 5
     assert restored.best.theta.tolist() == [1.0] * 5
     assert restored.best.tables["t"].rows.tolist() == rows.tolist()
-    assert run.moments is not None
-    assert run.moments.mean.tolist() == [1.0, 1.0]
+    assert controller.moments is not None
+    assert controller.moments.mean.tolist() == [1.0, 1.0]
 
 
 def test_a_snapshot_copies_theta_only_if_an_update_can_follow() -> None:
@@ -65,10 +65,12 @@ def test_a_snapshot_copies_theta_only_if_an_update_can_follow() -> None:
     shared: dict[bool, set[bool]] = {False: set(), True: set()}
 
     def compare(_training: object) -> None:
-        run = training.run
-        if run.store is not None and (saved := run.snapshot().parameters) is not None:
-            live = [run.store.theta, *run.store.optimizer_state.values()]
-            shared[run.engine.ended].update(map(np.shares_memory, live, [saved.theta, *saved.optimizer_state.values()]))
+        controller = training.controller
+        if controller.store is not None and (saved := controller.snapshot().parameters) is not None:
+            live = [controller.store.theta, *controller.store.optimizer_state.values()]
+            shared[controller.engine.ended].update(
+                map(np.shares_memory, live, [saved.theta, *saved.optimizer_state.values()])
+            )
 
     training.on_message = compare
     training.finish(at_once)

@@ -97,7 +97,7 @@ def test_an_invalid_snapshot_is_refused_and_starts_no_job(snapshot: Snapshot, fa
             sent = received(as_chunk(record, arrays))
             return await jobs.queue.resume("j", snapshot.job, steps=sent.finished_steps, sent=[sent])
         except RequestError:
-            return jobs.run is not None
+            return jobs.controller is not None
 
     assert asyncio.run(is_started()) == (fault is None)
 

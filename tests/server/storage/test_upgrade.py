@@ -33,9 +33,9 @@ def test_acknowledged_gradients_survive_an_upgrade(tmp_path: Path, monkeypatch: 
     async def start() -> int:
         directory = StateDirectory(folder)
         jobs = JobManager(directory)
-        assert jobs.run is not None
+        assert jobs.controller is not None
         assert before <= {file.name for file in logs(folder)}
-        version = jobs.run.engine.version
+        version = jobs.controller.engine.version
         await jobs.close()
         directory.close()
         return version

@@ -92,14 +92,14 @@ class Logged(Training):
 
     def look(self) -> None:
         self.checkpointer.save_if_due()
-        if self.run.store is not None:
-            self.states[self.run.store.version] = state_of(self.run.snapshot())
+        if self.controller.store is not None:
+            self.states[self.controller.store.version] = state_of(self.controller.snapshot())
 
     async def train(self, *computes: Any) -> None:
         directory = StateDirectory(self.folder)
-        directory.save(Snapshot("job", self.run.job))
-        self.run.wal = self.log = WriteAheadLog(self.run, directory)
-        self.checkpointer = Checkpointer(self.run, directory)
+        directory.save(Snapshot("job", self.controller.job))
+        self.controller.wal = self.log = WriteAheadLog(self.controller, directory)
+        self.checkpointer = Checkpointer(self.controller, directory)
         try:
             await super().train(*computes)
             await self.ended()
@@ -159,7 +159,7 @@ class Crashing(Logged):
 
     def look(self) -> None:
         super().look()
-        if self._snapshot_at and self.run.engine.version == self._snapshot_at:
+        if self._snapshot_at and self.controller.engine.version == self._snapshot_at:
             self._snapshot_at = 0
             self.checkpointer._take()
         # The durable version only grows, so the later copy must contain at least this one.
@@ -183,7 +183,7 @@ class Crashing(Logged):
 def test_a_crash_at_any_moment_loses_no_durable_gradient(tmp_path: Path, changes: dict[str, Any]) -> None:
     training = Crashing(tmp_path / "state", job(**changes), snapshot_at=7)
     training.finish(at_once, slower(3))
-    assert training.run.engine.version == SHARDS * STEPS
+    assert training.controller.engine.version == SHARDS * STEPS
     replayed = 0
     for folder, safe in training.crashes:
         found = recovered(folder)
@@ -216,7 +216,7 @@ def test_the_history_and_the_end_of_a_job_are_restored_too(tmp_path: Path, monke
     assert found.engine.finished_steps >= STEPS - 1
     assert found.history is not None
     assert found.history["step"].tolist() == list(range(1, found.engine.finished_steps + 1))
-    points = training.run.history.after(0)[: found.engine.finished_steps]
+    points = training.controller.history.after(0)[: found.engine.finished_steps]
     assert found.history["seconds"].tolist() == [point.seconds for point in points]
 
 
@@ -343,7 +343,7 @@ def test_segments_older_than_the_oldest_snapshot_are_removed(tmp_path: Path) -> 
     class FrequentSnapshots(Logged):
         def look(self) -> None:
             super().look()
-            if self.run.engine.version % 5 == 4:
+            if self.controller.engine.version % 5 == 4:
                 self.checkpointer._take()
 
     training = FrequentSnapshots(tmp_path / "state", job()).finish(at_once)
@@ -378,7 +378,7 @@ def test_a_log_that_grows_too_long_during_a_snapshot_triggers_another(
         return write(directory, snapshot, *common)
 
     async def compute(*arguments: Any) -> Gradient:
-        if training.run.engine.version == 12:
+        if training.controller.engine.version == 12:
             is_long.set()
             await training.checkpointer.until_idle()
             # The snapshot that was requested in the meantime starts now.
@@ -403,11 +403,11 @@ class Switching(Crashing):
     """Goes from async to sync and back."""
 
     def look(self) -> None:
-        version = self.run.engine.version
-        if self.run.engine.phase == "train" and version == 5 and self.run.job.train.mode == "async":
-            self.run.set_policy({"mode": "sync"})
-        elif version == 8 and self.run.job.train.mode == "sync":
-            self.run.set_policy({"mode": "ssp", "staleness": 2})
+        version = self.controller.engine.version
+        if self.controller.engine.phase == "train" and version == 5 and self.controller.job.train.mode == "async":
+            self.controller.set_policy({"mode": "sync"})
+        elif version == 8 and self.controller.job.train.mode == "sync":
+            self.controller.set_policy({"mode": "ssp", "staleness": 2})
         super().look()
 
 
@@ -440,7 +440,7 @@ class BlockedDisk(Logged):
         await self.checkpointer.until_idle()
 
     def sync(self, file: int) -> None:
-        if self.run.engine.version >= 4:
+        if self.controller.engine.version >= 4:
             self._is_held.set()
             self.let.wait(DEADLINE_S)
         os.fsync(file)
@@ -491,14 +491,14 @@ def test_training_runs_ahead_of_the_disk_only_up_to_the_bound(
         await training.until_blocked()
         for _ in range(200):
             await asyncio.sleep(0)
-        stopped_at, safe = training.run.engine.version, training.log.durable
+        stopped_at, safe = training.controller.engine.version, training.log.durable
         # Each worker was computing one more gradient when the server stopped assigning work.
         assert safe + ahead < stopped_at <= safe + ahead + 2
         assert told.versions == list(range(1, safe + 1))
         client = asyncio.create_task(training.log.until_durable())
         for _ in range(200):
             await asyncio.sleep(0)
-        assert (training.run.engine.version, training.log.durable) == (stopped_at, safe)
+        assert (training.controller.engine.version, training.log.durable) == (stopped_at, safe)
         assert told.versions == list(range(1, safe + 1))
         assert not client.done()
         training.let.set()
@@ -523,7 +523,7 @@ def test_a_byte_limit_also_bounds_how_far_training_runs_ahead(tmp_path: Path, mo
         await training.until_blocked()
         for _ in range(200):
             await asyncio.sleep(0)
-        assert training.run.engine.version == training.log.durable + 2 + 1
+        assert training.controller.engine.version == training.log.durable + 2 + 1
         training.let.set()
         await running
 
@@ -538,9 +538,9 @@ def test_the_end_of_the_job_waits_for_the_disk(tmp_path: Path, monkeypatch: pyte
 
     async def scenario() -> None:
         running = asyncio.create_task(training.train(at_once))
-        while not training.run.engine.ended:
+        while not training.controller.engine.ended:
             await asyncio.sleep(0)
-        assert training.log.durable < training.run.engine.version
+        assert training.log.durable < training.controller.engine.version
         assert told.ends == []
         training.let.set()
         await running
@@ -565,11 +565,11 @@ def test_nothing_is_acknowledged_before_the_first_snapshot_is_durable(
 
     async def scenario() -> None:
         running = asyncio.create_task(training.train(at_once))
-        while training.run.engine.version < 1:
+        while training.controller.engine.version < 1:
             await asyncio.sleep(0)
         for _ in range(200):
             await asyncio.sleep(0)
-        assert (training.run.engine.version, training.log.durable) == (2, 0)
+        assert (training.controller.engine.version, training.log.durable) == (2, 0)
         assert told.versions == []
         training.let.set()
         await running
@@ -588,8 +588,8 @@ def test_a_full_disk_stops_training_until_a_snapshot_can_be_written(
     real, failures = getattr(os, function), []
 
     def full(file: int, *arguments: Any) -> Any:
-        if training.run.engine.version >= 6 and len(failures) < 3:
-            failures.append(training.run.engine.version)
+        if training.controller.engine.version >= 6 and len(failures) < 3:
+            failures.append(training.controller.engine.version)
             if function == "writev":
                 # Half of the data was written before the disk was full.
                 real(file, [b"half a frame"])
@@ -598,7 +598,7 @@ def test_a_full_disk_stops_training_until_a_snapshot_can_be_written(
 
     monkeypatch.setattr(f"os.{function}", full)
     training.finish(at_once, at_once)
-    assert training.run.engine.version == SHARDS * STEPS
+    assert training.controller.engine.version == SHARDS * STEPS
     assert len(failures) == 3
     # Only gradients in a snapshot were acknowledged. So training was ahead by at most the bound, plus one gradient for
     # each of the two workers.
@@ -618,7 +618,7 @@ def test_a_client_is_told_that_the_disk_is_full_instead_of_waiting(
     full = True
 
     def sync(file: int) -> None:
-        if full and training.run.engine.version >= 6:
+        if full and training.controller.engine.version >= 6:
             raise OSError(28, "No space left on device")
         os.fsync(file)
 
@@ -630,7 +630,7 @@ def test_a_client_is_told_that_the_disk_is_full_instead_of_waiting(
         running = asyncio.create_task(training.train(at_once))
         while not said:
             await asyncio.sleep(0)
-            if training.run.wal is not None and training.log.error:
+            if training.controller.wal is not None and training.log.error:
                 said.append(training.checkpointer.describe())
                 with pytest.raises(StateError, match=r"not safe.*No space left"):
                     await training.log.until_durable()
@@ -639,7 +639,7 @@ def test_a_client_is_told_that_the_disk_is_full_instead_of_waiting(
 
     asyncio.run(scenario())
     assert said == ["the log cannot be written: No space left on device; training waits"]
-    assert training.run.engine.version == SHARDS * STEPS
+    assert training.controller.engine.version == SHARDS * STEPS
     with suppress(StateError):
         assert recovered(training.folder).version == SHARDS * STEPS
 

@@ -195,8 +195,8 @@ def test_training_matches_a_single_process_reference(use: str, source: str, slop
     training, expected = Training(job, access=Access.unrestricted()).finish(at_once, at_once), one_process(job, slope)
     for name, value in training.theta.items():
         np.testing.assert_allclose(value, expected[name], rtol=1e-9)
-    assert training.run.store.tables is not None
-    for name, contents in training.run.store.tables.contents().items():
+    assert training.controller.store.tables is not None
+    for name, contents in training.controller.store.tables.contents().items():
         assert contents.keys.size > 15
         for key, row in zip(contents.keys.tolist(), contents.rows, strict=True):
             np.testing.assert_allclose(row, expected[name][key], rtol=1e-9, atol=1e-14)
@@ -206,12 +206,12 @@ def train(use: str, options: dict[str, Any], data: dict[str, Any], **sections: A
     """Train in this process; return the metrics on the test data, and θ."""
     job = Job.from_dict({"task": {"use": use, "options": options}, "data": data, **sections})
     training = Training(job, access=Access.unrestricted()).finish(at_once, at_once)
-    assert training.run.store.tables is not None
-    assert training.run.stats is not None
+    assert training.controller.store.tables is not None
+    assert training.controller.stats is not None
     theta = training.theta
-    for name, contents in training.run.store.tables.contents().items():
+    for name, contents in training.controller.store.tables.contents().items():
         theta |= dict(zip(tensor_names(name), contents.in_order()[:2], strict=True))
-    batch = open_test(job, Encoding(job.data, training.run.stats))
+    batch = open_test(job, Encoding(job.data, training.controller.stats))
     return evaluate(job, theta, batch, Access.unrestricted()), theta
 
 

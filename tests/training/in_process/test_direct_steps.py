@@ -43,7 +43,7 @@ def test_direct_steps_match_steps_with_messages_bit_for_bit(
     assert {name: value.tolist() for name, value in result.theta.items()} == {
         name: value.tolist() for name, value in expected.theta.items()
     }
-    assert [point.loss for point in result.history] == [point.loss for point in expected.run.history.after(0)]
+    assert [point.loss for point in result.history] == [point.loss for point in expected.controller.history.after(0)]
     is_plain = "wire" not in sections and "refuse_norm" not in sections.get("train", {})
     assert bool(steps) == is_plain
 

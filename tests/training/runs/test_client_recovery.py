@@ -110,7 +110,7 @@ def test_a_call_that_fails_leaves_the_files_of_the_user(tmp_path: Path) -> None:
 def test_a_full_disk_at_the_start_is_reported_as_the_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.exit(1)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    monkeypatch.setattr("paramserver.training.runs.training_run.is_full", lambda _: True)
+    monkeypatch.setattr("paramserver.training.runs.attempt.is_full", lambda _: True)
     run = tmp_path / "run"
     with pytest.raises(
         Exception, match=f"^the disk of {run} is full: free some space, then run the same command again\n"

@@ -43,7 +43,6 @@ warmup_steps = 10
 [stop]
 target_loss = 0.01
 tolerance = 1e-6
-patience = 4
 max_seconds = 600
 [server]
 lease_s = 5

@@ -14,7 +14,7 @@ from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.transport import features as module
 from paramserver.wire.transport.features import FEATURES, required_features
 
-DOCUMENT = (Path(__file__).parents[3] / "docs/wire-format-optional.md").read_text(encoding="utf-8")
+DOCUMENT = (Path(__file__).parents[3] / "docs/wire-format.md").read_text(encoding="utf-8")
 
 
 def make_job(**tables: dict[str, Any]) -> Job:
@@ -62,4 +62,5 @@ def test_a_new_key_is_a_feature_unless_it_is_listed(monkeypatch: pytest.MonkeyPa
 
 def test_the_document_lists_every_feature() -> None:
     table = DOCUMENT.split("### Features")[1].split("###")[0]
-    assert re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE) == list(FEATURES)
+    first_column = "".join(re.findall(r"^\|([^|]+)\|", table, re.MULTILINE))
+    assert re.findall(r"`([^`]+)`", first_column) == list(FEATURES)

@@ -148,8 +148,8 @@ def test_an_epoch_has_fewer_steps_and_the_same_batches() -> None:
         return Training(make_job(steps=None, epochs=1, local_steps=local_steps)).finish(at_once)
 
     plain, local = after_one_epoch(1), after_one_epoch(2)
-    assert (plain.run.engine.total_steps, local.run.engine.total_steps) == (4, 2)
-    assert plain.run.engine.samples == local.run.engine.samples == 1000
+    assert (plain.controller.engine.total_steps, local.controller.engine.total_steps) == (4, 2)
+    assert plain.controller.engine.samples == local.controller.engine.samples == 1000
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from paramserver.client.progress.terminal import Progress
 from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers.formats import open_source
-from paramserver.training.runs.training_run import TrainingRun
+from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
@@ -46,7 +46,7 @@ class DemoResult(NamedTuple):
     round_ms: float
 
 
-def demo_job(mode: str = "sync", servers: int = 1, **changes: dict[str, Any]) -> Job:
+def demo_job(mode: str = "sync", **changes: dict[str, Any]) -> Job:
     """Return the job: 1000 noisy points of y = 2x + 1 in four shards, full-batch gradients, float64.
 
     `changes` maps a section of the job to the keys to override in it.
@@ -61,21 +61,21 @@ def demo_job(mode: str = "sync", servers: int = 1, **changes: dict[str, Any]) ->
         "train": {"mode": mode, "steps": steps, "dtype": "float64"},
         "optimizer": optimizer,
         # The demo leaves no files.
-        "server": {"durability": "none", "partitions": servers},
+        "server": {"durability": "none"},
     }
     sections |= {name: sections.get(name, {}) | keys for name, keys in changes.items()}
     return Job.from_dict(sections, origin="demo").with_all_set()
 
 
-def run_demo(mode: str = "sync", workers: int = 4, progress: Progress | None = None, servers: int = 1) -> DemoResult:
+def run_demo(mode: str = "sync", workers: int = 4, progress: Progress | None = None) -> DemoResult:
     """Train the demo with local processes and solve it in closed form.
 
     Raises:
         RequestError: if the mode or a number of processes is wrong.
         JobFailed: if training fails.
     """
-    check_counts(workers, servers)
-    with TrainingRun(demo_job(mode, servers), None, Access.unrestricted(Path.cwd())) as training:
+    check_counts(workers)
+    with TrainingAttempt(demo_job(mode), None, Access.unrestricted(Path.cwd())) as training:
         result = training.run_locally(workers, progress)
     if result.status != "done":
         raise JobFailed(result.reason)

@@ -28,26 +28,25 @@ STALENESS = 2
 _SHORT_STEP_S, _KILL_AFTER_S = 0.008, 1.5
 
 
-def show_demo(workers: int, servers: int) -> None:
+def show_demo(workers: int) -> None:
     """Train in every mode for some seconds, then kill a worker in a training that ends at the exact solution.
 
     Args:
         workers: number of worker processes, at least 2. The last one is slow.
-        servers: number of server processes.
 
     Raises:
         RequestError: if a number of processes is wrong.
         JobFailed: if training fails.
     """
-    check_counts(workers, servers)
+    check_counts(workers)
     console, slow, victim = Console(highlight=False), f"worker-{workers - 1}", f"worker-{workers - 2}"
-    console.print(_introduction(workers, servers, slow))
+    console.print(_introduction(workers, slow))
     table = Table(box=None, padding=(0, 3, 0, 1), header_style="dim")
     table.add_column("mode")
     for heading in ("gradients computed", "loss", "fast workers waited"):
         table.add_column(heading, justify="right")
     # The killed worker stays dead.
-    with LocalCluster(workers, restarts=0, servers=servers) as cluster, Client(cluster.address) as client:
+    with LocalCluster(workers, restarts=0) as cluster, Client(cluster.address) as client:
         cluster.wait_for_workers(client)
         for number, (mode, text) in enumerate(_modes(slow).items(), 1):
             console.print(f"\n[bold]{number}. {text}")
@@ -55,7 +54,7 @@ def show_demo(workers: int, servers: int) -> None:
             rate = RATE if mode == "sync" else RATE / workers
             pace = {"seconds": STEP_S, "slow_worker": workers - 1, "slow_seconds": SLOW_STEP_S}
             # Even a fast worker cannot finish its steps before the time is up.
-            job = _job(workers, servers, mode, rate, round(SCENE_S / STEP_S) + 1, SCENE_S, **pace)
+            job = _job(workers, mode, rate, round(SCENE_S / STEP_S) + 1, SCENE_S, **pace)
             view, _ = _train(console, cluster, client, job)
             fast = [row.seconds for row in view.rows if row.worker.name != slow]
             waited = mean(each.waiting / (each.total or 1) for each in fast)
@@ -65,7 +64,7 @@ def show_demo(workers: int, servers: int) -> None:
             f"\n[bold]4. A crash: {victim} is killed during training (kill -9), and another worker takes over its "
             "shard. The mode is sync again, but now all workers are fast, and a step takes a few milliseconds."
         )
-        job = _job(workers, servers, "sync", RATE, STEPS, 0.0, seconds=_SHORT_STEP_S)
+        job = _job(workers, "sync", RATE, STEPS, 0.0, seconds=_SHORT_STEP_S)
         _, history = _train(console, cluster, client, job, victim)
         theta, _ = client.pull()
     console.print(f"\n[bold]Each mode after {SCENE_S:g} s (a lower loss is better)", table)
@@ -75,15 +74,15 @@ def show_demo(workers: int, servers: int) -> None:
     console.print("\nREADME.md shows how to train your own model. ps.plot(result) draws when each worker computed.")
 
 
-def _introduction(workers: int, servers: int, slow: str) -> str:
+def _introduction(workers: int, slow: str) -> str:
     """Say what a parameter server is, what is about to happen, and how to read the live view."""
-    who, line = "A server" if servers == 1 else f"{servers} servers", exact_line()
+    line = exact_line()
     return (
         "A parameter server trains one model on several computers. The server holds the parameters of the model, and "
         "each worker holds a part of the data (a shard). In every step, a worker gets the parameters, computes how "
         "they should change to fit its data better (the gradient), and pushes this to the server.\n\n"
         f"Here, the model is a line, fitted to 1000 points. The exact solution is y = {line['w']:.3f} x + "
-        f"{line['b']:.3f}. {who} and {workers} workers now start as processes on this computer, which takes a few "
+        f"{line['b']:.3f}. A server and {workers} workers now start as processes on this computer, which takes a few "
         f"seconds. A step takes {STEP_S:g} s, but {slow} is slow and needs {SLOW_STEP_S:g} s.\n\n"
         "Watch the column [bold]now[/]: a worker either [green]computes[/] or [yellow]waits[/]. The column before it "
         "says how much of its time a worker spends computing, sending, receiving and waiting."
@@ -120,10 +119,9 @@ def _train(
     return live.view.after(update.status), history
 
 
-def _job(workers: int, servers: int, mode: str, rate: float, steps: int, max_seconds: float, **pace: float) -> Job:
+def _job(workers: int, mode: str, rate: float, steps: int, max_seconds: float, **pace: float) -> Job:
     """Return a linear regression with one shard for each worker. A worker uses its whole shard in every step."""
     return demo_job(
-        servers=servers,
         task={"use": paced.USE, "options": pace},
         data={"shards": workers},
         train={"mode": mode, "steps": steps, "staleness": STALENESS},

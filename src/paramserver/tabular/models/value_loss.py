@@ -16,7 +16,9 @@ from paramserver.wire.errors import ModelError, how_to_set
 
 LOSSES = ("squared", "poisson")
 #: Advice for a user who needs a loss that is not built in.
-_OTHER_LOSSES = "For another loss, write your own model, as examples/huber.py does: see docs/own-model.md"
+_OTHER_LOSSES = (
+    "For another loss, write your own model, as examples/huber.py does: see docs/extending.md#your-own-model"
+)
 
 #: Above this score, the exponential continues as a straight line, so that an overshooting trial step stays finite.
 _LARGEST_SCORE = 50.0

@@ -19,7 +19,7 @@ from paramserver.wire.errors import ModelError, RequestError
 class Model(TorchModule):
     """A module and its loss, for job files and for workers on other machines.
 
-    In a job file, `task.use` names a function that returns a `Model`; see docs/pytorch-on-the-server.md.
+    In a job file, `task.use` names a function that returns a `Model`; see docs/pytorch.md#without-a-loop.
 
     Args:
         build: a class or a function that returns the module. It is called with a fixed seed, so the random initial

@@ -81,7 +81,7 @@ class TorchModule(FrameworkModel):
         #: The module on its device, with its tensors of θ; None until it is first used in this process.
         self._placed: _OnDevice | None = None
         #: The step that `keys` was called for; None once that step is over.
-        self._step: _Step | None = None
+        self._step: _PreparedBatch | None = None
         #: Whether the first step has been checked for changes that would be lost, see `_OnDevice.checking`.
         self._is_checked = False
         #: See `last_denominator`.
@@ -152,7 +152,7 @@ class TorchModule(FrameworkModel):
         placed.train()
         with seeded(batch.seed), self._objective.autocast(placed.forward):
             keys = placed.embeddings.keys(lambda: placed.forward.uncompiled(again))
-        self._step = _Step(batch, inputs, target, keys)
+        self._step = _PreparedBatch(batch, inputs, target, keys)
         return keys
 
     def all_keys(self) -> dict[str, Keys]:
@@ -390,7 +390,7 @@ class TorchModule(FrameworkModel):
         return placed.moved(x), placed.moved(y)
 
 
-class _Step(NamedTuple):
+class _PreparedBatch(NamedTuple):
     """A batch, its examples on the device, and the rows of tables that it looks up."""
 
     batch: Batch

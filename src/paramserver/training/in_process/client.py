@@ -76,9 +76,9 @@ class Training:
         #: Whether another task waits for its turn.
         self.is_awaited: Callable[[], bool] = lambda: False
         self.sessions: dict[str, Session] = {}
-        self.run = Controller(start, self.sessions, clock, 0, method_loader(access))
-        self.run.logs_failures = False
-        self.run.confirm_end()
+        self.controller = Controller(start, self.sessions, clock, 0, method_loader(access))
+        self.controller.logs_failures = False
+        self.controller.confirm_end()
         #: Takes the steps of the only worker without messages; None if all steps use messages.
         self.direct: DirectSteps | None = None
         #: Delays signals while the controller handles an event, so that an interrupted job can be saved.
@@ -113,7 +113,7 @@ class Training:
         """
         own: Any = stream or LocalStream(self)
         session = WorkerSession(Identity(name, accepts=shards), self._access, compute, runner=Runner(self._executor))
-        session.runner.clock = self.run.clock
+        session.runner.clock = self.controller.clock
         session.logs_failures = False
         task = asyncio.create_task(session.follow(own))
         # The stream is in a reference cycle, so its socket would wait for the garbage collector.
@@ -128,7 +128,7 @@ class Training:
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, memory_secret=secret)
         session.send(encode(pb.TrainResponse(welcome=welcome)))
         with self.guard:
-            self.run.welcome(session)
+            self.controller.welcome(session)
         return session
 
     def _offers_memory(self) -> bool:
@@ -142,7 +142,7 @@ class Training:
     def feed(self, event: ev.Event) -> None:
         """Let the controller handle an event without interruption."""
         with self.guard:
-            self.run.feed(event)
+            self.controller.feed(event)
 
     def tick(self) -> None:
         """Let the server check its deadlines."""
@@ -154,7 +154,7 @@ class Training:
     def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Handle a message of a worker."""
         with self.guard:
-            self.run.take(session, message, payload)
+            self.controller.take(session, message, payload)
         self._after_message()
 
     async def work(self, session: Session) -> None:
@@ -167,7 +167,7 @@ class Training:
 
     def _after_message(self) -> None:
         self.on_message(self)
-        if self.run.engine.ended:
+        if self.controller.engine.ended:
             self.stop()
 
     def stop(self) -> None:
@@ -203,9 +203,9 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
                 start = replace(self._state.restore(method_loader(access)) or start, job_id=job_id, job=job)
             training = Training(start, access)
             on_error.pop_all()
-        training.direct = DirectSteps(training.run)
-        training.run.engine.names_workers = False
-        if training.run.engine.ended:
+        training.direct = DirectSteps(training.controller)
+        training.controller.engine.names_workers = False
+        if training.controller.engine.ended:
             training.stop()
         self._begin(training, training.train(training.direct.compute), new_event_loop())
 
@@ -217,7 +217,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         self._next_update, self._is_trial = 0.0, False
         self._created = time.monotonic()
         #: The number of steps finished before this process started, and the time at which it began to train.
-        self._begun = min(training.run.engine.clocks), math.inf
+        self._begun = min(training.controller.engine.clocks), math.inf
         #: Number and time of the first step that all shards have finished in this process.
         self._first_step = 0, 0.0
         self._loop = loop
@@ -228,7 +228,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
             with closing(self._state):
                 # In a notebook, the thread that trains may still be running.
                 if not self._loop.is_running():
-                    self._state.save(self._training.run)
+                    self._state.save(self._training.controller)
         # After Ctrl-C in the user's code, several tasks end with KeyboardInterrupt, and the loop may stop once more.
         self._loop.set_exception_handler(lambda _loop, _context: None)
         while pending := asyncio.all_tasks(self._loop):
@@ -239,7 +239,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         self._loop.close()
         if self._training.direct is not None:
             # The controller is in reference cycles, so its memory would wait for the garbage collector.
-            self._training.run.partition.store = None
+            self._training.controller.partition.store = None
             for session in self._training.sessions.values():
                 session.end()
 
@@ -254,22 +254,22 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         self._is_trial = True
         self._train_until_news()
         self._is_trial = False
-        run, now = self._training.run, time.monotonic()
-        engine, store, steps = run.engine, run.store, min(run.engine.clocks, default=0)
+        controller, now = self._training.controller, time.monotonic()
+        engine, store, steps = controller.engine, controller.store, min(controller.engine.clocks, default=0)
         if self._task.done() or not self._first_step[0] or store is None:
             return -math.inf
-        last = likely_steps(run.job, engine.total_steps, store.layout.size)
+        last = likely_steps(controller.job, engine.total_steps, store.layout.size)
         # The first step may have compiled something.
         first_step, since = self._first_step if self._first_step[0] < steps else self._begun
         step_s, left = (now - since) / (steps - first_step), max(0, last - steps)
         # Worker processes would have to read the data again.
         begun_s = self._begun[1] - self._created
-        return seconds_saved(left, step_s, run.job.data.shards, workers) - begun_s
+        return seconds_saved(left, step_s, controller.job.data.shards, workers) - begun_s
 
     def watch(self, **_: object) -> Iterator[Update]:
         """Train, and yield an update every `UPDATE_EVERY_S` seconds."""
         step, validated, is_over = 0, 0, False
-        history = self._training.run.history
+        history = self._training.controller.history
         while not is_over:
             # The job may be over before the first update, see `forecast`.
             self._train_until_news()
@@ -298,7 +298,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
 
     def _pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
         """Return the parameters as the server holds them, and their version."""
-        store = self._training.run.store
+        store = self._training.controller.store
         if store is None:
             raise NotReady("the parameters are not initialised yet")
         if best and store.best is not None:
@@ -313,7 +313,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
     def _train_until_news(self) -> None:
         _run(self._loop, self._news(), self._training.guard)
         if self._state is not None:
-            self._state.save_if_due(self._training.run)
+            self._state.save_if_due(self._training.controller)
 
     async def _news(self) -> None:
         """Train until the next update is due, or to the end."""
@@ -323,15 +323,15 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         self._has_news.clear()
 
     def _on_message(self, training: Training) -> None:
-        engine, limit_s, now = training.run.engine, training.run.job.stop.max_seconds, time.monotonic()
+        engine, limit_s, now = training.controller.engine, training.controller.job.stop.max_seconds, time.monotonic()
         if engine.phase == "train" and now < self._begun[1]:
             self._begun = self._begun[0], now
         if not self._first_step[0] and (steps := min(engine.clocks)) > self._begun[0]:
             self._first_step = steps, now
         # Other deadlines do not apply: a debugger may stop the only worker for hours.
-        if limit_s and training.run.clock() >= engine.train_started + limit_s:
+        if limit_s and training.controller.clock() >= engine.train_started + limit_s:
             training.tick()
-        trial_s = SEARCH_TRIAL_S if training.run.job.optimizer.uses_line_search else TRIAL_S
+        trial_s = SEARCH_TRIAL_S if training.controller.job.optimizer.uses_line_search else TRIAL_S
         # The trial of a continued job must not end while the worker reads its data.
         if self._is_trial and self._begun[0] and not self._first_step[0]:
             return
@@ -340,7 +340,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
             self._has_news.set()
 
     def _status(self) -> Status:
-        status = describe_job(self._training.run)
+        status = describe_job(self._training.controller)
         if self._training.direct is not None:
             # The only worker is the user's own thread, so its status and its traffic mean nothing to the user.
             for name in ("workers", "bytes_received", "bytes_sent"):
@@ -361,7 +361,7 @@ def _run(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, object], gua
 
 
 class LocalStream:
-    """The worker's end of a stream to a run in the same event loop."""
+    """The worker's end of a stream to a controller in the same event loop."""
 
     address = "in process"
     uses_data_channel = False

@@ -31,8 +31,8 @@ class DirectSteps:
     with the controller, so that neither θ nor a gradient is copied, and there is only one set of buffers.
     """
 
-    def __init__(self, run: Controller) -> None:
-        self._run, job = run, run.job
+    def __init__(self, controller: Controller) -> None:
+        self._controller, job = controller, controller.job
         self._is_plain = (job.wire.push, job.wire.pull, job.train.refuse_norm) == ("full", "full", 0)
         #: The worker's computation; None until its first gradient.
         self._computation: GradientComputation | None = None
@@ -57,8 +57,8 @@ class DirectSteps:
 
     def take(self, grant: ev.Grant) -> bool:
         """Take over a worker's assignments if they need no messages, see `Session.takes_directly`."""
-        if self._shares_memory is None and (store := self._run.store) is not None:
-            session = self._run.sessions[grant.worker]
+        if self._shares_memory is None and (store := self._controller.store) is not None:
+            session = self._controller.sessions[grant.worker]
             self._shares_memory = store.theta.nbytes >= LARGE_BYTES and session.accept_memory()
             session.memory_offer = None
         if self._shares_memory or self._computation is None:
@@ -75,17 +75,17 @@ class DirectSteps:
         try:
             received = self._sums(grant)
         except (Exception, SystemExit):
-            self._run.send_work(session, grant)
+            self._controller.send_work(session, grant)
         else:
-            self._run.add_warnings(user_warnings.take())
+            self._controller.add_warnings(user_warnings.take())
             with guard:
-                self._run.count(session.name, received, pull=True)
+                self._controller.count(session.name, received, pull=True)
 
     def _sums(self, grant: ev.Grant) -> list[Received]:
         """Compute the gradients, and add them as a worker would, so that few are in memory at a time."""
-        store, shards = self._run.store, [each.shard for each in grant.assignments]
+        store, shards = self._controller.store, [each.shard for each in grant.assignments]
         assert store is not None
-        partial = PartialSums[tuple[ev.GradientHeader, Array]](sum_tree(self._run.job.data.shards), shards)
+        partial = PartialSums[tuple[ev.GradientHeader, Array]](sum_tree(self._controller.job.data.shards), shards)
         received = []
         for assignment in grant.assignments:
             header, flat = self._gradient(grant, assignment)
@@ -104,7 +104,7 @@ class DirectSteps:
         return received
 
     def _gradient(self, grant: ev.Grant, assignment: ev.Assignment) -> tuple[ev.GradientHeader, Array]:
-        store, computation = self._run.store, self._computation
+        store, computation = self._controller.store, self._computation
         assert store is not None
         assert computation is not None
         _, shard, term, step = assignment

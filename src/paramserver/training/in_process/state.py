@@ -52,24 +52,24 @@ class InProcessState:
             remove_segments(directory.path)
         return snapshot
 
-    def save_if_due(self, run: Controller) -> None:
+    def save_if_due(self, controller: Controller) -> None:
         """Take a snapshot at the start, every `snapshot_every_s` seconds, and at the end. Call this between events."""
-        if run.engine.ended or time.monotonic() >= self._due_at:
-            self.save(run)
+        if controller.engine.ended or time.monotonic() >= self._due_at:
+            self.save(controller)
 
-    def save(self, run: Controller) -> None:
+    def save(self, controller: Controller) -> None:
         """Take a snapshot unless nothing has changed. A failure is logged, and training continues."""
-        engine = run.engine
+        engine = controller.engine
         if engine.phase not in ("train", "done", "stopped") or self._saved == (engine.version, engine.phase):
             return
         try:
-            self._directory.save(run.snapshot(is_brief=True))
+            self._directory.save(controller.snapshot(is_brief=True))
             self._saved, self._error = (engine.version, engine.phase), ""
         except (StateError, MemoryError) as error:
             if (reason := why_no_snapshot(error)) != self._error:
                 log.warning("%s; an interruption would lose the steps since the last snapshot", reason)
             self._error = reason
-        self._due_at = time.monotonic() + run.job.server.snapshot_every_s
+        self._due_at = time.monotonic() + controller.job.server.snapshot_every_s
 
     def close(self) -> None:
         """Release the directory."""

@@ -51,7 +51,8 @@ class Result:
         reason: why the job ended, in one sentence.
         theta: the parameters by name. If the job has validation data, those with the best validation score. For a
             PyTorch module, this is its whole `state_dict`. Those of a built-in linear model apply to the data as it is.
-        history: one point for each step that all shards have finished.
+        history: one named tuple for each step that all shards have finished, with the fields `step`, `version`,
+            `seconds`, `loss`, `samples` and `epoch`.
         metrics: metrics on the test data, with names that start with `test_`; empty if the job has no test data.
         steps: number of steps that all shards have finished.
         seconds: duration of training, without start-up and evaluation.
@@ -76,7 +77,7 @@ class Result:
             data.
         platforms: system, versions and arithmetic of the workers; one entry unless they computed differently.
         unrepeatable: set if workers computed differently, so that the bits of `theta` cannot be repeated although the
-            mode promises that. It says how they differ, see docs/same-bits.md.
+            mode promises that. It says how they differ, see docs/guarantees.md#the-same-bits.
     """
 
     job: Job

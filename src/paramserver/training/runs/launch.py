@@ -194,7 +194,7 @@ def _remedy(launch: Launch) -> str:
         )
     return (
         f"Every rank must see {launch.run} on a shared disk, and reach the machine of rank 0. Without a shared disk, "
-        f"or behind a firewall, set MASTER_ADDR, MASTER_PORT and {RUN_VARIABLE}, see docs/launch.md"
+        f"or behind a firewall, set MASTER_ADDR, MASTER_PORT and {RUN_VARIABLE}, see docs/machines.md"
     )
 
 

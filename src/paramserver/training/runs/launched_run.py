@@ -16,10 +16,10 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.server.storage.repartition import check_divisible, with_partitions
 from paramserver.training.results.result import Result
+from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.runs.launch import Launch, follow, invite, leading
 from paramserver.training.runs.same_job import finished_result, is_finished, open_run
-from paramserver.training.runs.server_run import ServerRun
-from paramserver.training.runs.training_run import TrainingRun
+from paramserver.training.runs.server_attempt import ServerAttempt
 from paramserver.training.settings.arguments import Arguments
 from paramserver.training.train_call import check_model, warn_of_idle_workers
 from paramserver.wire.errors import RequestError
@@ -60,7 +60,7 @@ def launch_job(
             needs_disk = launch.group is not None and not launch.group.server
             leader.divide(launch.member().machine, START_S + _NEW_FILE_S * needs_disk)
         job = with_partitions(with_versions(job, access), leader.partitions).in_folder(base)
-        kind = TrainingRun if leader.shares_disk else ServerRun
+        kind = TrainingAttempt if leader.shares_disk else ServerAttempt
         with kind(launch.with_files(job), directory, access) as run, run.naming_full_disk():
             _prepare(run, launch.run)
             leader.start(has_state=job.server.durability != "none")
@@ -75,13 +75,13 @@ def launch_job(
         return result
 
 
-def _prepare(run: TrainingRun, path: Path) -> None:
+def _prepare(run: TrainingAttempt, path: Path) -> None:
     """Begin an attempt.
 
     If all servers see the run directory, they keep their state there, as in a local run. Otherwise each keeps it on its
     own disk, and the run directory has a copy, as for a running server.
     """
-    if not isinstance(run, ServerRun):
+    if not isinstance(run, ServerAttempt):
         run.prepare(1)
         return
     if run.sent.server.durability == "log" and run.sent.train.mode != "sync":

@@ -16,7 +16,7 @@ from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import Record, signed_record
 from paramserver.training.progress.callbacks import ProgressArgument, progress_function
 from paramserver.training.results.result import Result
-from paramserver.training.runs.training_run import TrainingRun
+from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.security.keys import KEY_VARIABLE
 
@@ -73,7 +73,7 @@ def resume(
     job = with_partitions(job, servers)
     check_transport(transport)
     access = Access.unrestricted(Path(origin.base))
-    with exit_on_sigterm(), RunDirectory(run) as directory, TrainingRun(job, directory, access) as training:
+    with exit_on_sigterm(), RunDirectory(run) as directory, TrainingAttempt(job, directory, access) as training:
         if directory.is_done(directory.path):
             return training.earlier_result()
         training.check_before_start()

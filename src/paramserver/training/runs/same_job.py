@@ -18,8 +18,8 @@ from paramserver.training.directory.files import runs_of
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.directory.run_origin import Identity, read_origin
 from paramserver.training.results.result import Result
+from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.runs.resume import resumable_record
-from paramserver.training.runs.training_run import TrainingRun
 from paramserver.training.settings.arguments import Arguments
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import DIGEST, differences, identity_of
@@ -66,7 +66,7 @@ def finished_result(directory: RunDirectory | None, arguments: Arguments) -> Res
     job = arguments.in_this_process()
     if directory is None or not is_finished(directory.path, job):
         return None
-    return TrainingRun(job, directory, arguments.access).earlier_result()
+    return TrainingAttempt(job, directory, arguments.access).earlier_result()
 
 
 def unfinished_run(job: Job, name: str = "", **settings: Any) -> Path | None:
@@ -99,7 +99,7 @@ def _run_among(paths: Iterable[Path], job: Job, name: str, **settings: Any) -> P
                 return path
             others.append((path, "; ".join(differing)))
     for path, changes in others[:1]:
-        way = "undo the change" + (f", or use `paramserver train --resume {path}`" if _can_be_resumed(path) else "")
+        way = "undo the change" + (f", or call ps.resume({str(path)!r}) in Python" if _can_be_resumed(path) else "")
         log.warning(
             "a new run begins, because the job differs from the run in %s: %s. To continue that run instead, %s",
             *(path, changes, way),

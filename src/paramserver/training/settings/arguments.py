@@ -120,11 +120,6 @@ class Arguments:
                 "the data are one table: name the column that the model learns to predict, as in label='price', or "
                 "give (X, y), or a list with one (X, y) for each shard"
             )
-        if "patience" in settings and not self._section("stop").get("tolerance"):
-            raise JobError(
-                "patience belongs to tolerance, which is not set: to stop when the validation loss no longer falls, "
-                f"use early_stopping={settings['patience']}"
-            )
         check_separate(self._sections.get("privacy"), **data)
         if shares:
             self._hold_out(shares)
@@ -261,7 +256,7 @@ class Arguments:
             raise ModelError(
                 "the workers of a server cannot get the model and its data from this program. Write one function that "
                 "returns the model and one that returns the data, in a file that all workers have, and name them: "
-                "paramserver.train('net.py:network', 'net.py:data', server=…). See docs/pytorch-on-the-server.md"
+                "paramserver.train('net.py:network', 'net.py:data', server=…). See docs/pytorch.md#without-a-loop"
             )
         for (section, key), value in self._objects.items():
             if f"{section}.{key}" in METHODS:

@@ -55,7 +55,7 @@ class Consistency(Protocol):
         """
 
 
-class Step(NamedTuple):
+class OptimizerStep(NamedTuple):
     """What an optimizer knows of an update."""
 
     #: Counts the updates from 1.
@@ -72,7 +72,7 @@ class Optimizer(Protocol):
     """Updates θ. The class attribute `state` names its state arrays, which start as zeros: `state = ["mean"]`."""
 
     def update(
-        self, theta: Array, gradient: Array, state: dict[str, Array], step: Step, rng: np.random.Generator
+        self, theta: Array, gradient: Array, state: dict[str, Array], step: OptimizerStep, rng: np.random.Generator
     ) -> Array:
         """Return the new θ.
 

@@ -1,7 +1,7 @@
 """The job: what to train, on which data, under which policy, until when.
 
 These classes are the only definition of a job's keys: their types, defaults, bounds and, in the `#:` comments, their
-descriptions. After a change, `python -m docs.generate_settings` updates docs/job-file.md and the keywords of `train`.
+descriptions. After a change, `python -m docs.generate` updates docs/job-file.md and the keywords of `train`.
 Defaults that depend on the model or the data are filled in by `client.defaults`.
 
 A job names the code of its model, and never contains it.
@@ -115,7 +115,7 @@ class DataSection(Section):
     shard_weights: list[Annotated[float, Field(gt=0)]] = Field(default_factory=list, fail_fast=True)
     #: Each shard is a range of consecutive rows instead of a random sample, so sorted data gives shards that differ.
     contiguous_shards: bool = False
-    #: Number of sites to wait for, if each has its own data; 0: all workers have the same data. See docs/sites.md.
+    #: Number of sites to wait for, if each has its own data; 0: all workers have the same data. See docs/privacy.md.
     sites: int = Field(default=0, ge=0, le=65536)
     #: Rows of a step, over all shards; at least one for each shard; 0: all rows.
     batch_size: int = Field(default=256, ge=0)
@@ -125,7 +125,7 @@ class DataSection(Section):
     standardize: bool = False
     #: `linear_regression` and `mlp` learn values as (y − mean) / deviation. Results keep the unit of the labels.
     standardize_label: bool = False
-    #: Text columns, by name or number, whose cells become 64-bit keys. See docs/embeddings.md.
+    #: Text columns, by name or number, whose cells become 64-bit keys. See docs/tables.md#sparse-models.
     hash: list[str] = Field(default_factory=list, fail_fast=True)
     #: The columns that are features, by name or number; empty: all except the label and the weight.
     features: list[str] = Field(default_factory=list, fail_fast=True)
@@ -317,10 +317,9 @@ class StopSection(Section):
 
     #: Stop when the loss is at most this.
     target_loss: float | None = None
-    #: Stop when the relative change of the loss, or the norm of the gradient, stays below this; 0: never.
+    #: Stop when the relative change of the loss, or the norm of the gradient, is below this three times in a row;
+    #: 0: never.
     tolerance: float = Field(default=0.0, ge=0)
-    #: How many times in a row `tolerance` must be met.
-    patience: int = Field(default=3, ge=1)
     #: Stop after this time of training; 0: never.
     max_seconds: float = Field(default=0.0, ge=0)
     #: Stop after this many validations in a row without a better score; 0: never.
@@ -338,7 +337,7 @@ class StopSection(Section):
 class ServerSection(Section):
     """Durability, and how the server treats its workers."""
 
-    #: Number of servers that share θ. See docs/several-servers.md.
+    #: Number of servers that share θ. See docs/machines.md#several-servers.
     partitions: int = Field(default=1, ge=1, le=1024)
     #: What survives a crash of a server that has a state directory. See docs/guarantees.md#what-survives-a-failure.
     durability: Literal["none", "snapshot", "log"] = "snapshot"
@@ -678,7 +677,7 @@ class Job(Section):
             raise JobError(
                 f"sites = {self.data.sites} needs workers that have their own data, but {what} starts workers that all "
                 "read the same. Start a server, run `paramserver work --site DIR` at each site, and train with "
-                "--server (in Python: server=…). See docs/sites.md"
+                "--server (in Python: server=…). See docs/privacy.md"
             )
 
     def with_all_set(self) -> Self:

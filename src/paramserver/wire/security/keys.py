@@ -140,7 +140,8 @@ def _read_user_key() -> bytes | NamedKey | None:
     except FileNotFoundError:
         raise RequestError(
             f"there is no key at {path}, and {KEY_VARIABLE} is not set. Run `paramserver key` on the server's machine, "
-            f"and set {KEY_VARIABLE} here to the key that it prints"
+            f"and set {KEY_VARIABLE} here to the key that it prints. If the server runs on this machine, start it "
+            "first: it creates the key"
         ) from None
     return read_named_key(text.strip(), where) if ":" in text else _decode(text.strip(), where)
 

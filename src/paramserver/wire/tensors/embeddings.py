@@ -1,7 +1,7 @@
 """Embedding tables: which server has a row, and its initial values.
 
 All of this is computed from keys and the seed with 64-bit integers, so it is the same on every machine, in any order
-and for any number of servers. docs/embeddings.md has the formulas.
+and for any number of servers. docs/wire-format.md has the formulas.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
         if is_wrong:
             raise JobError(
                 f"{what} cannot be combined with a model that has tables, such as embeddings with sparse=True; see "
-                "docs/embeddings.md"
+                "docs/job-file.md#embedding-tables"
             )
     for name in sorted(optimizer.averaged(tables)):
         raise JobError(

@@ -70,7 +70,7 @@ def _features_of(section: str, name: str) -> list[str]:
 
 _OPTIONAL = [(section, name) for section in _WITHOUT_FEATURE for name in _optional_keys(section)]
 
-#: All features. docs/wire-format-optional.md explains them.
+#: All features. docs/wire-format.md#optional-parts explains them.
 FEATURES = (*(feature for key in _OPTIONAL for feature in _features_of(*key)), "privacy", TABLES)
 
 #: The features of `Worker`. The others are left out, since the user's loop would have to implement them.

@@ -148,7 +148,7 @@ class GradientVector:
         if sparse := [name for name, each in zip(names, values, strict=True) if each is not None and each.is_sparse]:
             raise RequestError(
                 f"the gradient of {sparse[0]} is sparse. Leave out sparse=True, or let the server hold the embedding "
-                "table: paramserver.train(module, data), see docs/embeddings.md"
+                "table: paramserver.train(module, data), see docs/pytorch.md#sparse-embeddings"
             )
         buffers = self.buffers.undo()
         for name, before in self.buffers.statistics.items():

@@ -63,7 +63,7 @@ CONTINUE = "run the same command again"
 log = logging.getLogger(__name__)
 
 
-class TrainingRun:
+class TrainingAttempt:
     """One attempt to train a job, with its run directory. It continues where earlier attempts have left off.
 
     As a context manager, it records a failure or an interruption. A new run that is refused leaves no files.

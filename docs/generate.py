@@ -1,9 +1,9 @@
-"""Writes everything that repeats the keys of a job, from their definitions in `paramserver.wire.job`.
+"""Writes everything that repeats the keys of a job or the options of the commands.
 
-    python -m docs.generate_settings
+    python -m docs.generate
 
-It writes the tables of keys in docs/job-file.md, the typed keywords of `train` with their list for `help(train)`, and
-the test's record of defaults. Run it after you change a key or an option of a built-in model.
+It writes the tables of keys in docs/job-file.md, the typed keywords of `train` with their list for `help(train)`, the
+test's record of defaults, and docs/cli.md. Run it after you change a key, a command or an option of a built-in model.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic.fields import FieldInfo
 
+from docs.generate_cli import CLI_PAGE, cli_page
 from paramserver.client.defaults import complete
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.loading.access import Access
@@ -28,7 +29,7 @@ from paramserver.wire.job.privacy import PrivacySection
 from paramserver.wire.job.schema import SECTIONS, Job
 from paramserver.wire.job.section import Section
 
-COMMAND = "python -m docs.generate_settings"
+COMMAND = "python -m docs.generate"
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs/job-file.md"
@@ -82,7 +83,7 @@ class Settings(TypedDict, total=False):
 
 def generated_files() -> dict[Path, str]:
     """Return the text that each file should have."""
-    return {PAGE: _page(), KEYWORDS: _keywords(), DEFAULTS: _defaults()}
+    return {PAGE: _page(), KEYWORDS: _keywords(), DEFAULTS: _defaults(), CLI_PAGE: cli_page()}
 
 
 def _page() -> str:

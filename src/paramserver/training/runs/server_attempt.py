@@ -18,7 +18,7 @@ from paramserver.system.signals import Terminated
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.results.result import Result
-from paramserver.training.runs.training_run import CONTINUE, TrainingRun
+from paramserver.training.runs.attempt import CONTINUE, TrainingAttempt
 from paramserver.wire.errors import (
     Busy,
     JobFailed,
@@ -36,7 +36,7 @@ from paramserver.wire.statistics.notes import warning_pattern
 log = logging.getLogger(__name__)
 
 
-class ServerRun(TrainingRun):
+class ServerAttempt(TrainingAttempt):
     """An attempt on a running server. Its run directory keeps a copy of a recent snapshot.
 
     `name` is the name of the job on the server; empty for the default.

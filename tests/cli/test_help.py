@@ -1,0 +1,37 @@
+"""`--help` lists all commands in groups, and every command has the same style of help."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+import typer
+
+from paramserver.cli.app import app
+
+COMMANDS = sorted(typer.main.get_command(app).commands)
+
+
+def help_of(capsys: pytest.CaptureFixture[str], *command: str) -> str:
+    app([*command, "--help"], prog_name="paramserver", standalone_mode=False, terminal_width=1000)
+    return capsys.readouterr().out
+
+
+def test_every_command_is_listed_once_and_those_of_a_newcomer_come_first(capsys: pytest.CaptureFixture[str]) -> None:
+    listed = re.findall(r"^  ([a-z]+)  ", help_of(capsys), re.MULTILINE)
+    assert listed[:4] == ["demo", "serve", "work", "train"]
+    assert sorted(listed) == COMMANDS
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_every_option_is_described_in_sentences(capsys: pytest.CaptureFixture[str], command: str) -> None:
+    said = help_of(capsys, command)
+    assert said.startswith(f"Usage: paramserver {command} [OPTIONS]")
+    options = re.split(r"\n  (?=-)", said.partition("\nOptions:")[2].partition("\n\n")[0].rstrip())[1:]
+    assert len(options) > 1
+    assert [each for each in options if not re.search(r"\.(  \[.*\])?$", each)] == []
+
+
+def test_the_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
+    app(["--version"], standalone_mode=False)
+    assert re.fullmatch(r"paramserver \d\S+ \((commit \w{10}, )?code \w{10}\)\n", capsys.readouterr().out)
