@@ -8,7 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -20,16 +20,16 @@ SUBPACKAGES = ("server", "worker", "client")
 
 class BuildHook(BuildHookInterface):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        self._temporary = TemporaryDirectory()
+        self._files = ExitStack()
         if version == "editable":
             self._link_subpackages()
         elif commit := _commit_of_sources(Path(self.root)):
-            file = Path(self._temporary.name, "COMMIT")
+            file = Path(self._files.enter_context(TemporaryDirectory()), "COMMIT")
             file.write_text(commit, encoding="ascii")
             build_data["extra_metadata" if self.target_name == "wheel" else "force_include"][str(file)] = file.name
 
     def finalize(self, *_: Any) -> None:
-        self._temporary.cleanup()
+        self._files.close()
 
     def _link_subpackages(self) -> None:
         for name in SUBPACKAGES:

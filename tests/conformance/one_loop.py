@@ -111,8 +111,8 @@ class Server:
         """Wait for pending writes, because files must not change while they are copied."""
         if isinstance(self.jobs, Follower):
             await asyncio.get_running_loop().run_in_executor(self.jobs._thread, lambda: None)
-            if self.jobs.controller is not None and self.jobs.controller.wal is not None:
-                await self.jobs.controller.wal.until_written()
+            if self.jobs.runner is not None and self.jobs.runner.wal is not None:
+                await self.jobs.runner.wal.until_written()
             return
         if self.jobs.controller is not None and self.jobs.controller.wal is not None:
             await self.jobs.controller.wal.until_durable()

@@ -89,6 +89,7 @@ def until_handled(stream: RawWorker) -> None:
         (4, {"term": 2**53}, "a lease that it was never granted"),
     ],
 )
+@pytest.mark.exhaustive
 def test_a_worker_that_sends_servers_conflicting_data_fails_its_job(
     cluster: Cluster, size: int, changed: dict[str, Any], reason: str
 ) -> None:
@@ -341,6 +342,7 @@ def test_a_name_that_would_take_minutes_to_look_up_is_refused(key: str) -> None:
         Job.from_dict(job(**{key: f"json{'.a' * 100_000}:X"}))
 
 
+@pytest.mark.long
 def test_a_worker_outlives_scripts_that_cannot_start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     data(cluster.folder)
     monkeypatch.chdir(cluster.folder)

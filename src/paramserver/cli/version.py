@@ -19,14 +19,17 @@ def describe_version() -> str:
     """
     installed = distribution("paramserver")
     # hatch_build.py writes the file into a wheel. An editable install follows its clone.
-    commit = installed.read_text("extra_metadata/COMMIT") or _commit_of_clone(_PACKAGE.parents[1])
+    file = next((each for each in installed.files or () if each.name == "COMMIT"), None)
+    commit = file.read_text(encoding="ascii") if file else _commit_of_clone(_PACKAGE.parents[1])
     return f"paramserver {installed.version} ({f'commit {commit[:10]}, ' if commit else ''}code {_code_hash()[:10]})"
 
 
 def _commit_of_clone(root: Path) -> str:
     if (root / ".git").exists() and (root / "hatch_build.py").exists():
         with suppress(OSError, subprocess.CalledProcessError):
-            return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=root, text=True, stderr=subprocess.DEVNULL)
+            return subprocess.check_output(
+                ["git", "rev-parse", "HEAD"], cwd=root, encoding="ascii", stderr=subprocess.DEVNULL
+            )
     return ""
 
 

@@ -196,7 +196,7 @@ def test_a_follower_refers_every_client_call_to_the_coordinator(method: str) -> 
             told.append(details)
 
     async def ask() -> None:
-        follower: Any = SimpleNamespace(place=Place(1, 2), cluster=b"c", run=None)
+        follower: Any = SimpleNamespace(place=Place(1, 2), cluster=b"c", runner=None)
         context: Any = Context()
         answer = getattr(FollowerControl(follower), method)(None, context)
         if isinstance(answer, AsyncIterator):

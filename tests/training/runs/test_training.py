@@ -21,7 +21,6 @@ from paramserver import (
     Job,
     JobFailed,
     ModelError,
-    Point,
     RequestError,
     Unreachable,
     Update,
@@ -29,7 +28,7 @@ from paramserver import (
     train,
 )
 from paramserver.cli import main
-from paramserver.client.connection.client import user_and_host
+from paramserver.client.connection.client import Point, user_and_host
 from paramserver.lab.demo import show
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.system.signals import Terminated
