@@ -93,7 +93,7 @@ browser: $(READY) ## test the dashboard in Chromium, and save pictures of it in 
 	PICTURES=$$PWD/build/browser $(BIN)/python -m pytest -m long tests/browser
 	@echo "Look at the pictures in build/browser."
 
-compose: $(READY) ## interrupt and continue jobs in Docker Compose; needs a Docker engine (some minutes)
+compose: $(VENV)/.with-pytorch ## interrupt and continue jobs in Docker Compose; needs a Docker engine (some minutes)
 	$(BIN)/python -m pytest -m compose tests/containers
 
 # The tests work in namespaces of their own, in the cluster that kubectl uses.
