@@ -98,7 +98,7 @@ def render(view: View, most_workers: int | None = None, is_wide: bool = True) ->
         parts.append(Text(f"durability: {status.durability}"))
     if view.rows or status.left:
         parts.append(_workers(view, most_workers, is_wide))
-    if bottleneck := view.bottleneck:
+    if status.state not in ENDED and (bottleneck := view.bottleneck):
         parts.append(Text(f"bottleneck: {bottleneck}"))
     if status.partitions:
         parts.append(_partitions(view))

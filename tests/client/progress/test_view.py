@@ -82,6 +82,13 @@ def test_a_worker_that_took_over_the_shards_of_a_slow_one_is_not_the_bottleneck(
     assert View(status(worker("a"), slow, bottleneck="transfer")).bottleneck == "transfer"
 
 
+@pytest.mark.parametrize(("state", "is_named"), [(pb.JOB_STATE_TRAIN, True), (pb.JOB_STATE_DONE, False)])
+def test_the_terminal_names_the_bottleneck_only_while_the_job_runs(state: pb.JobState, is_named: bool) -> None:
+    out = io.StringIO()
+    Console(file=out).print(render(View(status(worker("a"), bottleneck="transfer", state=state))))
+    assert ("bottleneck: transfer" in out.getvalue()) == is_named
+
+
 def test_the_terminal_the_plain_lines_and_the_dashboard_show_the_same_numbers() -> None:
     def after(second: int) -> Status:
         """Both workers computed all the time for an hour. Since then, `a` waits for 60 % of its time."""
