@@ -10,7 +10,7 @@ from paramserver.system.signals import ENDING, exit_now, handle
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.logs import report_error
 from paramserver.worker.options import new_name, set_up
-from paramserver.worker.supervision import CommandLine, Worker
+from paramserver.worker.supervision import CommandLine, WorkerSupervisor
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         has_shards=bool(arguments.shards),
         once=arguments.once,
     )
-    worker = Worker(
+    worker = WorkerSupervisor(
         arguments.server,
         new_name() if arguments.name is None else arguments.name,
         access,

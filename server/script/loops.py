@@ -83,7 +83,7 @@ class Answer(NamedTuple):
 
 
 @dataclass(slots=True)
-class Loop:
+class LoopRecord:
     """A loop that this start of the job has trained in."""
 
     run: RunIdentity
@@ -141,8 +141,8 @@ class Loops:
         self.waiting: dict[str, Request] = {}
         self._asked_at: dict[str, float] = {}
         #: By their numbers.
-        self.all: dict[int, Loop] = {}
-        self.open: Loop | None = None
+        self.all: dict[int, LoopRecord] = {}
+        self.open: LoopRecord | None = None
         #: Those of the open loop.
         self.rounds = RoundScheduler(1, 0, last_plan)
         #: What `find` has returned for the waiting processes.
@@ -315,7 +315,7 @@ class Loops:
             choice, saved = Choice([]), None
         if saved is not None and saved.is_last and not (is_earlier and request.is_longer):
             if not is_earlier:
-                self.all[run.loop] = Loop(saved.run, saved.shards, saved, saved.round, is_finished=True)
+                self.all[run.loop] = LoopRecord(saved.run, saved.shards, saved, saved.round, is_finished=True)
             return self._finished(name, choice)
         if not is_main and request.round is None:
             return None
@@ -329,9 +329,9 @@ class Loops:
         if request.round is None and is_patient and len(self.waiting) < min(shards, sum(planned)):
             # A process that joins later skips steps, and its plain variables would differ.
             return None
-        return self._reopen(name, request, Loop(run, shards, saved, choice=choice), effects)
+        return self._reopen(name, request, LoopRecord(run, shards, saved, choice=choice), effects)
 
-    def _reopen(self, name: str, request: Request, loop: Loop, effects: list[Effect]) -> Admit | None:
+    def _reopen(self, name: str, request: Request, loop: LoopRecord, effects: list[Effect]) -> Admit | None:
         """Make a loop the open one, unless processes are training in another."""
         if self.present or (name != self.processes.main and (self.open is not None or request.round is None)):
             return None if request.round is None else Admit(name, -1, is_finished=True)
@@ -348,7 +348,7 @@ class Loops:
         saved = choice.states[0]
         return Admit(name, saved.round, saved, True, choice.takes_over, choice.notice)
 
-    def _admit(self, name: str, request: Request, loop: Loop, effects: list[Effect]) -> Admit | None:
+    def _admit(self, name: str, request: Request, loop: LoopRecord, effects: list[Effect]) -> Admit | None:
         main, saved_round = self.processes.main, 0 if loop.saved is None else loop.saved.round
         if request.round is not None:
             if (
@@ -380,7 +380,7 @@ class Loops:
         loop.admitted.append(name)
         return answer
 
-    def _begin(self, name: str, loop: Loop, round: int, effects: list[Effect]) -> None:
+    def _begin(self, name: str, loop: LoopRecord, round: int, effects: list[Effect]) -> None:
         effects.append(Begin(name, round, tuple(loop.admitted)))
         loop.round, loop.admitted, loop.leaving, loop.upload = round, [], [], None
         self.rounds = RoundScheduler(loop.shards, round, self.rounds.plan.number)

@@ -33,7 +33,7 @@ class CommandLine(NamedTuple):
 
 @dataclass(frozen=True)
 class Setting:
-    """The options of a worker, see `Worker`, and its ways to read and to send output."""
+    """The options of a worker, see `WorkerSupervisor`, and its ways to read and to send output."""
 
     server: str
     name: str

@@ -43,7 +43,7 @@ def status_after(ended: pb.JobEnded) -> int:
     return 1
 
 
-class Worker(AbstractContextManager["Worker"]):
+class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
     """Gives each job new processes, restarts those that die, and ends them with their job.
 
     For job files it keeps one `JobProcess` ready, which connects to the server by itself. For a script it starts the

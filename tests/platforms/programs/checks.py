@@ -111,7 +111,7 @@ def killed_parent():
     """Print the ids of a server and of a launched command, and die once both are running."""
     from paramserver.client.script import script_job, script_job_id
     from paramserver.models.loading.access import Access
-    from paramserver.worker.supervision import Worker
+    from paramserver.worker.supervision import WorkerSupervisor
 
     code = "import os, time; print(os.getpid(), file=open('pids', 'a'), flush=True); time.sleep(3600)"
     Path("sleep.py").write_text(code, encoding="utf-8")
@@ -123,7 +123,9 @@ def killed_parent():
     with LocalCluster(0) as cluster, ps.Client(cluster.address) as client:
         job = script_job("sleep.py")
         own = client.submit(job, script_job_id(job, cluster.address)), job
-        Worker(cluster.address, "own", Access.unrestricted(Path.cwd()), 1, job=own, key=cluster.key).__enter__()
+        WorkerSupervisor(
+            cluster.address, "own", Access.unrestricted(Path.cwd()), 1, job=own, key=cluster.key
+        ).__enter__()
         until(pids)
         kill(int(pids()[0]))
         until(lambda: len(pids()) == 2)

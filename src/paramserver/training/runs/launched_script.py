@@ -26,7 +26,7 @@ from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import run_key_for
 from paramserver.worker.options import new_name
-from paramserver.worker.supervision import Worker
+from paramserver.worker.supervision import WorkerSupervisor
 
 log = logging.getLogger(__name__)
 
@@ -95,10 +95,10 @@ def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detac
         run_script(client, sent, detach=detach, has_own_worker=has_worker)
 
 
-def _own_worker(launch: Launch, job: Job, server: str, address: str) -> Worker:
+def _own_worker(launch: Launch, job: Job, server: str, address: str) -> WorkerSupervisor:
     """Return a worker that runs only this script, in the user's folder."""
     assert job.script is not None
-    return Worker(
+    return WorkerSupervisor(
         server,
         new_name(),
         Access.unrestricted(job.folder),
