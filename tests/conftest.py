@@ -42,9 +42,11 @@ if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_I
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Leave all but the first combination of an `exhaustive` test to `make test-all`."""
+    """Apply the markers `ci` and `exhaustive`, which pyproject.toml describes."""
     seen = set()
     for item in items:
+        if item.get_closest_marker("ci") and "CI" not in os.environ:
+            item.add_marker(pytest.mark.long)
         if item.get_closest_marker("exhaustive") and not item.get_closest_marker("long"):
             if (test := item.nodeid.partition("[")[0]) in seen:
                 item.add_marker(pytest.mark.long)

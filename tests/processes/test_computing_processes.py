@@ -189,7 +189,7 @@ def test_in_async_the_processes_share_a_pull(control: Control) -> None:
     [
         ("Raises", "KeyError: "),
         ("NotFinite", "shard 1, step 0"),
-        pytest.param("Killer", f"at the first θ, and has had all its {MAX_RESTARTS} restarts", marks=pytest.mark.long),
+        pytest.param("Killer", f"at the first θ, and has had all its {MAX_RESTARTS} restarts", marks=pytest.mark.ci),
     ],
 )
 @pytest.mark.timeout(300)

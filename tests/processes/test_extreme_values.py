@@ -88,7 +88,8 @@ def large_answers(control: Control) -> Control:
     return control
 
 
-@pytest.mark.long
+@pytest.mark.ci
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("role", ["member", "viewer", "worker", "admin", "revoked"])
 def test_no_call_fills_the_memory_or_locks_out_the_admin_or_changes_the_job(cluster: Cluster, role: str) -> None:
     data(cluster.folder)

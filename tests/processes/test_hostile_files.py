@@ -38,6 +38,8 @@ from tests.processes.cluster import DEADLINE_S, Cluster, until
 from tests.server.controller.test_continuation import beginning, job_of, trained
 from tests.server.storage.test_snapshot_transfer import as_chunk, taken_apart
 
+pytestmark = pytest.mark.ci
+
 NUMBERS = [0, -1, MOST_COUNT, 2**64, str(2**64), str(2**64 - 1), 1e308, math.nan, math.inf]
 EXTREMES = [*NUMBERS, None, "x" * 10**4, "\ud800", [], [[]], {"1": 0}, {"-1": 1}, {str(MOST_COUNT): 1}]
 

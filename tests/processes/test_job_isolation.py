@@ -35,6 +35,8 @@ from tests.processes.test_key_limits import connect, files, has_result, members,
 from tests.processes.test_roles import add, start_servers, using
 from tests.processes.test_training_processes import data, job
 
+pytestmark = pytest.mark.ci
+
 SMALL_QUOTA = "--state", "state", "--quota", "0.001"
 
 
@@ -89,7 +91,6 @@ def until_handled(stream: RawWorker) -> None:
         (4, {"term": 2**53}, "a lease that it was never granted"),
     ],
 )
-@pytest.mark.exhaustive
 def test_a_worker_that_sends_servers_conflicting_data_fails_its_job(
     cluster: Cluster, size: int, changed: dict[str, Any], reason: str
 ) -> None:
@@ -342,7 +343,6 @@ def test_a_name_that_would_take_minutes_to_look_up_is_refused(key: str) -> None:
         Job.from_dict(job(**{key: f"json{'.a' * 100_000}:X"}))
 
 
-@pytest.mark.long
 def test_a_worker_outlives_scripts_that_cannot_start(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     data(cluster.folder)
     monkeypatch.chdir(cluster.folder)

@@ -25,6 +25,8 @@ from tests.processes.raw_worker import RawWorker
 from tests.processes.test_roles import STATUS, _State, add, call, revoke, start_servers, status_with, using
 from tests.processes.test_training_processes import data, job
 
+pytestmark = pytest.mark.ci
+
 
 def connect(cluster: Cluster, server: Control, key: str) -> Control:
     with using(key):

@@ -232,7 +232,7 @@ def test_a_job_fails_with_the_name_of_a_site_whose_file_is_missing(cluster: Clus
     assert control.status().version == 0
 
 
-@pytest.mark.long
+@pytest.mark.ci
 def test_a_worker_and_a_job_that_disagree_about_sites_say_what_to_change(cluster: Cluster) -> None:
     control = cluster.server()
     write_line(cluster.folder / "a", 1)

@@ -12,6 +12,7 @@ SEEDS = 100
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
+@pytest.mark.ci
 def test_the_simulation_finds_each_mutation(mutation: Mutation) -> None:
     seed = _first_broken(mutation)
     # The same seed passes without the mutation.

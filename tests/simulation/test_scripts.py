@@ -80,6 +80,7 @@ def test_a_seed_repeats_its_run() -> None:
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
+@pytest.mark.ci
 def test_the_simulation_finds_each_planted_error(mutation: Mutation) -> None:
     # An error of another type would show only that the planted code is invalid.
     with mutated(mutation), pytest.raises(AssertionError, match=r"^seed \d+: AssertionError"):
