@@ -3,7 +3,7 @@
 A cell is a feature of `conformance.table` in one setup: the transport is `grpc`, `stream` or `shm`, and θ is on 1, 2 or
 3 servers. Every feature runs in all nine setups. The fault rotates with the feature and the setup: none, a killed
 server or a killed worker, each after a snapshot and a few more steps. So every feature meets each fault three times,
-and every setup meets each fault with a third of the features. The server that is killed rotates too. `make test` runs
+and every setup meets each fault with a third of the features. The server that is killed rotates too. `.ci/run` runs
 one cell of each feature, and `make test-all` all of them.
 
 `REFUSED` lists the cells that the product refuses. They pass only if they are refused with the listed message.
@@ -183,6 +183,7 @@ def cells() -> Iterator[pytest.param]:
 
 
 @pytest.mark.parametrize(("number", "transport", "partitions", "recovery", "victim"), list(cells()))
+@pytest.mark.ci
 def test_every_cell_gives_the_bits_of_the_reference(
     tmp_path: Path, number: int, transport: str, partitions: int, recovery: str, victim: int
 ) -> None:
