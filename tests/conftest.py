@@ -15,12 +15,14 @@ from paramserver.models.loading import stale_modules
 from paramserver.models.loading.import_path import ATTRIBUTE
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 
+pytest.register_assert_rewrite("tests.support")
+
 # On other systems, every process of a test is a new interpreter.
 FORKS = sys.platform == "linux"
 if FORKS:
-    from tests.processes import forked
+    from tests.support.processes import forked
 
-pytest_plugins = ["tests.scripted_control"]
+pytest_plugins = ["tests.support.server.scripted_control"]
 
 # Properties have no deadline, so a busy machine cannot fail them; pytest limits the total time. CI uses the same
 # examples in every run of a commit. Elsewhere, each run draws new ones.

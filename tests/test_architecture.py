@@ -52,7 +52,8 @@ PURE = ("controller.arrivals", "follower.follower_engine")
 
 _TEXT_METHODS = ".read_text", ".write_text"
 _ONLY_LINUX = (
-    r"tests\.processes|\bfork|/proc/|/dev/|\bsignal\.|chmod|st_mode|geteuid|symlink|mkfifo|fcntl|import resource"
+    r"tests\.support\.processes|\bfork|/proc/|/dev/|\bsignal\."
+    r"|chmod|st_mode|geteuid|symlink|mkfifo|fcntl|import resource"
 )
 
 

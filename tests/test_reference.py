@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from docs.site.pages import PUBLIC_NAME, REFERENCE
-from tests.reference import check_examples, needs_framework, public_names
+from tests.support.reference import check_examples, needs_framework, public_names
 
 
 def test_the_reference_lists_every_public_name_once() -> None:

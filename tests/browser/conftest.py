@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import Browser, Page
 
 from benchmarks.browser import chromium, find_chromium
-from tests.processes.cluster import DEADLINE_S
 from tests.processes.conftest import cluster  # noqa: F401
+from tests.support.processes.cluster import DEADLINE_S
 
 
 @pytest.fixture(scope="module")

@@ -20,8 +20,8 @@ from unittest.mock import patch
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import split_address
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
-from tests.processes.forked import Process
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
+from tests.support.processes.forked import Process
 
 FAULTS = ("slow-worker", "slow-link", "no-workers", "full-disk", "diverging-loss")
 

@@ -13,8 +13,8 @@ from playwright.sync_api import Page, expect
 import paramserver as ps
 from paramserver.client.connection.client import Update
 from tests.browser.stage import FAULTS, job, proxy_to, staged, start_dashboard, start_worker, submit
-from tests.processes.cluster import DEADLINE_S, Cluster, until
 from tests.processes.test_roles import add, using
+from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

@@ -26,7 +26,7 @@ from paramserver.training.train_call import train
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from tests.chaos.message_proxy import LOSE, REPEAT
-from tests.processes.cluster import until
+from tests.support.processes.cluster import until
 
 log = logging.getLogger(__name__)
 

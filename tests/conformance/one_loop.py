@@ -34,8 +34,8 @@ from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
-from tests.conformance.models import ACCESS, SITES
-from tests.processes.cluster import reserve_port
+from tests.support.processes.cluster import reserve_port
+from tests.support.workloads.models import ACCESS, SITES
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 60.0

@@ -6,14 +6,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.wire.job.schema import Job
-from tests.compressors import SIGN, TOP_K
-from tests.conformance.models import OWN_POINTS, PRETRAINED
+from tests.support.workloads.compressors import SIGN, TOP_K
+from tests.support.workloads.models import OWN_POINTS, PRETRAINED
 
 SHARDS, STEPS = 4, 6
 
 BASE: dict[str, dict[str, Any]] = {
     "task": {"use": "mlp", "options": {"hidden": [6], "activation": "tanh"}},
-    "data": {"source": "tests.conformance.models:points", "shards": SHARDS, "batch_size": 8},
+    "data": {"source": "tests.support.workloads.models:points", "shards": SHARDS, "batch_size": 8},
     "train": {"steps": STEPS, "seed": 3},
     "optimizer": {"learning_rate": 0.1},
     "server": {"lease_s": 60.0},
@@ -68,8 +68,8 @@ def tally(name: str, **train: Any) -> Feature:
     return Feature(
         name,
         {
-            "task": {"use": "tests.conformance.models:Tally", "options": {}},
-            "data": {"source": "tests.conformance.models:numbers"},
+            "task": {"use": "tests.support.workloads.models:Tally", "options": {}},
+            "data": {"source": "tests.support.workloads.models:numbers"},
             "train": train,
             "optimizer": {"learning_rate": 1.0},
             "server": server,
@@ -80,8 +80,8 @@ def tally(name: str, **train: Any) -> Feature:
 
 
 WORDS = {
-    "task": {"use": "tests.server.sparse_tasks:TwoTables", "options": {}},
-    "data": {"source": "tests.server.sparse_tasks:words", "batch_size": 16},
+    "task": {"use": "tests.support.workloads.sparse_tasks:TwoTables", "options": {}},
+    "data": {"source": "tests.support.workloads.sparse_tasks:words", "batch_size": 16},
 }
 CLICKS = {
     "task": {"use": "sparse_logistic_regression", "options": {}},
@@ -94,19 +94,19 @@ CLICKS = {
 }
 WARM_START = {
     "task": {"use": "factorization_machine", "options": {"rank": 3}, "start": PRETRAINED},
-    "data": {"source": "tests.server.sparse_tasks:words", "batch_size": 16},
+    "data": {"source": "tests.support.workloads.sparse_tasks:words", "batch_size": 16},
 }
 LEARNING = {
     "train": {"local_steps": 2, "local_update": "difference", "local_learning_rate": 0.3},
     "optimizer": {"learning_rate": 1.0},
 }
-WIDE = {"task": {"use": "tests.conformance.models:Wide", "options": {}}, "data": {"shards": 2}}
+WIDE = {"task": {"use": "tests.support.workloads.models:Wide", "options": {}}, "data": {"shards": 2}}
 #: Long enough for the larger chunks of a data channel.
 LONG = {**WIDE, "data": {"shards": 4}}
 WITH_RESIDUAL = {"exact_every": 3}
 AVERAGED = {"tensors": ["b0"], "average": True}
 #: θ is scored every other step. The last validation comes without a gradient.
-VALIDATED = {"validation": "tests.conformance.models:points", "validate_every": 2 / 3}
+VALIDATED = {"validation": "tests.support.workloads.models:points", "validate_every": 2 / 3}
 
 FEATURES = [
     # Policies.
@@ -210,14 +210,14 @@ FEATURES = [
     rounds(
         "factorization-machine",
         task={"use": "factorization_machine", "options": {"rank": 3, "l2": 0.01}},
-        data={"source": "tests.server.sparse_tasks:words", "batch_size": 16},
+        data={"source": "tests.support.workloads.sparse_tasks:words", "batch_size": 16},
         optimizer={"name": "adagrad"},
     ),
     rounds("tables-from-yesterday", **WARM_START, optimizer={"name": "ftrl", "l1": 0.003}),
     rounds(
         "matrix-factorization",
         task={"use": "matrix_factorization", "options": {"rank": 2, "l2": 0.01}},
-        data={"source": "tests.conformance.models:ratings"},
+        data={"source": "tests.support.workloads.models:ratings"},
         optimizer={"name": "adamw", "weight_decay": 0.01},
     ),
     # Models that learn between the exchanges.
@@ -227,7 +227,10 @@ FEATURES = [
     rounds(
         "learnt-factors",
         task={"use": "matrix_factorization", "options": {"rank": 2, "l2": 0.01}},
-        data={"source": "tests.conformance.models:ratings", "validation": "tests.conformance.models:ratings"},
+        data={
+            "source": "tests.support.workloads.models:ratings",
+            "validation": "tests.support.workloads.models:ratings",
+        },
         **LEARNING,
     ),
     # Groups of tensors.
@@ -273,7 +276,7 @@ FEATURES = [
     # Sums: three workers hold unequal subtrees, and servers share buckets of the codec.
     rounds(
         "odd-int8",
-        task={"use": "tests.conformance.models:Odd", "options": {}},
+        task={"use": "tests.support.workloads.models:Odd", "options": {}},
         data={"shards": 7},
         wire={"push": "int8"},
     )._replace(workers=3),

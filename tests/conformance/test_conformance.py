@@ -41,10 +41,10 @@ from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.exchange import servers
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
-from tests.conformance.models import ACCESS, SITES, Odd
 from tests.conformance.one_loop import Killed, OneLoop, Outcome
 from tests.conformance.table import FEATURES, REFUSED, SHARDS, STEPS, Feature, make_job
-from tests.in_process import Training, at_once, read_snapshots
+from tests.support.server.in_process import Training, at_once, read_snapshots
+from tests.support.workloads.models import ACCESS, SITES, Odd
 
 Theta = dict[str, Array]
 

@@ -12,7 +12,7 @@ from paramserver.client.connection.status import Status
 from paramserver.dashboard.diagnosis import diagnose, loss_rise
 from paramserver.dashboard.overview import Overview, with_error
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.dashboard.scenes import seen, status, worker
+from tests.support.dashboard.scenes import seen, status, worker
 
 NORMAL = "Training runs normally"
 FULL = "snapshot in state: No space left on device"

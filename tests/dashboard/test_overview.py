@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.client.connection.status import Status
 from paramserver.dashboard.overview import NEWS_S, with_error
-from tests.dashboard.scenes import seen, status
+from tests.support.dashboard.scenes import seen, status
 
 
 def test_a_restart_is_mentioned_for_a_while() -> None:

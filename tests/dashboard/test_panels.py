@@ -14,7 +14,7 @@ from paramserver.dashboard.diagnosis import diagnose
 from paramserver.dashboard.overview import OpenedJob
 from paramserver.dashboard.workers_panel import Turn, turns, workers
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.dashboard.scenes import seen, status, worker
+from tests.support.dashboard.scenes import seen, status, worker
 
 HOSTILE = "\"'><script>alert(1)</script>"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.cli.app import app
-from tests.processes.cluster import Cluster, until
+from tests.support.processes.cluster import Cluster, until
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")

@@ -23,8 +23,8 @@ from paramserver.models.loading.user_code import load_object
 from paramserver.system.supervisor import LocalProcess
 from paramserver.wire.job import methods
 from paramserver.wire.job.schema_errors import EXAMPLES
-from tests.processes.cluster import until
-from tests.processes.gate import Gate, slow_model
+from tests.support.processes.cluster import until
+from tests.support.processes.gate import Gate, slow_model
 
 METHODS = Path(__file__).parents[2] / "examples/methods"
 StalenessAware: Any = load_object("staleness_aware.py:StalenessAware", Access.unrestricted(METHODS), ps.ModelError)

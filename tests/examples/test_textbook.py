@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from tests.processes.cluster import DEADLINE_S, until
+from tests.support.processes.cluster import DEADLINE_S, until
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "examples/textbook").glob("*.py"))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.reference import check_examples, public_names
+from tests.support.reference import check_examples, public_names
 
 
 @pytest.mark.parametrize("name", [name for name in public_names() if name.startswith("paramserver.jax.")])

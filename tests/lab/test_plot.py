@@ -21,7 +21,7 @@ from matplotlib.colors import to_hex
 import paramserver as ps
 from paramserver.system.processes import kill
 from paramserver.training.directory.run_directory import RunDirectory
-from tests.processes.gate import Gate, slow_model
+from tests.support.processes.gate import Gate, slow_model
 
 X = np.random.default_rng(0).normal(size=(400, 5))
 DATA = X, X @ np.arange(5.0)

@@ -14,7 +14,7 @@ ray = pytest.importorskip("ray", reason="needs Ray: make test-all")
 from ray.cluster_utils import Cluster  # noqa: E402
 
 import paramserver as ps  # noqa: E402
-from tests.processes.gate import Gate  # noqa: E402
+from tests.support.processes.gate import Gate  # noqa: E402
 
 pytestmark = [pytest.mark.filterwarnings("default"), pytest.mark.timeout(300)]
 
@@ -29,7 +29,7 @@ import os
 import time
 from pathlib import Path
 from paramserver.tabular.models.linear import LogisticRegression
-from tests.processes.gate import Gate
+from tests.support.processes.gate import Gate
 
 class Slow(LogisticRegression):
     def loss_and_grad(self, params, batch):

@@ -13,7 +13,7 @@ import paramserver as ps
 from benchmarks.machines import Machine, Network, Process
 from paramserver.server.storage.run_state import newest_snapshots
 from paramserver.wire.security.keys import FILE_VARIABLE, KEY_VARIABLE, RUN_VARIABLE, new_key
-from tests.processes.cluster import DEADLINE_S, until
+from tests.support.processes.cluster import DEADLINE_S, until
 
 #: Slow while the file exists, so that the job cannot end before a machine is lost.
 MODEL = """

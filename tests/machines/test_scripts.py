@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.machines import Machine, Network, Process
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
-from tests.processes.cluster import until
+from tests.support.processes.cluster import until
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 

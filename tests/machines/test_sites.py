@@ -21,7 +21,7 @@ import paramserver as ps
 from benchmarks.deployment import Deployment
 from benchmarks.machines import Machine, Network, Process
 from paramserver.client.connection.status import Status
-from tests.processes.cluster import until
+from tests.support.processes.cluster import until
 
 DEADLINE_S = 120
 

@@ -16,8 +16,8 @@ import paramserver as ps
 from benchmarks.deployment import Deployment
 from benchmarks.machines import Machine
 from paramserver.wire.tensors.layout import theta_sha256
-from tests.compressors import METHODS
 from tests.machines.conftest import open_network
+from tests.support.workloads.compressors import METHODS
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -9,7 +9,7 @@ from http.client import HTTPConnection
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 
 METRICS = ("--metrics", "127.0.0.1:0")
 

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import paramserver as ps
-from tests.jobs import make_job
-from tests.processes.cluster import Cluster, until
+from tests.support.jobs import make_job
+from tests.support.processes.cluster import Cluster, until
 
 DEADLINE_S = 600.0
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.platforms.other_system import OtherSystem
-from tests.processes.cluster import subprocess_env
+from tests.support.processes.cluster import subprocess_env
 
 
 @pytest.fixture

@@ -27,8 +27,8 @@ from paramserver.wire.security.keys import (
     new_key,
     own_key,
 )
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, signal_family
 from tests.processes.test_training_processes import data, job
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, signal_family
 
 #: Credentials of a peer that does not have our key.
 WRONG_KEYS = pytest.mark.parametrize("theirs", [new_key(), INSECURE], ids=["another-key", "no-key"])

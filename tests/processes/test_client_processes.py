@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from tests.interruptions import PACE
-from tests.processes import forked
-from tests.processes.cluster import DEADLINE_S, Cluster, subprocess_env, until
+from tests.support.interruptions import PACE
+from tests.support.processes import forked
+from tests.support.processes.cluster import DEADLINE_S, Cluster, subprocess_env, until
 
 STEPS = 400
 

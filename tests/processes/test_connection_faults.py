@@ -13,19 +13,19 @@ from paramserver import Client
 from paramserver.client.connection import retry
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
-from tests.processes.cluster import Cluster, Control, until
-from tests.processes.forked import Forked, Process
-from tests.processes.impatient import DESCRIPTORS
-from tests.processes.proxy import Proxy
-from tests.processes.raw_worker import RawWorker
 from tests.processes.test_training_processes import SLOW, data, job
+from tests.support.processes.cluster import Cluster, Control, until
+from tests.support.processes.forked import Forked, Process
+from tests.support.processes.impatient import DESCRIPTORS
+from tests.support.processes.proxy import Proxy
+from tests.support.processes.raw_worker import RawWorker
 
 
 class ImpatientCluster(Cluster):
     """See `impatient`."""
 
     def start(self, part: str, *arguments: str) -> Process:
-        return self._start(Forked, part, "-P", "-m", "tests.processes.impatient", part, *arguments)
+        return self._start(Forked, part, "-P", "-m", "tests.support.processes.impatient", part, *arguments)
 
 
 @pytest.fixture

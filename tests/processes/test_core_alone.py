@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from tests.processes.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 
 #: Python imports this module when it starts. None in `sys.modules` makes an import fail.
 BLOCKER = """

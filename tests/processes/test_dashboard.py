@@ -23,8 +23,8 @@ from paramserver.dashboard.web import MOST_UNAUTHENTICATED
 from paramserver.wire.errors import RequestError
 from paramserver.wire.transport.address import split_address
 from tests.browser.stage import start_dashboard
-from tests.processes.cluster import Cluster, listens, until
 from tests.processes.test_roles import add, revoke, using
+from tests.support.processes.cluster import Cluster, listens, until
 
 JOB = {
     "task": {"use": "mlp", "options": {"hidden": [4]}},

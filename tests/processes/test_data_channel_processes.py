@@ -15,8 +15,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.tcp import TOKEN_BYTES, identity_of, open_connection
-from tests.processes.cluster import Cluster, Control, until
-from tests.processes.raw_worker import RawWorker
+from tests.support.processes.cluster import Cluster, Control, until
+from tests.support.processes.raw_worker import RawWorker
 
 pytestmark = pytest.mark.skipif(not sharing.AVAILABLE, reason="this system has no memory to share")
 

@@ -13,16 +13,16 @@ import pytest
 
 from paramserver.server.engine.deadlines import CHECK_EVERY_S
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, job_process, signal_family, until
-from tests.processes.raw_worker import RawWorker
 from tests.processes.test_training_processes import data, job
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, job_process, signal_family, until
+from tests.support.processes.raw_worker import RawWorker
 
 #: Steps take 25 ms and run outside the event loop. A process computes forever if its marker file exists.
 STEADY = """
 import os, time
 from pathlib import Path
 from paramserver.tabular.models.linear import LinearRegression
-from tests.processes.gate import Gate
+from tests.support.processes.gate import Gate
 
 class Steady(LinearRegression):
     def loss_and_grad(self, params, batch):

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from tests.processes.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 
 MODEL = """
 import numpy as np

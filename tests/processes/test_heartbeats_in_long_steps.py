@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 
 MODEL = """
 import threading, time

@@ -34,9 +34,9 @@ from paramserver.wire.transport.grpc_channels import open_channel
 from paramserver.worker.project import close_project, open_project
 from tests.client.test_project import FILES, job_in, write
 from tests.models.files.test_archive import HOSTILE, archive_of
-from tests.processes.cluster import DEADLINE_S, Cluster, until
 from tests.server.controller.test_continuation import beginning, job_of, trained
 from tests.server.storage.test_snapshot_transfer import as_chunk, taken_apart
+from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 
 pytestmark = pytest.mark.ci
 

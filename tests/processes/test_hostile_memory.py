@@ -11,8 +11,8 @@ import pytest
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.shared_memory import AVAILABLE, MemorySocket, SharedVector
-from tests.processes.cluster import Cluster, Control
-from tests.processes.raw_worker import RawWorker
+from tests.support.processes.cluster import Cluster, Control
+from tests.support.processes.raw_worker import RawWorker
 
 pytestmark = pytest.mark.skipif(not AVAILABLE, reason="this system has no memory to share")
 

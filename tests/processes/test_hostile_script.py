@@ -18,9 +18,9 @@ from paramserver.wire.transport.framing import encode
 from paramserver.wire.transport.grpc_channels import open_channel
 from paramserver.wire.transport.tcp import TOKEN_BYTES, open_connection
 from paramserver.worker.adding.network import machine_id
-from tests.processes.cluster import DEADLINE_S, Cluster, Control
-from tests.processes.raw_worker import RawWorker
 from tests.processes.test_roles import add, revoke, start_servers, using
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control
+from tests.support.processes.raw_worker import RawWorker
 
 
 class Script(NamedTuple):

@@ -15,8 +15,8 @@ from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
-from tests.processes.cluster import Array, Cluster, Control, until
-from tests.processes.raw_worker import RawWorker
+from tests.support.processes.cluster import Array, Cluster, Control, until
+from tests.support.processes.raw_worker import RawWorker
 
 SIZE = 4
 THETA = {"w": np.arange(3.0), "b": np.array([5.0])}

@@ -19,11 +19,11 @@ from paramserver.wire import limits
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.security import certificates, keys
 from paramserver.wire.transport.features import PROTOCOL
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
-from tests.processes.gate import slow_model
-from tests.processes.raw_worker import RawWorker
 from tests.processes.test_roles import STATUS, _State, add, call, revoke, start_servers, status_with, using
 from tests.processes.test_training_processes import data, job
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.support.processes.gate import slow_model
+from tests.support.processes.raw_worker import RawWorker
 
 pytestmark = pytest.mark.ci
 

@@ -16,8 +16,8 @@ import yaml
 
 import paramserver as ps
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
-from tests.processes.cluster import DEADLINE_S, Cluster
-from tests.processes.forked import Process
+from tests.support.processes.cluster import DEADLINE_S, Cluster
+from tests.support.processes.forked import Process
 
 EXAMPLE = Path(__file__).parents[2] / "examples/kubernetes"
 

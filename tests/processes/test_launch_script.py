@@ -11,8 +11,8 @@ import pytest
 
 import paramserver as ps
 from paramserver.wire.security.keys import RUN_VARIABLE
-from tests.processes.cluster import DEADLINE_S, Cluster, listens, until
-from tests.processes.forked import Process
+from tests.support.processes.cluster import DEADLINE_S, Cluster, listens, until
+from tests.support.processes.forked import Process
 
 pytestmark = pytest.mark.long
 

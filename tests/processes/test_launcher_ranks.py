@@ -16,9 +16,9 @@ import pytest
 
 import paramserver as ps
 from paramserver.wire.security.keys import KEY_VARIABLE
-from tests.processes.cluster import DEADLINE_S, Cluster, until
-from tests.processes.forked import Process
-from tests.processes.gate import slow_model
+from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.processes.forked import Process
+from tests.support.processes.gate import slow_model
 
 SLOW = slow_model(0.005)
 

@@ -13,11 +13,11 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.features import PROTOCOL
-from tests.processes.cluster import Array, Cluster, Control, until
-from tests.processes.forked import Process
-from tests.processes.gate import slow_model
-from tests.processes.raw_worker import RawWorker
 from tests.processes.test_training_processes import data, job
+from tests.support.processes.cluster import Array, Cluster, Control, until
+from tests.support.processes.forked import Process
+from tests.support.processes.gate import slow_model
+from tests.support.processes.raw_worker import RawWorker
 
 
 class Servers:

@@ -11,8 +11,8 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from tests.processes.cluster import Array, Cluster, Control, signal_family, until
-from tests.processes.gate import slow_model
+from tests.support.processes.cluster import Array, Cluster, Control, signal_family, until
+from tests.support.processes.gate import slow_model
 
 ROWS, SHARDS = 96, 4
 SOLUTION = (2.0, -1.0)

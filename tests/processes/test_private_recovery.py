@@ -9,9 +9,9 @@ import pytest
 import paramserver as ps
 from paramserver.cli.status_json import summary
 from paramserver.client.privacy import epsilon_of
-from tests.processes.cluster import Cluster
 from tests.processes.test_recovery_processes import STEPS, kill, slow_job, start
 from tests.processes.test_training_processes import ROWS
+from tests.support.processes.cluster import Cluster
 
 
 @pytest.mark.long

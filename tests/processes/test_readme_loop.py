@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import paramserver as ps
-from tests.processes.cluster import DEADLINE_S, Cluster
+from tests.support.processes.cluster import DEADLINE_S, Cluster
 
 ROOT = Path(__file__).parents[2]
 

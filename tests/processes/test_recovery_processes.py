@@ -19,10 +19,10 @@ from paramserver.client.connection.client import Point
 from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
-from tests.processes.cluster import DEADLINE_S, Cluster, Control
-from tests.processes.forked import Process
-from tests.processes.gate import slow_model
 from tests.processes.test_training_processes import data, job
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control
+from tests.support.processes.forked import Process
+from tests.support.processes.gate import slow_model
 
 #: Steps take long enough for a test to act in the middle of a run.
 SLOW = slow_model(0.002)

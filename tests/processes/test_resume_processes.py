@@ -19,10 +19,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobLost, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import theta_sha256
-from tests.in_process import Training, hash_parameters
-from tests.jobs import make_job
-from tests.processes.cluster import DEADLINE_S, Cluster, until
 from tests.processes.test_partitions import Servers
+from tests.support.jobs import make_job
+from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.server.in_process import Training, hash_parameters
 
 #: Its steps are slow while the file `slow` exists, and fail while `fail` does.
 MODEL = """

@@ -33,9 +33,9 @@ from paramserver.wire.security.certificates import FOREVER, TLS_NAME, Certificat
 from paramserver.wire.security.named_keys import ROLES, new_named_key, read_named_key
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.processes.test_authentication import MARKED
 from tests.processes.test_training_processes import data, job
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 
 METHODS = [
     f"/{service.full_name}/{method.name}"

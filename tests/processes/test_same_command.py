@@ -12,8 +12,8 @@ import pytest
 
 import paramserver as ps
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
-from tests.interruptions import PACE, interrupt_and_repeat, saved_steps
-from tests.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.interruptions import PACE, interrupt_and_repeat, saved_steps
+from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 
 STEPS = 500
 

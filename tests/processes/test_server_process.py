@@ -23,8 +23,8 @@ from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE
 from paramserver.worker.identity import Identity
 from paramserver.worker.job_process import main
 from paramserver.worker.session import WorkerSession
-from tests.jobs import make_job
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.support.jobs import make_job
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 
 
 def test_health_check_and_reflection_answer(cluster: Cluster) -> None:

@@ -14,9 +14,9 @@ from sklearn.linear_model import LogisticRegression
 
 import paramserver as ps
 from paramserver.client.connection.status import Status
-from tests.processes.cluster import Cluster, Control, until
-from tests.processes.forked import Process
-from tests.processes.gate import slow_model
+from tests.support.processes.cluster import Cluster, Control, until
+from tests.support.processes.forked import Process
+from tests.support.processes.gate import slow_model
 
 #: The rows and the cities of each site.
 SITES = {"graz": (300, ["a", "b"]), "oslo": (60, ["b", "c"]), "pisa": (140, ["d"])}

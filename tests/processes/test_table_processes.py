@@ -17,8 +17,8 @@ from safetensors.numpy import load_file, save_file
 from paramserver import Client, Job, JobError, Worker, train
 from paramserver.tabular.models.sparse import FactorizationMachine
 from paramserver.wire.tensors.layout import theta_sha256
-from tests.processes.cluster import Cluster, Control
-from tests.processes.forked import Process
+from tests.support.processes.cluster import Cluster, Control
+from tests.support.processes.forked import Process
 
 #: Steps take long enough for a test to act in the middle of a run.
 SLOW = """

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.processes.cluster import DEADLINE_S, Array, Cluster
-from tests.processes.gate import slow_model
-from tests.shard_rows import rows_of_shard
+from tests.support.oracles.shard_rows import rows_of_shard
+from tests.support.processes.cluster import DEADLINE_S, Array, Cluster
+from tests.support.processes.gate import slow_model
 
 ROWS, FEATURES = 103, 3
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 import paramserver as ps
-from tests.processes.gate import Gate
+from tests.support.processes.gate import Gate
 
 MODEL = """
 from pathlib import Path
 from paramserver.tabular.models.mlp import Mlp
-from tests.processes.gate import Gate
+from tests.support.processes.gate import Gate
 
 class Gated(Mlp):
     def loss_and_grad(self, params, batch, out=None):

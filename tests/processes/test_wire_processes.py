@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.processes.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 
 ROWS = 120
 

@@ -10,7 +10,7 @@ import pytest
 from paramserver import Worker
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed
-from tests.processes.cluster import DEADLINE_S, Cluster
+from tests.support.processes.cluster import DEADLINE_S, Cluster
 
 
 def make_job(source: str = "builtin:linear", **train: Any) -> dict[str, Any]:

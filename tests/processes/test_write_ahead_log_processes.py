@@ -18,9 +18,9 @@ from paramserver import Client, Worker
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
 from paramserver.worker.custom_loop import ShardStep
-from tests.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
 from tests.processes.test_partitions import Servers
 from tests.processes.test_recovery_processes import STEPS, kill, resource_limit, slow_job, start
+from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
 
 
 def logged_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:

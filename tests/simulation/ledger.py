@@ -27,7 +27,7 @@ from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.partitions import partition_of
-from tests.tree_order import tree_sum
+from tests.support.oracles.tree_order import tree_sum
 
 CHAIN = 4
 

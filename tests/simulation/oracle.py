@@ -14,7 +14,7 @@ from paramserver.server.engine.events import GradientHeader
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.tensors.layout import Array
 from tests.simulation.ledger import Shape, header, reference, validation_loss
-from tests.tree_order import tree_sum
+from tests.support.oracles.tree_order import tree_sum
 
 
 class Violation(AssertionError):

@@ -18,8 +18,8 @@ from paramserver.tabular.training_data import TrainingData
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job
-from tests.in_process import Training, at_once
-from tests.shard_rows import rows_of_shard
+from tests.support.oracles.shard_rows import rows_of_shard
+from tests.support.server.in_process import Training, at_once
 
 TABLE = """age,city,weight,fruit
 20,Graz,1,pear

@@ -18,7 +18,7 @@ from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import Job
-from tests.in_process import Training, at_once
+from tests.support.server.in_process import Training, at_once
 
 
 def train(folder: Path, use: str, **data: Any) -> tuple[Job, dict[str, Any], pb.StatusResponse]:

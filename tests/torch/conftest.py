@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.processes import forked
+from tests.support.processes import forked
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 import paramserver as ps
-from tests.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

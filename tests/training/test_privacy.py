@@ -22,8 +22,8 @@ from paramserver.server.partition.noise import Noise
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.transport.features import CUSTOM_LOOP_FEATURES, required_features
-from tests.in_process import Training, at_once, read_snapshots
-from tests.jobs import make_job
+from tests.support.jobs import make_job
+from tests.support.server.in_process import Training, at_once, read_snapshots
 
 X = np.random.default_rng(0).normal(size=(200, 3))
 Y = (X[:, 0] > 0).astype(int)

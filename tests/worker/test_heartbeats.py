@@ -17,7 +17,7 @@ from paramserver.models.loading.access import Access
 from paramserver.wire.job.schema import Job
 from paramserver.worker.compute import Gradient
 from paramserver.worker.data.job_data import JobData
-from tests.in_process import Training
+from tests.support.server.in_process import Training
 from tests.worker.script import followed, work
 
 JOB = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear", "shards": 2}})

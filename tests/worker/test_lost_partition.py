@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from tests.in_process import at_once
-from tests.server.several_servers import DEADLINE_S, Servers
+from tests.support.server.in_process import at_once
+from tests.support.server.several_servers import DEADLINE_S, Servers
 
 
 def test_a_worker_reconnects_to_all_servers_when_it_loses_a_follower(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, NotReady, ProtocolError
 from paramserver.wire.job.states import to_enum
 from paramserver.wire.tensors.layout import Layout
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 #: The scripted service of scripted_control.py and its address.
 Control = tuple[Any, str]

@@ -18,8 +18,8 @@ from paramserver.dashboard import panels
 from paramserver.dashboard.diagnosis import diagnose
 from paramserver.dashboard.workers_panel import workers
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.dashboard import scenes
-from tests.dashboard.scenes import status, worker
+from tests.support.dashboard import scenes
+from tests.support.dashboard.scenes import status, worker
 
 
 def seen(*statuses: Status) -> View:

@@ -17,7 +17,7 @@ from paramserver.lab.trials import runner
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, NotFinite, NotReady
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 JOB = """
 [task]

@@ -18,7 +18,7 @@ import pytest
 from paramserver import Client, Job, JobFailed, RequestError
 from paramserver.launch.local.cluster import LocalCluster, check_counts
 from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE, new_key, own_key, use_key_for
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 pytestmark = pytest.mark.usefixtures("new_interpreters")
 

@@ -22,7 +22,7 @@ from paramserver.tabular.readers.memory import open_table, write_table
 from paramserver.tabular.warm_start import open_start
 from paramserver.wire.errors import DataError, ModelError
 from paramserver.worker.compute import GradientComputation
-from tests.in_process import Training
+from tests.support.server.in_process import Training
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from paramserver.models.loading.imported_files import sources_of
 from paramserver.models.loading.user_code import load_object
 from paramserver.wire.errors import DataError, ModelError
 from paramserver.wire.job.schema import Job
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 
 @pytest.fixture(autouse=True)

@@ -21,15 +21,15 @@ from paramserver.server.storage.wal_reader import acknowledged, policy_of
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
-from tests.in_process import Training, at_once, read_snapshots
-from tests.jobs import make_job
-from tests.server.several_servers import Servers
-from tests.single_process import DEADLINE_S
+from tests.support.jobs import make_job
+from tests.support.server.in_process import Training, at_once, read_snapshots
+from tests.support.server.several_servers import Servers
+from tests.support.server.single_process import DEADLINE_S
 
 Sections = dict[str, dict[str, Any]]
 
 VALIDATED = {"validation": "builtin:linear", "batch_size": 0, "validate_every": 3}
-WORDS = {"source": "tests.server.sparse_tasks:words", "batch_size": 0}
+WORDS = {"source": "tests.support.workloads.sparse_tasks:words", "batch_size": 0}
 JOBS: dict[str, Sections] = {
     "adam": {"optimizer": {"name": "adam"}},
     "validation": {"data": VALIDATED, "optimizer": {"name": "sgd", "momentum": 0.9, "learning_rate": 0.3}},
@@ -42,8 +42,8 @@ JOBS: dict[str, Sections] = {
     "small gradient": {"data": {"batch_size": 0}, "optimizer": {"learning_rate": 0.7}, "stop": {"tolerance": 0.5}},
     "flat loss": {"data": {"batch_size": 0}, "optimizer": {"learning_rate": 1e-4}, "stop": {"tolerance": 0.01}},
     "tables": {
-        "task": {"use": "tests.server.sparse_tasks:LogisticRows"},
-        "data": WORDS | {"validation": "tests.server.sparse_tasks:words", "validate_every": 3},
+        "task": {"use": "tests.support.workloads.sparse_tasks:LogisticRows"},
+        "data": WORDS | {"validation": "tests.support.workloads.sparse_tasks:words", "validate_every": 3},
         "optimizer": {"name": "adagrad", "learning_rate": 0.5},
     },
     "privacy": {"data": {"batch_of": "step"}, "privacy": {"noise": 1.0}},

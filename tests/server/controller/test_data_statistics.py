@@ -14,8 +14,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.moments import Moments
-from tests.in_process import Training, at_once
-from tests.shard_rows import rows_of_shard
+from tests.support.oracles.shard_rows import rows_of_shard
+from tests.support.server.in_process import Training, at_once
 
 
 def combine(*all_stats: dict[str, Any], standardize: bool = False) -> tuple[pb.DatasetStats, Any]:

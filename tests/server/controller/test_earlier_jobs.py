@@ -24,9 +24,9 @@ from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message, whole
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
-from tests.jobs import make_job
-from tests.server.several_servers import LocalStream
-from tests.single_process import DEADLINE_S
+from tests.support.jobs import make_job
+from tests.support.server.several_servers import LocalStream
+from tests.support.server.single_process import DEADLINE_S
 
 DONE = End("done", "all 3 steps are complete")
 

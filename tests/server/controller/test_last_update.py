@@ -16,10 +16,10 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job.schema import Job, ServerSection
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
-from tests.in_process import Training, at_once
 from tests.server.controller.test_tables_in_training import make_job
-from tests.server.several_servers import train
 from tests.server.storage import test_wal
+from tests.support.server.in_process import Training, at_once
+from tests.support.server.several_servers import train
 
 STEPS = 3
 

@@ -19,7 +19,7 @@ from paramserver.training.in_process.client import InProcessClient
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
-from tests.in_process import Training, at_once
+from tests.support.server.in_process import Training, at_once
 
 SEARCH: dict[str, Any] = {"optimizer": "lbfgs", "batch_size": 0, "dtype": "float64", "workers": 0}
 

@@ -16,9 +16,9 @@ from paramserver.wire.errors import JobError
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 from paramserver.worker.compute import shard_gradient
-from tests import jobs
-from tests.in_process import Training, at_once, initialise
-from tests.single_process import refusals, slower
+from tests.support import jobs
+from tests.support.server.in_process import Training, at_once, initialise
+from tests.support.server.single_process import refusals, slower
 
 SHARDS, STEPS, RATE = 4, 30, 0.3
 

@@ -11,9 +11,9 @@ import pytest
 from paramserver.models.loading.access import Access
 from paramserver.server.engine import events as ev
 from paramserver.wire.job.schema import Job
-from tests.compressors import SIGN, TOP_K
-from tests.in_process import Training, at_once
-from tests.single_process import DEADLINE_S
+from tests.support.server.in_process import Training, at_once
+from tests.support.server.single_process import DEADLINE_S
+from tests.support.workloads.compressors import SIGN, TOP_K
 
 WIRES: list[dict[str, Any]] = [
     {"push": TOP_K, "exact_every": 8},

@@ -23,16 +23,16 @@ from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.compute import GradientComputation
 from paramserver.worker.exchange.chunks import in_blocks
 from paramserver.worker.exchange.server import MAX_ASKED
-from tests.in_process import Training, at_once
-from tests.single_process import refusals
+from tests.support.server.in_process import Training, at_once
+from tests.support.server.single_process import refusals
 
 SHARDS = 3
 
 
 def make_job(task: str = "LogisticRows", **sections: Any) -> Job:
     base: dict[str, Any] = {
-        "task": {"use": f"tests.server.sparse_tasks:{task}"},
-        "data": {"source": "tests.server.sparse_tasks:words", "shards": SHARDS, "batch_size": 32},
+        "task": {"use": f"tests.support.workloads.sparse_tasks:{task}"},
+        "data": {"source": "tests.support.workloads.sparse_tasks:words", "shards": SHARDS, "batch_size": 32},
         "train": {"dtype": "float64", "steps": 12},
         "optimizer": {"name": "ftrl", "learning_rate": 0.5, "l1": 0.003},
     }

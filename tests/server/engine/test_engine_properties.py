@@ -21,7 +21,7 @@ from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, Code, GradientHeader, Kind
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
-from tests.tree_order import tree_sum
+from tests.support.oracles.tree_order import tree_sum
 
 LEASE_S = 10.0
 STUCK_S = 20.0

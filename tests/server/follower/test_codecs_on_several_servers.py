@@ -14,7 +14,7 @@ from paramserver.wire.tensors.codecs import chunk_elements
 from paramserver.wire.tensors.layout import GRID, Layout
 from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.worker.exchange.compression import Encoder
-from tests.server.several_servers import train
+from tests.support.server.several_servers import train
 
 WIRES: list[dict[str, Any]] = [
     {"push": "bf16", "pull": "bf16"},
@@ -38,7 +38,7 @@ def make_job(wire: dict[str, Any], **sections: Any) -> Job:
     return Job.from_dict(
         {
             "task": {"use": "mlp", "options": {"hidden": [6], "activation": "tanh"}},
-            "data": {"source": "tests.conformance.models:points", "shards": 4, "batch_size": 8},
+            "data": {"source": "tests.support.workloads.models:points", "shards": 4, "batch_size": 8},
             "train": {"steps": 9},
             "wire": wire,
             **sections,

@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
-from tests.server.several_servers import DEADLINE_S, Call, Servers
+from tests.support.server.several_servers import DEADLINE_S, Call, Servers
 
 
 def test_a_coordinator_retakes_the_lead_after_a_late_message_from_its_predecessor(

@@ -10,10 +10,10 @@ import pytest
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
-from tests.in_process import at_once
 from tests.server.follower.test_lost_state import until
-from tests.server.several_servers import DEADLINE_S, Servers
 from tests.server.storage.test_wal import job
+from tests.support.server.in_process import at_once
+from tests.support.server.several_servers import DEADLINE_S, Servers
 
 
 def no_memory(*_: object) -> None:

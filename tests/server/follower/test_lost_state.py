@@ -16,9 +16,9 @@ from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
-from tests.in_process import at_once
-from tests.server.several_servers import DEADLINE_S, Servers, train
 from tests.server.storage.test_wal import job
+from tests.support.server.in_process import at_once
+from tests.support.server.several_servers import DEADLINE_S, Servers, train
 
 COUNT = 3
 

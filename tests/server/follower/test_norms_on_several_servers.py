@@ -12,7 +12,7 @@ import pytest
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
-from tests.server.several_servers import train
+from tests.support.server.several_servers import train
 
 
 class Wide:
@@ -30,7 +30,7 @@ class Wide:
 def make_job(task: str, feature: dict[str, Any]) -> Job:
     sections = {
         "task": {"use": task, "options": {"hidden": [3]} if task == "mlp" else {}},
-        "data": {"source": "tests.conformance.models:points", "shards": 5, "batch_size": 8},
+        "data": {"source": "tests.support.workloads.models:points", "shards": 5, "batch_size": 8},
         "server": {"snapshot_every_s": 0.01},
     }
     base = {"steps": 4 if task != "mlp" else 8}

@@ -8,7 +8,7 @@ import pytest
 
 from tests.server.controller.test_tables_in_training import make_job as with_tables
 from tests.server.follower.test_shared_memory_on_several_servers import make_job
-from tests.server.several_servers import Action, told, train
+from tests.support.server.several_servers import Action, told, train
 
 
 @pytest.mark.long

@@ -13,8 +13,8 @@ import pytest
 from paramserver.models.model import Params
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.compute import Gradient, GradientComputation
-from tests.in_process import at_once
-from tests.server.several_servers import Action, Call, Servers, train
+from tests.support.server.in_process import at_once
+from tests.support.server.several_servers import Action, Call, Servers, train
 
 #: θ is cut at 65,536, in the middle of the one tensor.
 SIZE = 100_000

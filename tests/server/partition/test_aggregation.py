@@ -14,8 +14,8 @@ from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
-from tests import jobs
-from tests.in_process import Training
+from tests.support import jobs
+from tests.support.server.in_process import Training
 
 SHARDS = 7
 #: Shards whose gradients are hostile.

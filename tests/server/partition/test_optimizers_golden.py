@@ -19,7 +19,7 @@ from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.schema_errors import EXAMPLES
 from paramserver.wire.tensors.layout import Layout
-from tests.compressors import METHODS
+from tests.support.workloads.compressors import METHODS
 
 with np.load(Path(__file__).parent / "golden" / "optimizers.npz") as _archive:
     GOLDEN = dict(_archive)

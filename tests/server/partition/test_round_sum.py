@@ -17,7 +17,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs import Origin, codec_named, round_in_place
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.sum_tree import Node, sum_tree
-from tests.tree_order import tree_sum
+from tests.support.oracles.tree_order import tree_sum
 
 Array = np.ndarray[Any, Any]
 SIZE, BLOCK, STEP = 2100, 1024, 5

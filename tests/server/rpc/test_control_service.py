@@ -33,9 +33,9 @@ from paramserver.wire.job.states import to_word
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
-from tests.server.several_servers import LocalStream
 from tests.server.storage.test_wal import SHARDS, job, logs
-from tests.single_process import DEADLINE_S
+from tests.support.server.several_servers import LocalStream
+from tests.support.server.single_process import DEADLINE_S
 
 
 class Refused(Exception):

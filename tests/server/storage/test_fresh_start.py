@@ -10,9 +10,9 @@ import pytest
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.worker.compute import Gradient
-from tests.in_process import at_once
 from tests.server.storage.test_state_directory import JOB, listing, opened, snapshot
 from tests.server.storage.test_wal import Crashing, Logged, copy_at_once, job, logs, recovered, state_of
+from tests.support.server.in_process import at_once
 
 
 @pytest.fixture(autouse=True)

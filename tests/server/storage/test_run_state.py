@@ -10,8 +10,8 @@ import pytest
 from paramserver.server.storage.repartition import repartition
 from paramserver.server.storage.run_state import newest_snapshots, repair_state, replace_state, whole_theta
 from paramserver.wire.tensors.layout import theta_sha256
-from tests.in_process import Training, at_once
-from tests.jobs import make_job
+from tests.support.jobs import make_job
+from tests.support.server.in_process import Training, at_once
 
 
 def test_a_kill_at_any_rename_leaves_one_whole_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -35,8 +35,8 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.compute import Gradient
 from paramserver.worker.identity import Identity
-from tests.in_process import Training, at_once
-from tests.single_process import DEADLINE_S, slower
+from tests.support.server.in_process import Training, at_once
+from tests.support.server.single_process import DEADLINE_S, slower
 
 SHARDS, STEPS = 3, 8
 

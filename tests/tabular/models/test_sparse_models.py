@@ -24,7 +24,7 @@ from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import initial_rows, tensor_names
 from paramserver.worker.compute import GradientComputation
-from tests.in_process import Training, at_once
+from tests.support.server.in_process import Training, at_once
 
 #: Public data sets that may be present next to the project. The other tests use generated data.
 FOLDERS = [folder / "shared" / "data" for folder in Path(__file__).parents[3].parents[:2]]
@@ -180,8 +180,8 @@ def ratings_slope(theta: dict[str, Any], example: tuple[Any, Any], y: float) -> 
 @pytest.mark.parametrize(
     ("use", "source", "slope"),
     [
-        ("factorization_machine", "tests.server.sparse_tasks:words", factorization_slope),
-        ("matrix_factorization", "tests.conformance.models:ratings", ratings_slope),
+        ("factorization_machine", "tests.support.workloads.sparse_tasks:words", factorization_slope),
+        ("matrix_factorization", "tests.support.workloads.models:ratings", ratings_slope),
     ],
 )
 def test_training_matches_a_single_process_reference(use: str, source: str, slope: Slope) -> None:

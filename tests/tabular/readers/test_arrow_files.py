@@ -19,7 +19,7 @@ from paramserver.models.loading.access import Access
 from paramserver.tabular.readers import arrow_files
 from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import DataError
-from tests.cells import cells
+from tests.support.cells import cells
 
 Write = Callable[..., str]
 

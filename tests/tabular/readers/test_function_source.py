@@ -8,7 +8,7 @@ from scipy.sparse import csr_array
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import DataError
-from tests.cells import cells
+from tests.support.cells import cells
 
 CUSTOM_SOURCES = """
 import numpy as np

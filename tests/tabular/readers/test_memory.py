@@ -18,7 +18,7 @@ from paramserver.models.loading.access import Access
 from paramserver.tabular.readers.formats import open_source
 from paramserver.tabular.readers.memory import PLAIN_TYPES, arrow_array, open_table, write_table
 from paramserver.wire.errors import DataError
-from tests.cells import cells
+from tests.support.cells import cells
 
 COLUMNS = {
     "size": [1.5, None, 3.0, 4.0],

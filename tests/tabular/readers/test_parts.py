@@ -4,7 +4,7 @@ import pytest
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import DataError
-from tests.cells import cells
+from tests.support.cells import cells
 
 
 @pytest.fixture

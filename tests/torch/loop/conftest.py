@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.cluster import Cluster, subprocess_env, until
+from tests.support.processes.cluster import Cluster, subprocess_env, until
 
 #: Each process is a fork of one that has imported PyTorch, which would otherwise take seconds.
 _CONTEXT = multiprocessing.get_context("forkserver")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.processes.cluster import Control, until
+from tests.support.processes.cluster import Control, until
 from tests.torch.loop.conftest import Script, Scripts
 from tests.torch.loop.test_recovery import release_step, waiting_at
 

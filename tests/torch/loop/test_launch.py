@@ -16,7 +16,7 @@ from paramserver.cli.status_json import summary
 from paramserver.client.connection.client import Client
 from paramserver.client.progress.view import View
 from paramserver.wire.errors import RequestError
-from tests.processes.cluster import Cluster, listens, subprocess_env, until
+from tests.support.processes.cluster import Cluster, listens, subprocess_env, until
 from tests.torch.loop.conftest import Scripts
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.cluster import Control, until
+from tests.support.processes.cluster import Control, until
 from tests.torch.loop.conftest import Script, Scripts
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")

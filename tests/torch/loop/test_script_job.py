@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.cluster import Cluster, subprocess_env
+from tests.support.processes.cluster import Cluster, subprocess_env
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 

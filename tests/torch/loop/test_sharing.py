@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.cluster import Cluster, until
+from tests.support.processes.cluster import Cluster, until
 from tests.torch.loop.conftest import launch_env
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")

@@ -11,9 +11,9 @@ import pytest
 
 import paramserver as ps
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
-from tests.interruptions import PACE, interrupt_and_repeat
-from tests.processes import forked
-from tests.processes.cluster import subprocess_env
+from tests.support.interruptions import PACE, interrupt_and_repeat
+from tests.support.processes import forked
+from tests.support.processes.cluster import subprocess_env
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 

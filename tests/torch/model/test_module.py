@@ -22,7 +22,7 @@ import paramserver as ps  # noqa: E402
 from paramserver.cli import main  # noqa: E402
 from paramserver.models.loading.access import Access  # noqa: E402
 from paramserver.torch import Model, load  # noqa: E402
-from tests.in_process import initialise  # noqa: E402
+from tests.support.server.in_process import initialise  # noqa: E402
 
 RNG = np.random.default_rng(0)
 IMAGES = RNG.normal(size=(240, 1, 8, 8)).astype(np.float32)

@@ -9,7 +9,7 @@ import pytest
 
 import paramserver as ps
 from paramserver.training.results.timeline import chrome_trace
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 
 @pytest.mark.long

@@ -11,8 +11,8 @@ import pytest
 
 import paramserver as ps
 from paramserver.training.in_process.direct_steps import DirectSteps
-from tests.in_process import Training, at_once
-from tests.jobs import make_job
+from tests.support.jobs import make_job
+from tests.support.server.in_process import Training, at_once
 
 
 @pytest.mark.exhaustive

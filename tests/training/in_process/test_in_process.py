@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import paramserver as ps
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 MODEL = """
 import threading

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import paramserver as ps
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 MODEL = """
 import time

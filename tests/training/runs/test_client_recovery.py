@@ -15,7 +15,7 @@ from paramserver import Client, DataError, RequestError, train
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.states import to_enum
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 from tests.training.directory.test_run_directory import full
 
 STEPS = 40

@@ -16,7 +16,7 @@ from paramserver.launch.local.cluster import LocalCluster
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from tests.chaos.faults import Chaos, run_chaos
-from tests.processes.gate import Gate, slow_model
+from tests.support.processes.gate import Gate, slow_model
 
 SLOW = slow_model(0.002)
 

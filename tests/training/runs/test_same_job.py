@@ -20,7 +20,7 @@ from paramserver.server.partition.store import Store
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.settings.digests import object_digest
 from paramserver.wire.errors import RunInUse
-from tests.processes.cluster import subprocess_env
+from tests.support.processes.cluster import subprocess_env
 from tests.training.runs.test_training import run_cli
 
 X = np.random.default_rng(0).normal(size=(200, 3))

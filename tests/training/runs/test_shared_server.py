@@ -24,7 +24,7 @@ from paramserver.wire.transport.grpc_channels import add_port, port_options
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 DEADLINE_S = 30.0
 

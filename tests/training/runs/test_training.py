@@ -35,7 +35,7 @@ from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.states import to_enum
 from paramserver.wire.tensors.layout import theta_sha256
-from tests.shard_rows import rows_of_shard
+from tests.support.oracles.shard_rows import rows_of_shard
 
 LINEAR: dict[str, Any] = {
     "task": {"use": "linear_regression", "options": {"alpha": 0}},

@@ -23,7 +23,7 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job
 from paramserver.worker.data.batch_order import dealt_rows, shard_range, split_rows
 from paramserver.worker.data.examples import ExampleShard
-from tests.shard_rows import rows_of_shard
+from tests.support.oracles.shard_rows import rows_of_shard
 
 
 def rows_of_shards(seed: int = 0, **data: Any) -> list[list[int]]:

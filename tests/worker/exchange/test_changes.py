@@ -15,7 +15,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs import pull_codecs
 from paramserver.wire.tensors.layout import GRID, Layout
 from paramserver.worker.exchange.server import Server
-from tests.server.several_servers import train
+from tests.support.server.several_servers import train
 
 STEPS = 9
 
@@ -24,7 +24,7 @@ def make_job(pull: str) -> Job:
     return Job.from_dict(
         {
             "task": {"use": "mlp", "options": {"hidden": [40, 40], "activation": "tanh"}},
-            "data": {"source": "tests.conformance.models:points", "shards": 2, "batch_size": 8},
+            "data": {"source": "tests.support.workloads.models:points", "shards": 2, "batch_size": 8},
             "train": {"steps": STEPS},
             "wire": {"pull": pull},
         }

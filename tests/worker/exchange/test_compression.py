@@ -19,7 +19,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Layout
 from paramserver.worker.exchange.chunks import Chunk, send_chunks
 from paramserver.worker.exchange.compression import Encoder
-from tests.compressors import SIGN, TOP_K
+from tests.support.workloads.compressors import SIGN, TOP_K
 
 Array = np.ndarray[Any, Any]
 

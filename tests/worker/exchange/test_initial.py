@@ -10,7 +10,7 @@ import pytest
 from paramserver.wire.tensors.layout import GRID, Layout
 from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.worker.exchange.initial import chunks_of
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 
 @pytest.mark.parametrize("servers", [1, 3])

@@ -11,8 +11,8 @@ import paramserver as ps
 from paramserver.tabular.models.linear import LinearRegression
 from paramserver.wire.errors import JobError, ModelError
 from paramserver.wire.job.schema import Job
-from tests import jobs
-from tests.in_process import Training, at_once, initialise
+from tests.support import jobs
+from tests.support.server.in_process import Training, at_once, initialise
 
 Array = np.ndarray[Any, Any]
 

@@ -12,8 +12,8 @@ import pytest
 from paramserver.client.connection.client import Client
 from paramserver.client.project import with_project
 from paramserver.wire.job.schema import Job
-from tests.processes import forked
-from tests.processes.cluster import Cluster, Control, until
+from tests.support.processes import forked
+from tests.support.processes.cluster import Cluster, Control, until
 
 MODEL = """
 import ctypes, os, pathlib

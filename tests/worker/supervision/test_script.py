@@ -23,8 +23,8 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.grpc_channels import add_port
 from paramserver.worker.supervision import WorkerSupervisor, worker
 from paramserver.worker.supervision.own_copy import why_refused
-from tests.processes.cluster import Cluster, until
-from tests.processes.forked import Process
+from tests.support.processes.cluster import Cluster, until
+from tests.support.processes.forked import Process
 
 #: Prints who it is, and then does what the file `order-PID` says.
 SCRIPT = """

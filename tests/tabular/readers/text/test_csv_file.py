@@ -17,7 +17,7 @@ from paramserver.tabular.columns.column_roles import TrainingColumns
 from paramserver.tabular.readers.formats import open_source
 from paramserver.tabular.readers.text import csv_file
 from paramserver.wire.errors import DataError
-from tests.cells import cells
+from tests.support.cells import cells
 
 Write = Callable[..., str]
 

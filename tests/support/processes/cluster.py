@@ -24,8 +24,8 @@ from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.transport.grpc_channels import open_channel
-from tests.processes.forked import Forked, Process
-from tests.processes.gate import Gate
+from tests.support.processes.forked import Forked, Process
+from tests.support.processes.gate import Gate
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 40.0
@@ -112,7 +112,7 @@ class Cluster:
         return self._start(subprocess.Popen, "python", *arguments)
 
     def _start(self, how: type[Process], name: str, *arguments: str) -> Process:
-        environment = subprocess_env(str(Path(__file__).parents[2]))
+        environment = subprocess_env(str(Path(__file__).parents[3]))
         environment["PYTHONPATH"] = os.pathsep.join([*self.version, environment["PYTHONPATH"]])
         with self._log(name).open("wb") as log:
             process = how([sys.executable, *arguments], cwd=self.folder, env=environment, stdout=log, stderr=log)

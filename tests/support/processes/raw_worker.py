@@ -13,7 +13,7 @@ import numpy as np
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
-from tests.processes.cluster import DEADLINE_S, Array, Control
+from tests.support.processes.cluster import DEADLINE_S, Array, Control
 
 METHOD = "/paramserver.v1.TrainingService/Train"
 

@@ -8,7 +8,7 @@ from collections import Counter
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
 from paramserver.worker.runner import Compute
-from tests.in_process import Training
+from tests.support.server.in_process import Training
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 30.0

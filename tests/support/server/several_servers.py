@@ -39,7 +39,7 @@ from paramserver.wire.transport.framing import (
 from paramserver.worker.identity import Identity
 from paramserver.worker.runner import Compute
 from paramserver.worker.session import WorkerSession
-from tests.in_process import at_once
+from tests.support.server.in_process import at_once
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 30.0

@@ -16,8 +16,8 @@ import numpy as np
 
 from paramserver import Worker
 from paramserver.wire.errors import ParamserverError
-from tests.processes.accounting_worker import SHARDS, STEPS, Journal
-from tests.processes.gate import Gate
+from tests.support.processes.accounting_worker import SHARDS, STEPS, Journal
+from tests.support.processes.gate import Gate
 
 
 class Sums:

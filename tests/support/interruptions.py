@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.server.storage.run_state import stored_jobs
-from tests.processes import forked
-from tests.processes.cluster import subprocess_env, until
+from tests.support.processes import forked
+from tests.support.processes.cluster import subprocess_env, until
 
 #: Python code for the step of a model. Training is too slow to end while the file `slow` exists. After the
 #: interruption, the file `continued` exists, and computing the first step again is an error.

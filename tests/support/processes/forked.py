@@ -23,7 +23,7 @@ from unittest.mock import patch
 
 from paramserver.system import parent_death
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE
-from tests.processes import fork_server
+from tests.support.processes import fork_server
 
 #: A process of a test, however it was started.
 Process = subprocess.Popen[bytes]

@@ -14,7 +14,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.grpc_channels import add_port
-from tests.jobs import make_job
+from tests.support.jobs import make_job
 
 Answer = Callable[[Any, grpc.ServicerContext], Any]
 

@@ -19,7 +19,7 @@ import numpy as np
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
-from tests.processes.gate import Gate
+from tests.support.processes.gate import Gate
 
 STEPS = 60
 SHARDS = 4

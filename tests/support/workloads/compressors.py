@@ -2,5 +2,5 @@
 
 from pathlib import Path
 
-METHODS = Path(__file__).parents[1] / "examples/methods"
+METHODS = Path(__file__).parents[3] / "examples/methods"
 TOP_K, SIGN = f"{METHODS}/top_k.py:TopK", f"{METHODS}/sign.py:Sign"

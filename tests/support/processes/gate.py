@@ -41,7 +41,7 @@ def slow_model(step_s: float) -> str:
 import time
 from pathlib import Path
 from paramserver.tabular.models.linear import LinearRegression
-from tests.processes.gate import Gate
+from tests.support.processes.gate import Gate
 
 class Slow(LinearRegression):
     def loss_and_grad(self, params, batch):

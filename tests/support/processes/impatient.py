@@ -1,4 +1,4 @@
-"""`python -m tests.processes.impatient PART …`: a server or worker with few descriptors that sends pings often.
+"""`python -m tests.support.processes.impatient PART …`: a server or worker with few descriptors that sends pings often.
 
 Tests of idle connections would otherwise take half a minute, or need thousands of connections.
 """

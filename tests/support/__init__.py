@@ -1,0 +1,1 @@
+"""The code that tests share. It imports nothing from the other folders of the tests."""

@@ -1,0 +1,1 @@
+"""The dashboard as a process, and statuses for it to show."""

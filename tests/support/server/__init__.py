@@ -1,0 +1,1 @@
+"""Servers and their parts in the test's own process."""

@@ -1,0 +1,1 @@
+"""The jobs, models and data that tests train."""
