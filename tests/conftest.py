@@ -7,6 +7,8 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -14,6 +16,9 @@ from hypothesis import HealthCheck, settings
 from paramserver.models.loading import stale_modules
 from paramserver.models.loading.import_path import ATTRIBUTE
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
+
+if TYPE_CHECKING:
+    from tests.support.processes.cluster import Cluster
 
 pytest.register_assert_rewrite("tests.support")
 
@@ -65,6 +70,17 @@ def pytest_collection_finish() -> None:
 def _own_cache(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Keep the projects that workers unpack out of the user's home folder."""
     os.environ["XDG_CACHE_HOME"] = str(tmp_path_factory.mktemp("cache"))
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """Processes for one test."""
+    # This module needs Linux, and the portable tests also run on other systems.
+    from tests.support.processes.cluster import Cluster
+
+    found = Cluster(tmp_path)
+    yield found
+    found.end()
 
 
 @pytest.fixture

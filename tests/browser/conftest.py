@@ -1,4 +1,4 @@
-"""A real browser, and real processes."""
+"""A real browser."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import pytest
 from playwright.sync_api import Browser, Page
 
 from benchmarks.browser import chromium, find_chromium
-from tests.processes.conftest import cluster  # noqa: F401
 from tests.support.processes.cluster import DEADLINE_S
 
 

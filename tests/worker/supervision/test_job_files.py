@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -29,13 +27,6 @@ class Model(LinearRegression):
 
 #: Hangs in C with the GIL, so that no thread of the process can act.
 HANG = "ctypes.PyDLL(None).sleep(1000)"
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path)
-    yield made
-    made.end()
 
 
 def job(cluster: Cluster, action: str, **sections: Any) -> dict[str, Any]:
