@@ -21,25 +21,10 @@ from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.named_keys import new_holder, new_named_key
-from tests.models.files.test_archive import HOSTILE, archive_of
+from tests.support.projects import FILES, job_in, write
+from tests.support.security.archives import HOSTILE, archive_of
 
-FILES = {
-    "model.py": "import lib.layers\nclass Net: ...",
-    "lib/layers.py": "",
-    "rows.csv": "a,y",
-    "settings/net.yaml": "",
-}
 CODE = {"model.py", "lib/layers.py"}
-
-
-def write(folder: Path, files: dict[str, str]) -> None:
-    for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text, encoding="utf-8")
-
-
-def job_in(folder: Path, use: str = "model.py:Net", **sections: Any) -> Job:
-    return Job.from_dict({"task": {"use": use}, "data": {"source": "rows.csv"}} | sections).in_folder(folder)
 
 
 def sent(job: Job) -> set[str]:

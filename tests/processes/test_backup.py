@@ -26,10 +26,10 @@ from paramserver.wire.security import keys
 from paramserver.wire.security.named_keys import signer_of
 from paramserver.wire.transport.grpc_channels import add_port
 from paramserver.worker.project import close_project, open_project
-from tests.client.test_project import FILES, job_in, write
 from tests.processes.test_partitions import Servers, partitioned, slow_job
 from tests.processes.test_roles import add, revoke, status_with, using
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.projects import FILES, job_in, write
 
 STEPS = 70
 

@@ -32,11 +32,11 @@ from paramserver.wire.limits import MOST_COUNT
 from paramserver.wire.security.keys import key_beside
 from paramserver.wire.transport.grpc_channels import open_channel
 from paramserver.worker.project import close_project, open_project
-from tests.client.test_project import FILES, job_in, write
-from tests.models.files.test_archive import HOSTILE, archive_of
-from tests.server.controller.test_continuation import beginning, job_of, trained
-from tests.server.storage.test_snapshot_transfer import as_chunk, taken_apart
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.projects import FILES, job_in, write
+from tests.support.security.archives import HOSTILE, archive_of
+from tests.support.storage.continuation import beginning, job_of, trained
+from tests.support.storage.snapshot_chunks import as_chunk, taken_apart
 
 pytestmark = pytest.mark.ci
 

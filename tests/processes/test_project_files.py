@@ -20,8 +20,8 @@ from paramserver.wire.errors import NotAllowed, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.worker import project
 from paramserver.worker.project import close_project, open_project, why_missing
-from tests.client.test_project import FILES, job_in, write
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.projects import FILES, job_in, write
 
 
 @pytest.fixture

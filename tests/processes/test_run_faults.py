@@ -18,10 +18,10 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.runs.same_job import numbered_run, unfinished_run
 from paramserver.wire.errors import JobLost, NotReady
+from tests.support.callbacks import Interrupted, interrupt
+from tests.support.command_line import run_cli
 from tests.support.jobs import make_job
 from tests.support.processes.cluster import Cluster
-from tests.training.runs.test_same_job import Interrupted, interrupt
-from tests.training.runs.test_training import run_cli
 
 JOB = """
 task = {{ use = "linear_regression" }}

@@ -19,8 +19,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
 from paramserver.worker.blas_threads import single_threaded_blas
 from paramserver.worker.custom_loop import ShardStep
+from tests.support.command_line import run_cli
 from tests.support.server.in_process import Training, at_once
-from tests.training.runs.test_training import run_cli
 
 #: The model gets better on the validation data until epoch 3, and then worse.
 MODEL = """

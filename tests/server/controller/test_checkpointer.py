@@ -15,9 +15,9 @@ from paramserver.server.engine import events as ev
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
-from tests.server.storage.test_wal import Logged, job
 from tests.support.server.in_process import at_once
 from tests.support.server.single_process import DEADLINE_S
+from tests.support.storage.wal import Logged, job
 
 
 def often(**changes: Any) -> Job:

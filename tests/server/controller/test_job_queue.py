@@ -21,9 +21,9 @@ from paramserver.wire import limits
 from paramserver.wire.errors import Busy, JobError, JobFailed, JobLost, NotAllowed, RequestError, StateError
 from paramserver.wire.job.states import to_word
 from paramserver.wire.security.ownership import Identity
-from tests.server.controller.test_earlier_jobs import ended, job, serving, until
-from tests.server.rpc.test_control_service import Disk
 from tests.support.jobs import make_job
+from tests.support.server.serving import ended, job, serving, until
+from tests.support.storage.disk_faults import Disk
 
 ENDLESS = job(steps=10**9)
 

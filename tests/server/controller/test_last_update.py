@@ -16,10 +16,10 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job.schema import Job, ServerSection
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
-from tests.server.controller.test_tables_in_training import make_job
-from tests.server.storage import test_wal
 from tests.support.server.in_process import Training, at_once
 from tests.support.server.several_servers import train
+from tests.support.storage import wal
+from tests.support.workloads.table_job import make_job
 
 STEPS = 3
 
@@ -74,7 +74,7 @@ def test_each_of_several_servers_checks_its_part(monkeypatch: pytest.MonkeyPatch
             train(monkeypatch, job(), count, computes={"a": compute, "b": compute})
 
 
-class Logged(test_wal.Logged):
+class Logged(wal.Logged):
     def look(self) -> None:
         self.checkpointer.save_if_due()
 

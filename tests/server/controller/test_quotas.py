@@ -13,7 +13,7 @@ from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.script.saved_state import RunIdentity, SavedState
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import Busy
-from tests.server.controller.test_earlier_jobs import ended, job, serving
+from tests.support.server.serving import ended, job, serving
 
 
 @asynccontextmanager

@@ -25,18 +25,7 @@ from paramserver.worker.exchange.chunks import in_blocks
 from paramserver.worker.exchange.server import MAX_ASKED
 from tests.support.server.in_process import Training, at_once
 from tests.support.server.single_process import refusals
-
-SHARDS = 3
-
-
-def make_job(task: str = "LogisticRows", **sections: Any) -> Job:
-    base: dict[str, Any] = {
-        "task": {"use": f"tests.support.workloads.sparse_tasks:{task}"},
-        "data": {"source": "tests.support.workloads.sparse_tasks:words", "shards": SHARDS, "batch_size": 32},
-        "train": {"dtype": "float64", "steps": 12},
-        "optimizer": {"name": "ftrl", "learning_rate": 0.5, "l1": 0.003},
-    }
-    return Job.from_dict(base | {name: base.get(name, {}) | section for name, section in sections.items()})
+from tests.support.workloads.table_job import SHARDS, make_job
 
 
 def of_task(use: str, job: Job) -> Job:

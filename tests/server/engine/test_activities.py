@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.activities import Activity, activities
-from tests.server.engine.test_engine import START, Cluster, training
+from tests.support.server.engine import START, Cluster, training
 
 
 def test_in_a_round_every_worker_computes_or_waits_for_the_slowest() -> None:

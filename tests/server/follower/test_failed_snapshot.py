@@ -10,10 +10,10 @@ import pytest
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
-from tests.server.follower.test_lost_state import until
-from tests.server.storage.test_wal import job
 from tests.support.server.in_process import at_once
 from tests.support.server.several_servers import DEADLINE_S, Servers
+from tests.support.server.waiting import until
+from tests.support.storage.wal import job
 
 
 def no_memory(*_: object) -> None:

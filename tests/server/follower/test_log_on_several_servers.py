@@ -32,8 +32,8 @@ from paramserver.wire.job.methods import BUILT_IN, load_nothing
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.partitions import divide
-from tests.server.storage.test_state_directory import JOB, snapshot
-from tests.server.storage.test_wal import job, opened
+from tests.support.storage.state_directory import JOB, snapshot
+from tests.support.storage.wal import job, opened
 
 
 @pytest.mark.parametrize(

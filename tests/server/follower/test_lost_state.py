@@ -16,20 +16,16 @@ from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation
-from tests.server.storage.test_wal import job
 from tests.support.server.in_process import at_once
 from tests.support.server.several_servers import DEADLINE_S, Servers, train
+from tests.support.server.waiting import until
+from tests.support.storage.wal import job
 
 COUNT = 3
 
 
 def files(folder: Path) -> list[str]:
     return sorted(str(file.relative_to(folder)) for file in folder.glob("*/*.safetensors"))
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():
-        await asyncio.sleep(0.001)
 
 
 class ServersWithLostState(Servers):

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.server.controller.test_tables_in_training import make_job as with_tables
-from tests.server.follower.test_shared_memory_on_several_servers import make_job
 from tests.support.server.several_servers import Action, told, train
+from tests.support.workloads.table_job import make_job as with_tables
+from tests.support.workloads.wide_job import make_job
 
 
 @pytest.mark.long

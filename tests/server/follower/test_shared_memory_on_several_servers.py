@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-from typing import Any
 
 import numpy as np
 import pytest
@@ -15,29 +14,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.compute import Gradient, GradientComputation
 from tests.support.server.in_process import at_once
 from tests.support.server.several_servers import Action, Call, Servers, train
-
-#: θ is cut at 65,536, in the middle of the one tensor.
-SIZE = 100_000
-
-
-class Wide:
-    """A task whose gradient depends on θ everywhere, and on the shard."""
-
-    def init(self, rng: np.random.Generator, _batch: Any) -> Params:
-        return {"w": rng.normal(size=SIZE)}
-
-    def loss_and_grad(self, params: Params, batch: Any) -> tuple[float, Params]:
-        return 0.0, {"w": np.sin(params["w"]) + batch.y.mean()}
-
-
-def make_job(**tables: Any) -> dict[str, Any]:
-    job = {
-        "task": {"use": f"{__name__}:Wide"},
-        "data": {"source": "builtin:linear", "shards": 2, "batch_size": 8},
-        "train": {"steps": 6, "dtype": "float32"},
-        "optimizer": {"name": "sgd", "learning_rate": 0.1, "momentum": 0.9},
-    }
-    return {name: {**job.get(name, {}), **tables.get(name, {})} for name in {**job, **tables}}
+from tests.support.workloads.wide_job import SIZE, make_job
 
 
 @pytest.mark.long

@@ -17,9 +17,9 @@ from paramserver.server.engine.stopping import StopRule
 from paramserver.server.partition.embeddings.tablestore import exact_sum_terms
 from paramserver.server.partition.export import Piece, merge_pieces
 from paramserver.wire.job.schema import Job
-from tests.server.controller.test_tables_in_training import make_job
 from tests.support.server.in_process import at_once
 from tests.support.server.several_servers import Servers, train
+from tests.support.workloads.table_job import make_job
 
 
 @pytest.mark.long

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
-import os
 import sys
-import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -23,7 +20,6 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import events as ev
 from paramserver.server.rpc.control_service import ControlService
-from paramserver.server.storage import wal_writer
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
@@ -33,9 +29,10 @@ from paramserver.wire.job.states import to_word
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
-from tests.server.storage.test_wal import SHARDS, job, logs
 from tests.support.server.several_servers import LocalStream
 from tests.support.server.single_process import DEADLINE_S
+from tests.support.storage.disk_faults import Disk
+from tests.support.storage.wal import SHARDS, job, logs
 
 
 class Refused(Exception):
@@ -53,36 +50,6 @@ class Context:
 
     def peer(self) -> str:
         return "ipv4:127.0.0.1:50051"
-
-
-class Disk:
-    """The disk of a state directory: it can be full, or slow."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.is_full = False
-        #: The size limit for the next snapshot, and the sizes of the earlier ones.
-        self.free, self.sizes = sys.maxsize, list[int]()
-        self.may_write = threading.Event()
-        self.may_write.set()
-        write, write_all = StateDirectory._write, wal_writer._write_all
-
-        def snapshot(partial: Path, pieces: Any) -> str:
-            pieces = [bytes(piece) for piece in pieces]
-            self.sizes.append(sum(map(len, pieces)))
-            self.check(self.sizes[-1])
-            assert self.may_write.wait(DEADLINE_S)
-            return write(partial, pieces)
-
-        def segment(file: int, buffers: Any) -> None:
-            self.check()
-            write_all(file, buffers)
-
-        monkeypatch.setattr(StateDirectory, "_write", staticmethod(snapshot))
-        monkeypatch.setattr(wal_writer, "_write_all", segment)
-
-    def check(self, size: int = 0) -> None:
-        if self.is_full or size > self.free:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 @pytest.fixture

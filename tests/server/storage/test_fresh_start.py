@@ -10,21 +10,16 @@ import pytest
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.worker.compute import Gradient
-from tests.server.storage.test_state_directory import JOB, listing, opened, snapshot
-from tests.server.storage.test_wal import Crashing, Logged, copy_at_once, job, logs, recovered, state_of
 from tests.support.server.in_process import at_once
+from tests.support.storage.disk_faults import flip
+from tests.support.storage.state_directory import JOB, listing, opened, snapshot
+from tests.support.storage.wal import Crashing, Logged, copy_at_once, job, logs, recovered, state_of
 
 
 @pytest.fixture(autouse=True)
 def _wait_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a slow disk, a job would otherwise end before any of its gradients is durable."""
     monkeypatch.setattr("paramserver.server.storage.wal.AHEAD_VERSIONS", 0)
-
-
-def flip(file: Path) -> None:
-    data = bytearray(file.read_bytes())
-    data[-1] ^= 1
-    file.write_bytes(data)
 
 
 def killed_early(tmp_path: Path) -> Path:

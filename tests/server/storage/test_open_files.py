@@ -15,7 +15,7 @@ from paramserver.system.new_files import write_text
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
 from paramserver.wire.security.keys import FILE_VARIABLE
-from tests.client.test_project import write
+from tests.support.projects import write
 
 
 def read(folder: Path, meanwhile: Callable[[], None] = lambda: None) -> dict[str, str]:

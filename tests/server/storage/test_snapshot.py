@@ -23,9 +23,9 @@ from paramserver.wire.job.methods import BUILT_IN, load_nothing
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Layout
-from tests.server.storage.test_wal import job
 from tests.support.jobs import make_job
 from tests.support.server.in_process import Training, at_once, read_snapshots
+from tests.support.storage.wal import job
 
 
 def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> None:

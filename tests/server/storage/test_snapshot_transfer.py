@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from safetensors.numpy import load, save
 
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.storage import snapshot_transfer
@@ -20,7 +19,8 @@ from paramserver.server.storage.snapshot import Snapshot, header_of
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError, StateError
-from tests.server.controller.test_continuation import beginning, job_of, outcome, trained
+from tests.support.storage.continuation import beginning, job_of, outcome, trained
+from tests.support.storage.snapshot_chunks import as_chunk, taken_apart
 
 
 @pytest.fixture(scope="module")
@@ -49,16 +49,6 @@ def test_a_snapshot_arrives_unchanged_in_small_chunks(snapshot: Snapshot, monkey
     monkeypatch.setattr(snapshot_transfer, "max_bytes", lambda: 1500)
     with pytest.raises(StateError, match="more than 1,500 bytes"):
         received(*parts)
-
-
-def taken_apart(snapshot: Snapshot) -> tuple[dict[str, Any], dict[str, Any]]:
-    data = b"".join(snapshot.pieces(""))
-    return json.loads(json.loads(header_of(data))["__metadata__"]["snapshot"]), load(data)
-
-
-def as_chunk(record: dict[str, Any] | str, arrays: dict[str, Any]) -> pb.SnapshotChunk:
-    data = save(arrays, {"format": "1", "snapshot": record if isinstance(record, str) else json.dumps(record)})
-    return pb.SnapshotChunk(payload=data, sha256=hashlib.sha256(data).digest())
 
 
 FAULTS: dict[str, Callable[[dict[str, Any], dict[str, Any]], object]] = {

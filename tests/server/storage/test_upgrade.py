@@ -12,8 +12,8 @@ from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job.schema import Job
-from tests.server.storage.test_state_directory import JOB, refused_untouched, snapshot
-from tests.server.storage.test_wal import kept, logs, opened
+from tests.support.storage.state_directory import JOB, refused_untouched, snapshot
+from tests.support.storage.wal import kept, logs, opened
 
 to_json = Job.to_json
 

@@ -1,7 +1,6 @@
 import json
-import resource
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ from paramserver.training.directory.files import new_run, result_entry
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.results.result import read_without_model
 from paramserver.wire.errors import RequestError
+from tests.support.storage.file_size_limit import full
 
 HISTORY = [Point(step, step, 0.1 * step, 3.0 / step, 100 * step) for step in range(1, 41)]
 
@@ -130,17 +130,6 @@ def test_the_name_of_a_custom_task_becomes_a_safe_directory_name(
     custom = job.model_copy(update={"task": job.task.model_copy(update={"use": "../dir/my model.py:Net/../x"})})
     with new_run(custom) as path:
         assert path.parent == Path("runs")
-
-
-@contextmanager
-def full(size: int) -> Iterator[None]:
-    """Limit the file size of this process to simulate a full disk."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
 def test_history_that_does_not_fit_on_the_disk_is_written_later(

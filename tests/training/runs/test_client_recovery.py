@@ -16,7 +16,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.states import to_enum
 from tests.support.jobs import make_job
-from tests.training.directory.test_run_directory import full
+from tests.support.storage.file_size_limit import full
 
 STEPS = 40
 

@@ -20,20 +20,12 @@ from paramserver.server.partition.store import Store
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.settings.digests import object_digest
 from paramserver.wire.errors import RunInUse
+from tests.support.callbacks import Interrupted, interrupt
+from tests.support.command_line import run_cli
 from tests.support.processes.cluster import subprocess_env
-from tests.training.runs.test_training import run_cli
 
 X = np.random.default_rng(0).normal(size=(200, 3))
 Y = X[:, 0] + X[:, 1] ** 2 > 1
-
-
-class Interrupted(Exception):
-    """Ends an attempt."""
-
-
-def interrupt(update: ps.Update) -> None:
-    if update.step:
-        raise Interrupted(update.step)
 
 
 def files_of(run: Path) -> dict[Path, bytes]:

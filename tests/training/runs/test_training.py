@@ -27,7 +27,6 @@ from paramserver import (
     resume,
     train,
 )
-from paramserver.cli import main
 from paramserver.client.connection.client import Point, user_and_host
 from paramserver.lab.demo import show
 from paramserver.launch.local.cluster import LocalCluster
@@ -35,6 +34,7 @@ from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.states import to_enum
 from paramserver.wire.tensors.layout import theta_sha256
+from tests.support.command_line import run_cli
 from tests.support.oracles.shard_rows import rows_of_shard
 
 LINEAR: dict[str, Any] = {
@@ -62,12 +62,6 @@ def toml(tables: dict[str, dict[str, Any]]) -> str:
             )
 
     return "\n".join(lines("", tables))
-
-
-def run_cli(*arguments: str) -> int:
-    with pytest.raises(SystemExit) as caught:
-        main(arguments)
-    return int(caught.value.code or 0)
 
 
 def gradient_descent(steps: int, rate: float) -> tuple[float, float]:

@@ -15,7 +15,7 @@ from paramserver.server.partition.optimizers import StepInfo, make_optimizer
 from paramserver.server.partition.optimizers.optimizer import Array
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.tensors.embeddings import Table, initial_rows
-from tests.server.partition.test_optimizers import CASES, SCALAR
+from tests.support.oracles.scalar_optimizers import CASES, SCALAR
 
 OPTIMIZERS: list[dict[str, Any]] = [
     {"name": "sgd"},

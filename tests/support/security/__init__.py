@@ -1,0 +1,1 @@
+"""Named keys, their users, and hostile archives."""

@@ -1,0 +1,1 @@
+"""Snapshots, logs and state directories, and the faults of disks."""

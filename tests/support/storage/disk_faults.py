@@ -1,0 +1,52 @@
+"""Full disks, slow disks and damaged files."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.server.storage import wal_writer
+from paramserver.server.storage.state_directory import StateDirectory
+from tests.support.server.single_process import DEADLINE_S
+
+
+class Disk:
+    """The disk of a state directory: it can be full, or slow."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.is_full = False
+        #: The size limit for the next snapshot, and the sizes of the earlier ones.
+        self.free, self.sizes = sys.maxsize, list[int]()
+        self.may_write = threading.Event()
+        self.may_write.set()
+        write, write_all = StateDirectory._write, wal_writer._write_all
+
+        def snapshot(partial: Path, pieces: Any) -> str:
+            pieces = [bytes(piece) for piece in pieces]
+            self.sizes.append(sum(map(len, pieces)))
+            self.check(self.sizes[-1])
+            assert self.may_write.wait(DEADLINE_S)
+            return write(partial, pieces)
+
+        def segment(file: int, buffers: Any) -> None:
+            self.check()
+            write_all(file, buffers)
+
+        monkeypatch.setattr(StateDirectory, "_write", staticmethod(snapshot))
+        monkeypatch.setattr(wal_writer, "_write_all", segment)
+
+    def check(self, size: int = 0) -> None:
+        if self.is_full or size > self.free:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+def flip(file: Path) -> None:
+    data = bytearray(file.read_bytes())
+    data[-1] ^= 1
+    file.write_bytes(data)
