@@ -20,6 +20,7 @@ from unittest.mock import patch
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import split_address
+from tests.support.dashboard.process import start_dashboard
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
 from tests.support.processes.forked import Process
 
@@ -57,16 +58,6 @@ def start_worker(cluster: Cluster, server: str, name: str, gradient_s: float, *o
         shutil.copy(Path(__file__).with_name("staged_model.py"), cluster.folder)
     with patch.dict(os.environ, GRADIENT_S=str(gradient_s), OPENBLAS_NUM_THREADS="1"):
         return cluster.start("worker", "--server", server, "--name", name, "--base", str(cluster.folder), *options)
-
-
-def start_dashboard(cluster: Cluster, server: str, *further: str) -> tuple[str, Process]:
-    """Return the link and the process of a new dashboard."""
-    file = cluster.folder / f"dashboard-{len(cluster.processes)}"
-    options = "--server", server, "--listen", "127.0.0.1:0", "--address-file", str(file)
-    process = cluster.start("cli", "dashboard", *options, *further)
-    until(lambda: file.exists() or process.poll() is not None, "the dashboard's address")
-    assert process.poll() is None, cluster.logs()
-    return file.read_text(encoding="utf-8"), process
 
 
 def has_namespaces() -> bool:

@@ -12,9 +12,10 @@ from playwright.sync_api import Page, expect
 
 import paramserver as ps
 from paramserver.client.connection.client import Update
-from tests.browser.stage import FAULTS, job, proxy_to, staged, start_dashboard, start_worker, submit
-from tests.processes.test_roles import add, using
+from tests.browser.stage import FAULTS, job, proxy_to, staged, start_worker, submit
+from tests.support.dashboard.process import start_dashboard
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.security.named_keys import add, using
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

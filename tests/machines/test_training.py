@@ -16,7 +16,7 @@ import paramserver as ps
 from benchmarks.deployment import Deployment
 from benchmarks.machines import Machine
 from paramserver.wire.tensors.layout import theta_sha256
-from tests.machines.conftest import open_network
+from tests.support.networks import open_network
 from tests.support.workloads.compressors import METHODS
 
 pytestmark = pytest.mark.timeout(600)

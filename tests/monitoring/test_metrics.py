@@ -19,10 +19,10 @@ from paramserver.server.partition.totals import Totals
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import split_address
 from tests.monitoring.scraping import METRICS, Scraper, request
-from tests.processes.test_partitions import Servers, partitioned
-from tests.processes.test_recovery_processes import kill, resource_limit
-from tests.processes.test_training_processes import FEATURES, ROWS, data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, signal_family, until
+from tests.support.processes.servers import Servers, kill, partitioned
+from tests.support.storage.file_size_limit import resource_limit
+from tests.support.workloads.regression import FEATURES, ROWS, data, job
 
 #: The weights and the intercept, as float64.
 THETA_BYTES = 8 * (FEATURES + 1)

@@ -13,9 +13,9 @@ from urllib.parse import quote
 import pytest
 
 from tests.monitoring.scraping import METRICS, Scraper, request
-from tests.processes.test_recovery_processes import resource_limit
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.storage.file_size_limit import resource_limit
+from tests.support.workloads.regression import data, job
 
 pytestmark = [
     pytest.mark.long,

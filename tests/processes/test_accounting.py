@@ -14,11 +14,10 @@ import grpc
 import pytest
 
 from paramserver import Client
-from tests.processes.test_partitions import Servers
-from tests.processes.test_recovery_processes import kill, start
 from tests.support.processes.accountants import Accountants, tables
 from tests.support.processes.accounting_worker import SHARDS, STEPS
 from tests.support.processes.cluster import Array, Cluster, until
+from tests.support.processes.servers import Servers, kill, start
 
 #: For a longer search, set these variables to 20 each.
 KILLS = int(os.environ.get("ACCOUNTING_KILLS", "8"))

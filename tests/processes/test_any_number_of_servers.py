@@ -6,10 +6,11 @@ import pytest
 
 from paramserver import Client
 from paramserver.wire.job.schema import Job
-from tests.processes.test_partitions import Servers, partitioned, slow_job
-from tests.processes.test_resume_processes import finish, job_of, pushes, undisturbed
 from tests.support.jobs import make_job
 from tests.support.processes.cluster import DEADLINE_S, Cluster
+from tests.support.processes.servers import Servers, partitioned
+from tests.support.workloads.partition_job import slow_job
+from tests.support.workloads.resumed_job import finish, job_of, pushes, undisturbed
 
 METHODS = """
 class Close:

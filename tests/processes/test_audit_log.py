@@ -8,8 +8,8 @@ import signal
 import pytest
 
 from paramserver import Client, Job
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.workloads.regression import data, job
 
 
 def test_the_log_names_who_submitted_changed_and_stopped_a_job(

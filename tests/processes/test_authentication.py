@@ -27,8 +27,9 @@ from paramserver.wire.security.keys import (
     new_key,
     own_key,
 )
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, signal_family
+from tests.support.workloads.marked_model import MARKED
+from tests.support.workloads.regression import data, job
 
 #: Credentials of a peer that does not have our key.
 WRONG_KEYS = pytest.mark.parametrize("theirs", [new_key(), INSECURE], ids=["another-key", "no-key"])
@@ -152,20 +153,6 @@ class PacketSniffer(threading.Thread):
         self._over.set()
         self.join()
         self._packets.close()
-
-
-#: θ that is easy to find among other bytes, and does not change.
-MARKED = """
-import numpy as np
-
-class Marked:
-    def init(self, rng, batch):
-        return {"w": np.full(50_000, 0.123456789, np.float32)}
-
-    def loss_and_grad(self, params, batch):
-        assert (params["w"] == np.float32(0.123456789)).all()
-        return 1.0, {"w": np.zeros(50_000, np.float32)}
-"""
 
 
 @pytest.mark.exhaustive

@@ -26,10 +26,11 @@ from paramserver.wire.security import keys
 from paramserver.wire.security.named_keys import signer_of
 from paramserver.wire.transport.grpc_channels import add_port
 from paramserver.worker.project import close_project, open_project
-from tests.processes.test_partitions import Servers, partitioned, slow_job
-from tests.processes.test_roles import add, revoke, status_with, using
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.processes.servers import Servers, partitioned
 from tests.support.projects import FILES, job_in, write
+from tests.support.security.named_keys import add, revoke, status_with, using
+from tests.support.workloads.partition_job import slow_job
 
 STEPS = 70
 

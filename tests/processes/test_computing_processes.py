@@ -14,9 +14,9 @@ from paramserver.models.loading.access import Access
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import theta_sha256
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import Cluster, Control, job_process, until
 from tests.support.server.in_process import Training, at_once, hash_parameters
+from tests.support.workloads.regression import data, job
 
 MODELS = """
 import os, signal, warnings

@@ -13,12 +13,12 @@ from paramserver import Client
 from paramserver.client.connection import retry
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
-from tests.processes.test_training_processes import SLOW, data, job
 from tests.support.processes.cluster import Cluster, Control, until
 from tests.support.processes.forked import Forked, Process
 from tests.support.processes.impatient import DESCRIPTORS
 from tests.support.processes.proxy import Proxy
 from tests.support.processes.raw_worker import RawWorker
+from tests.support.workloads.regression import SLOW, data, job
 
 
 class ImpatientCluster(Cluster):

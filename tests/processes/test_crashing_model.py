@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from paramserver.server.engine.no_progress import MAX_DEATHS
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import Cluster, until
+from tests.support.workloads.regression import data, job
 
 #: Simulates a crash in a C library, or the kernel's out-of-memory killer.
 KILLER = """

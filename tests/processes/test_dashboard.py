@@ -22,9 +22,9 @@ from paramserver.dashboard.poller import Poller
 from paramserver.dashboard.web import MOST_UNAUTHENTICATED
 from paramserver.wire.errors import RequestError
 from paramserver.wire.transport.address import split_address
-from tests.browser.stage import start_dashboard
-from tests.processes.test_roles import add, revoke, using
+from tests.support.dashboard.process import start_dashboard
 from tests.support.processes.cluster import Cluster, listens, until
+from tests.support.security.named_keys import add, revoke, using
 
 JOB = {
     "task": {"use": "mlp", "options": {"hidden": [4]}},

@@ -13,9 +13,9 @@ import pytest
 
 from paramserver.server.engine.deadlines import CHECK_EVERY_S
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, job_process, signal_family, until
 from tests.support.processes.raw_worker import RawWorker
+from tests.support.workloads.regression import data, job
 
 #: Steps take 25 ms and run outside the event loop. A process computes forever if its marker file exists.
 STEADY = """

@@ -25,12 +25,13 @@ from paramserver.wire.job.schema import SECTIONS
 from paramserver.wire.limits import MOST_COUNT
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
-from tests.processes.test_roles import add, revoke, start_servers, using
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control
 from tests.support.processes.extreme_values import variants
 from tests.support.processes.gate import slow_model
 from tests.support.processes.raw_worker import METHOD, RawWorker
+from tests.support.processes.servers import start_servers
+from tests.support.security.named_keys import add, revoke, using
+from tests.support.workloads.regression import data, job
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -18,9 +18,10 @@ from paramserver.wire.transport.framing import encode
 from paramserver.wire.transport.grpc_channels import open_channel
 from paramserver.wire.transport.tcp import TOKEN_BYTES, open_connection
 from paramserver.worker.adding.network import machine_id
-from tests.processes.test_roles import add, revoke, start_servers, using
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control
 from tests.support.processes.raw_worker import RawWorker
+from tests.support.processes.servers import start_servers
+from tests.support.security.named_keys import add, revoke, using
 
 
 class Script(NamedTuple):

@@ -29,11 +29,12 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.transport.features import PROTOCOL
-from tests.processes.test_key_limits import connect, files, has_result, members, upload
-from tests.processes.test_roles import add, start_servers, using
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.processes.raw_worker import RawWorker
+from tests.support.processes.servers import start_servers
+from tests.support.security.members import connect, files, has_result, members, upload
+from tests.support.security.named_keys import add, using
+from tests.support.workloads.regression import data, job
 
 pytestmark = pytest.mark.ci
 

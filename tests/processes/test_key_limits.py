@@ -19,40 +19,15 @@ from paramserver.wire import limits
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.security import certificates, keys
 from paramserver.wire.transport.features import PROTOCOL
-from tests.processes.test_roles import STATUS, _State, add, call, revoke, start_servers, status_with, using
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.processes.gate import slow_model
 from tests.support.processes.raw_worker import RawWorker
+from tests.support.processes.servers import start_servers
+from tests.support.security.members import State, connect, files, has_result, members, upload
+from tests.support.security.named_keys import STATUS, add, call, revoke, status_with, using
+from tests.support.workloads.regression import data, job
 
 pytestmark = pytest.mark.ci
-
-
-def connect(cluster: Cluster, server: Control, key: str) -> Control:
-    with using(key):
-        cluster.controls.append(Control(server.address, server.process))
-    return cluster.controls[-1]
-
-
-def members(cluster: Cluster, admin: Control) -> list[Control]:
-    return [connect(cluster, admin, add(admin, name, "member")) for name in ("alice", "bob")]
-
-
-def files(control: Control) -> Any:
-    return rpc.FileServiceStub(control.channel)  # type: ignore[no-untyped-call]
-
-
-def upload(control: Control, job_id: str, size: int) -> None:
-    request = pb.WriteProjectRequest(job_id=job_id, payload=bytes(size), last=True)
-    files(control).WriteProject(iter([request]), timeout=DEADLINE_S)
-
-
-def has_result(control: Control, job_id: str) -> bool:
-    try:
-        return any(each.payload for each in [*control.stub.Pull(pb.PullRequest(job_id=job_id), timeout=DEADLINE_S)])
-    except grpc.RpcError as error:
-        assert "no longer has its parameters" in str(error)  # noqa: PT017
-        return False
 
 
 @pytest.fixture
@@ -187,7 +162,7 @@ def test_a_model_or_a_state_beyond_the_quota_fails_its_job_with_the_reason(clust
     admin.train(large)
     worker.terminate()
 
-    class Large(_State):
+    class Large(State):
         def save(self) -> tuple[int, Iterator[bytes]]:
             return 600_000, iter([bytes(600_000)])
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import paramserver as ps
-from tests.processes.test_recovery_processes import kill, start
 from tests.support.processes.accountants import Accountants, tables
 from tests.support.processes.accounting_worker import SHARDS, STEPS
 from tests.support.processes.cluster import Cluster, until
+from tests.support.processes.servers import kill, start
 
 ROOT = Path(__file__).parents[2]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -13,80 +12,11 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.features import PROTOCOL
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import Array, Cluster, Control, until
-from tests.support.processes.forked import Process
-from tests.support.processes.gate import slow_model
 from tests.support.processes.raw_worker import RawWorker
-
-
-class Servers:
-    """K servers that share θ. Each can be killed and restarted at the same address."""
-
-    def __init__(self, cluster: Cluster, count: int, keep: bool = False, arguments: Sequence[str] = ()) -> None:
-        self.cluster = cluster
-        self.arguments = arguments
-        self.count = count
-        self.keep = keep
-        self.controls: list[Control] = [None] * count  # type: ignore[list-item]
-        for partition in reversed(range(count)):
-            self.start(partition)
-        self.coordinator.when_open()
-
-    @property
-    def coordinator(self) -> Control:
-        return self.controls[0]
-
-    @property
-    def addresses(self) -> str:
-        return ",".join(control.address for control in self.controls)
-
-    def start(self, partition: int) -> None:
-        arguments = [*self.arguments]
-        if self.count > 1:
-            arguments += ["--partition", f"{partition}/{self.count}"]
-            if partition == 0:
-                arguments += ["--peers", ",".join(control.address for control in self.controls[1:])]
-        if self.keep:
-            arguments += ["--state", str(self.cluster.folder / f"state-{partition}")]
-        listen = self.controls[partition].address if self.controls[partition] else "127.0.0.1:0"
-        self.controls[partition] = self.cluster.server(listen, *arguments)
-
-    def kill(self, partition: int) -> None:
-        """Kill a server, and start it again."""
-        process = self.controls[partition].process
-        process.kill()
-        process.wait()
-        self.start(partition)
-
-    def workers(self, *names: str, transport: str = "auto") -> list[Process]:
-        started = [self.worker(name, transport) for name in names]
-        self.coordinator.joined(*names)
-        return started
-
-    def worker(self, name: str, transport: str = "auto") -> Process:
-        return self.cluster.start(
-            "worker",
-            *("--server", self.addresses, "--name", name, "--base", str(self.cluster.folder)),
-            *("--transport", transport),
-        )
-
-
-def partitioned(tables: dict[str, Any], count: int) -> dict[str, Any]:
-    return {**tables, "server": {**tables.get("server", {}), "partitions": count}}
-
-
-#: Steps take long enough for a test to act in the middle of a run; θ is 10 elements in two tensors.
-SLOW = slow_model(0.002)
-
-STEPS = 120
-
-
-def slow_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
-    data(cluster.folder)
-    (cluster.folder / "slow.py").write_text(SLOW, encoding="utf-8")
-    defaults = {"train__steps": STEPS, "server__snapshot_every_s": 0.05, "server__lease_s": 1.0}
-    return job(task__use="slow.py:Slow", optimizer__name="rmsprop", **{**defaults, **changes})
+from tests.support.processes.servers import Servers, partitioned
+from tests.support.workloads.partition_job import STEPS, slow_job
+from tests.support.workloads.regression import data, job
 
 
 def undisturbed(cluster: Cluster, tables: dict[str, Any]) -> bytes:

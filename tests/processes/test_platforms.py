@@ -11,8 +11,8 @@ import pytest
 
 import paramserver as ps
 from paramserver.worker.blas_threads import blas_name
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster
+from tests.support.workloads.regression import data, job
 
 pytestmark = pytest.mark.skipif(
     platform.machine() != "x86_64" or "openblas" not in blas_name() or "Nehalem" in blas_name(),

@@ -9,9 +9,10 @@ import pytest
 import paramserver as ps
 from paramserver.cli.status_json import summary
 from paramserver.client.privacy import epsilon_of
-from tests.processes.test_recovery_processes import STEPS, kill, slow_job, start
-from tests.processes.test_training_processes import ROWS
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.servers import kill, start
+from tests.support.workloads.recovery_job import STEPS, slow_job
+from tests.support.workloads.regression import ROWS
 
 
 @pytest.mark.long

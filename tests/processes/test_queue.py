@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from tests.processes.test_partitions import Servers
-from tests.processes.test_roles import add, using
-from tests.processes.test_training_processes import FEATURES, data
 from tests.support.processes.cluster import DEADLINE_S, Array, Cluster, Control, until
+from tests.support.processes.servers import Servers
+from tests.support.security.named_keys import add, using
+from tests.support.workloads.regression import FEATURES, data
 
 STEPS = 30
 

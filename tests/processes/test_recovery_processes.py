@@ -6,7 +6,6 @@ import json
 import os
 import random
 import re
-import resource
 import signal
 from pathlib import Path
 from typing import Any
@@ -19,31 +18,11 @@ from paramserver.client.connection.client import Point
 from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
-from tests.processes.test_training_processes import data, job
-from tests.support.processes.cluster import DEADLINE_S, Cluster, Control
-from tests.support.processes.forked import Process
-from tests.support.processes.gate import slow_model
-
-#: Steps take long enough for a test to act in the middle of a run.
-SLOW = slow_model(0.002)
-
-STEPS = 160
-
-
-def slow_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:
-    data(cluster.folder)
-    (cluster.folder / "slow.py").write_text(SLOW, encoding="utf-8")
-    defaults = {"train__steps": STEPS, "server__snapshot_every_s": 0.05, "optimizer__name": "rmsprop"}
-    return job(task__use="slow.py:Slow", **{**defaults, **changes})
-
-
-def start(cluster: Cluster, listen: str = "127.0.0.1:0") -> Control:
-    return cluster.server(listen, "--state", str(cluster.folder / "state"))
-
-
-def kill(process: Process) -> None:
-    process.kill()
-    process.wait()
+from tests.support.processes.cluster import DEADLINE_S, Cluster
+from tests.support.processes.servers import kill, start
+from tests.support.storage.file_size_limit import resource_limit
+from tests.support.workloads.recovery_job import STEPS, slow_job
+from tests.support.workloads.regression import data, job
 
 
 def saved_version(status: Status) -> int:
@@ -276,8 +255,3 @@ def test_a_full_disk_is_reported_and_does_not_end_training(cluster: Cluster) -> 
     control = start(cluster, control.address)
     cluster.gate.open()
     assert control.finish().state == "done"
-
-
-def resource_limit(pid: int, size: int) -> None:
-    _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
-    resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard if size < 0 else size, hard))

@@ -17,9 +17,9 @@ import pytest
 import paramserver as ps
 from paramserver.server.storage.run_state import newest_snapshots, stored_partitions
 from paramserver.wire.errors import JobError, StateError
-from tests.processes.test_partitions import Servers
 from tests.support.processes import forked
 from tests.support.processes.cluster import DEADLINE_S, Cluster, subprocess_env, until
+from tests.support.processes.servers import Servers
 
 STEPS = 300
 

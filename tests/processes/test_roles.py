@@ -22,7 +22,6 @@ from paramserver.server.rpc.permissions import PERMISSIONS, check_role
 from paramserver.torch.loop.replica.replica import Replica
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import (
-    KeyServiceStub,
     ScriptServiceStub,
     TrainingServiceStub,
     WorkerServiceStub,
@@ -33,9 +32,12 @@ from paramserver.wire.security.certificates import FOREVER, TLS_NAME, Certificat
 from paramserver.wire.security.named_keys import ROLES, new_named_key, read_named_key
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
-from tests.processes.test_authentication import MARKED
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.support.processes.servers import start_servers
+from tests.support.security.members import State
+from tests.support.security.named_keys import STATUS, add, call, revoke, status_with, using
+from tests.support.workloads.marked_model import MARKED
+from tests.support.workloads.regression import data, job
 
 METHODS = [
     f"/{service.full_name}/{method.name}"
@@ -43,7 +45,6 @@ METHODS = [
     for service in file.services_by_name.values()
     for method in service.methods
 ]
-STATUS = "/paramserver.v1.ControlService/Status"
 #: Newer releases of gRPC declare this call, but do not implement it.
 UNLISTED = "/grpc.health.v1.Health/List"
 DENIED = grpc.StatusCode.PERMISSION_DENIED
@@ -64,55 +65,6 @@ class Gated(LinearRegression):
             time.sleep(0.01)
         return super().loss_and_grad(params, batch)
 """
-
-
-@contextmanager
-def using(key: str) -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(keys.KEY_VARIABLE, key)
-        yield
-
-
-def key_service(control: Control) -> Any:
-    return KeyServiceStub(control.channel)  # type: ignore[no-untyped-call]
-
-
-def add(control: Control, name: str, role: str, replace: bool = False) -> str:
-    request = pb.AddKeyRequest(name=name, role=role, replace=replace)
-    return str(key_service(control).AddKey(request, timeout=DEADLINE_S).key)
-
-
-def revoke(control: Control, name: str) -> None:
-    key_service(control).RevokeKey(pb.RevokeKeyRequest(name=name), timeout=DEADLINE_S)
-
-
-def call(channel: grpc.Channel, method: str) -> tuple[grpc.StatusCode, str]:
-    """Send an empty message, which is valid for every RPC; return how the call begins or ends."""
-    replies: Any = channel.stream_stream(method)(iter([b""]), timeout=DEADLINE_S)
-    try:
-        next(replies, None)
-    except grpc.RpcError as error:
-        return error.code(), error.details() or ""
-    finally:
-        replies.cancel()
-    return grpc.StatusCode.OK, ""
-
-
-def status_with(key: str, address: str) -> tuple[grpc.StatusCode, str]:
-    with using(key), open_channel(address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
-        return call(channel, STATUS)
-
-
-def start_servers(cluster: Cluster, count: int) -> list[Control]:
-    """Start a coordinator with a state directory, and its followers; return the coordinator first."""
-    followers = [
-        cluster.server("127.0.0.1:0", "--partition", f"{number}/{count}", "--state", f"state-{number}")
-        for number in range(1, count)
-    ]
-    peers = ["--partition", f"0/{count}", "--peers", ",".join(each.address for each in followers)] if followers else []
-    first = cluster.server("127.0.0.1:0", "--state", "state", *peers)
-    first.when_open()
-    return [first, *followers]
 
 
 def documented() -> dict[str, dict[str, bool]]:
@@ -221,21 +173,6 @@ def test_revoking_a_key_aborts_its_running_pull(cluster: Cluster) -> None:
             list(pull)
 
 
-class _State:
-    @property
-    def origin(self) -> dict[str, str]:
-        return {}
-
-    def digest(self) -> bytes:
-        return b"digest"
-
-    def save(self) -> tuple[int, Iterator[bytes]]:
-        return 14, iter([b"state of alice"])
-
-    def load(self, _data: bytes) -> None:
-        raise AssertionError("no other state exists")
-
-
 def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
     alice, bob = add(control, "alice", "member"), add(control, "bob", "member")
@@ -252,7 +189,7 @@ def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(clus
 
     with replica(alice) as own:
         assert own.enter().state is None
-        own.checkpoint(_State(), is_urgent=True)
+        own.checkpoint(State(), is_urgent=True)
         with using(bob), open_channel(control.address) as channel:
             states: Any = ScriptServiceStub(channel)  # type: ignore[no-untyped-call]
             with pytest.raises(grpc.RpcError, match="takes no part"):
@@ -266,11 +203,11 @@ def test_another_member_can_neither_join_nor_end_a_script_nor_get_its_state(clus
                 next(TrainingServiceStub(channel).Train(iter([join])))  # type: ignore[no-untyped-call]
             reports: Any = WorkerServiceStub(channel)  # type: ignore[no-untyped-call]
             assert not reports.Report(pb.ReportRequest(worker="other")).job_id
-        own.finish(_State())
+        own.finish(State())
     for key, state in ((bob, []), (alice, [b"state of alice"])):
         with replica(key) as own:
             assert [*filter(None, own.enter().state or ())] == state
-            own.finish(_State())
+            own.finish(State())
 
 
 @pytest.mark.long

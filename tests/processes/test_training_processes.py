@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
 from tests.support.oracles.shard_rows import rows_of_shard
-from tests.support.processes.cluster import DEADLINE_S, Array, Cluster
-from tests.support.processes.gate import slow_model
-
-ROWS, FEATURES = 103, 3
+from tests.support.processes.cluster import DEADLINE_S, Cluster
+from tests.support.workloads.regression import FEATURES, ROWS, SLOW, data, job
 
 #: θ of 1.3 million float32 is five chunks; every worker's gradient depends on its shard.
 WIDE = """
@@ -29,31 +26,6 @@ class Wide:
         grads = {name: (value - middle).astype(value.dtype) for name, value in params.items()}
         return float(sum(np.square(g, dtype=np.float64).sum() for g in grads.values())), grads
 """
-
-#: Steps take long enough for a test to act in the middle of a run.
-SLOW = slow_model(0.003)
-
-
-def data(folder: Path) -> tuple[Array, Array]:
-    rng = np.random.default_rng(7)
-    x = rng.standard_normal((ROWS, FEATURES))
-    y = x @ [1.5, -2.0, 0.5] + 0.25 + 0.01 * rng.standard_normal(ROWS)
-    np.savez(folder / "data.npz", x=x, y=y)
-    return x, y
-
-
-def job(**changes: Any) -> dict[str, Any]:
-    """Return a job; `train__steps=3` changes a key of a table."""
-    tables: dict[str, Any] = {
-        "task": {"use": "linear_regression"},
-        "data": {"source": "data.npz", "shards": 4, "batch_size": 8},
-        "train": {"mode": "sync", "steps": 150, "dtype": "float64"},
-        "optimizer": {"learning_rate": 0.05},
-    }
-    for path, value in changes.items():
-        table, key = path.split("__")
-        tables.setdefault(table, {})[key] = value
-    return tables
 
 
 @pytest.mark.long

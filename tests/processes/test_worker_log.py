@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.processes.test_recovery_processes import kill
-from tests.processes.test_training_processes import data, job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, job_process, signal_family, until
+from tests.support.processes.servers import kill
+from tests.support.workloads.regression import data, job
 
 JSON = ("--log-format", "json")
 

@@ -18,9 +18,10 @@ from paramserver import Client, Worker
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
 from paramserver.worker.custom_loop import ShardStep
-from tests.processes.test_partitions import Servers
-from tests.processes.test_recovery_processes import STEPS, kill, resource_limit, slow_job, start
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
+from tests.support.processes.servers import Servers, kill, start
+from tests.support.storage.file_size_limit import resource_limit
+from tests.support.workloads.recovery_job import STEPS, slow_job
 
 
 def logged_job(cluster: Cluster, **changes: Any) -> dict[str, Any]:

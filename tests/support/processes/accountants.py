@@ -7,9 +7,9 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from tests.processes.test_recovery_processes import kill
 from tests.support.processes.accounting_worker import SHARDS, STEPS
 from tests.support.processes.cluster import Array, Cluster
+from tests.support.processes.servers import kill
 
 WORKERS = 2
 
