@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tests.support.processes.cluster import Control, until
-from tests.torch.loop.conftest import Script, Scripts
-from tests.torch.loop.test_recovery import release_step, waiting_at
+from tests.support.scripts.held_steps import release_step, waiting_at
+from tests.support.scripts.runner import Script, Scripts
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.torch.loop.conftest import launch_env
+from tests.support.scripts.check import check
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
@@ -17,12 +15,6 @@ pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 pytestmark = pytest.mark.timeout(400)
 
 MISTAKES = Path(__file__).with_name("mistakes.py")
-
-
-def check(folder: Path, *arguments: str | Path) -> tuple[int, str]:
-    command = [sys.executable, "-m", "paramserver.cli", "check", *arguments]
-    done = subprocess.run(command, cwd=folder, env=launch_env(), capture_output=True, timeout=380)
-    return done.returncode, (done.stdout + done.stderr).decode()
 
 
 @pytest.mark.exhaustive

@@ -17,14 +17,13 @@ from paramserver.client.connection.client import Client
 from paramserver.client.progress.view import View
 from paramserver.wire.errors import RequestError
 from tests.support.processes.cluster import Cluster, listens, subprocess_env, until
-from tests.torch.loop.conftest import Scripts
+from tests.support.scripts.held_steps import POINTS
+from tests.support.scripts.runner import Scripts
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 # Each test starts PyTorch several times.
 pytestmark = pytest.mark.timeout(400)
-
-POINTS = Path(__file__).with_name("points.py")
 
 
 @pytest.fixture(scope="module")

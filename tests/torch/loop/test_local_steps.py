@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.torch.loop.conftest import Scripts
-from tests.torch.loop.test_recovery import POINTS, release_step, waiting_at
+from tests.support.scripts.held_steps import POINTS, release_step, waiting_at
+from tests.support.scripts.runner import Scripts
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 

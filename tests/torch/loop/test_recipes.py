@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.torch.loop.conftest import Scripts
-from tests.torch.loop.test_recovery import release_step, waiting_at
+from tests.support.scripts.held_steps import release_step, waiting_at
+from tests.support.scripts.runner import Scripts
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 

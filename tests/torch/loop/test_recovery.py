@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 
-from tests.support.processes.cluster import Control, until
-from tests.torch.loop.conftest import Script, Scripts
+from tests.support.processes.cluster import until
+from tests.support.scripts.held_steps import POINTS, release_step, waiting_at
+from tests.support.scripts.runner import Script, Scripts
 
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
-
-POINTS = Path(__file__).with_name("points.py")
 
 
 @pytest.fixture(scope="module")
@@ -22,15 +20,6 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Script:
     script = scripts.script(POINTS)
     assert script.result().startswith("4 ")
     return script
-
-
-def waiting_at(scripts: Scripts, step: int, count: int = 1) -> None:
-    until(lambda: len([*scripts.folder.glob(f"wait-{step}-*")]) >= count, f"a process to wait at step {step}")
-
-
-def release_step(scripts: Scripts, control: Control, step: int, workers: int) -> None:
-    until(lambda: len(control.status().workers) == workers, f"{workers} processes to connect")
-    (scripts.folder / f"go-{step}").touch()
 
 
 def test_the_result_is_unchanged_if_processes_join_late_and_die(scripts: Scripts, alone: Script) -> None:

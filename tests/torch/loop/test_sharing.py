@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes.cluster import Cluster, until
-from tests.torch.loop.conftest import launch_env
+from tests.support.scripts.runner import launch_env
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 

@@ -1,0 +1,1 @@
+"""Training scripts with PyTorch, and the code that runs and observes them."""
