@@ -1,0 +1,1 @@
+"""Tests of trainings that continue after a process, a connection or a disk has failed."""
