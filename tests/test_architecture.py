@@ -223,6 +223,37 @@ def test_the_portable_tests_use_nothing_that_only_linux_has() -> None:
         assert not re.findall(_ONLY_LINUX, path.read_text(encoding="utf-8")), path
 
 
+def imports_from_tests(folder: str) -> Iterator[tuple[str, str]]:
+    """Yield the place and the full name of everything that the files of a folder import from `tests`."""
+    for path in sorted((ROOT / folder).rglob("*.py")):
+        for node in nodes(path):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                place, prefix = f"{path.relative_to(ROOT)}:{node.lineno}", ""
+                if isinstance(node, ast.ImportFrom):
+                    assert node.level == 0, f"{place}: a relative import hides which package it names"
+                    prefix = f"{node.module}."
+                names = [prefix + alias.name for alias in node.names]
+                yield from ((place, name) for name in names if name.startswith("tests."))
+
+
+def test_no_file_imports_a_test_file_or_a_conftest() -> None:
+    wrong = [
+        f"{place} imports {name}"
+        for place, name in imports_from_tests("tests")
+        if any(part == "conftest" or part.startswith("test_") for part in name.split("."))
+    ]
+    assert not wrong, "\n".join([*wrong, "move shared code to tests/support/"])
+
+
+def test_the_support_package_imports_no_other_folder_of_the_tests() -> None:
+    wrong = [
+        f"{place} imports {name}"
+        for place, name in imports_from_tests("tests/support")
+        if name.split(".")[1] != "support"
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
 def test_the_core_loads_without_the_extras() -> None:
     extras = {"scipy", "sklearn", "pandas", "polars", "matplotlib", "numba", "torch", "jax"}
     for path in (path for package in _CORE for path in sources(package)):
