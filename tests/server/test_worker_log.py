@@ -30,8 +30,6 @@ def test_without_a_job_each_worker_has_one_line_for_its_start_and_one_for_its_en
     control = cluster.server("127.0.0.1:0", *JSON)
     names = 'stopped\n{"event": "forged"}', "killed", "staying"
     stopped, killed, _ = cluster.workers(control, *names)
-    # A worker that is stopped before the server has replied may exit without a leave message.
-    until(lambda: "joined " in (cluster.folder / "1-worker.log").read_text(), "the worker's connection")
     pid = job_process(killed)
     stopped.terminate()
     kill(killed)

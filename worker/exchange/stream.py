@@ -8,8 +8,8 @@ import logging
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import Any, Self
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Self, TypeVar
 
 import grpc
 
@@ -29,6 +29,7 @@ from paramserver.wire.transport.framing import (
     Message,
     SplitMessage,
     decode_server_message,
+    encode,
     find_payload,
     frame,
     whole,
@@ -38,6 +39,8 @@ from paramserver.wire.transport.shared_memory import MemorySocket
 from paramserver.wire.transport.tcp import connect, explain_fallback, identity_of
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
 METHOD = f"/{_SERVICE}/Train"
@@ -63,6 +66,9 @@ class Stream:
 
     Messages use gRPC until `connect` has moved them to a data channel. The gRPC stream then stays open to report how
     the conversation ends.
+
+    The stream stays usable if a caller is cancelled, so that a worker that is stopped can still send `Leave`. gRPC
+    cancels the whole call when a read or a write is cancelled, so both run in tasks of their own. So does the move.
     """
 
     def __init__(self, address: str) -> None:
@@ -77,7 +83,11 @@ class Stream:
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._call.add_done_callback(self._note_end)
         #: Held during a write: gRPC allows one at a time, and heartbeats use the stream too.
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
+        #: The last write on gRPC. It outlasts the lock if its caller is cancelled.
+        self._writing: asyncio.Task[None] | None = None
+        #: The move to a data channel. Until it is done, it is unknown where the server expects the next message.
+        self._moving: asyncio.Task[None] | None = None
         #: When the last message was sent, on the monotonic clock.
         self.last_sent = 0.0
         self._data_channel: DataChannel | None = None
@@ -86,7 +96,7 @@ class Stream:
         self.destination: Callable[[int, int], memoryview | None] | None = None
         #: Messages that `receive` has yet to return. They arrived on the data channel, or just before the move to it.
         self._arrived: deque[Data] = deque()
-        #: A read that `arrives` has begun.
+        #: A read on gRPC whose result `receive` has yet to return.
         self._reading: asyncio.Future[Any] | None = None
         self._put_back: deque[tuple[pb.TrainResponse, memoryview] | None] = deque()
         #: Done when the gRPC stream ends. Only set with a data channel.
@@ -109,9 +119,9 @@ class Stream:
         self.memory = None
         if self._data_channel is not None:
             self._data_channel.close()
-        for reading in (self._ending, self._reading):
-            if reading is not None:
-                reading.cancel()
+        for task in (self._ending, self._reading, self._writing, self._moving):
+            if task is not None:
+                task.cancel()
         self._call.cancel()
         await self._grpc_channel.close()
 
@@ -141,19 +151,12 @@ class Stream:
         Raises:
             grpc.RpcError: if the stream has ended or broken.
         """
+        if self._moving is not None and not self._moving.done():
+            await asyncio.wait([self._moving])
         if self._data_channel is not None:
             await self._send_on(self._data_channel, messages)
         else:
-            async with self._writing:
-                try:
-                    for message in messages:
-                        if isinstance(message, SplitMessage) and not self._limits_unsent:
-                            self._limits_unsent = True
-                            limit_unsent(port_of(self.address))
-                        await self._call.write(whole(message))
-                except asyncio.InvalidStateError:
-                    # gRPC raises this if another task has already seen the stream break.
-                    raise await self._failure() from None
+            await self._send_on_grpc(messages)
         self.last_sent = time.monotonic()
 
     def send_soon(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
@@ -171,11 +174,7 @@ class Stream:
         """
         if self._put_back:
             return self._put_back.popleft()
-        if self._reading is not None:
-            reading, self._reading = self._reading, None
-            data = await reading
-        else:
-            data = self._arrived.popleft() if self._arrived else await self._next()
+        data = self._arrived.popleft() if self._arrived else await self._next()
         if data is grpc.aio.EOF:
             if await self._call.code() is not grpc.StatusCode.OK:
                 raise await self._failure()
@@ -189,11 +188,11 @@ class Stream:
         """
         if self._put_back:
             return not done.done()
-        if self._data_channel is not None and self._reading is None:
+        if self._data_channel is not None:
             if spins and not done.done():
                 await self._spin()
             return await self._arrives_on_data_channel(done)
-        self._reading = self._reading or asyncio.ensure_future(self._next())
+        self._reading = self._reading or _start(self._call.read())
         await asyncio.wait((self._reading, done), return_when=asyncio.FIRST_COMPLETED)
         return self._reading.done()
 
@@ -235,23 +234,29 @@ class Stream:
         except OSError as error:
             await self._fall_back(port, error)
             return
+        self._moving = _start(self._move(connection, port))
+        await _result_of(self._moving)
+        if self._data_channel is None:
+            await self._fall_back(port)
+
+    async def _move(self, connection: Connection, port: int) -> None:
+        """Make the connection the data channel if the server agrees; otherwise close it."""
         with contextlib.ExitStack() as stack:
             stack.enter_context(connection)
-            moved = await self._move(identity_of(connection.socket, is_server=False))
-            if moved.done:
-                stack.pop_all()
-                connection = Connection(connection.socket) if moved.plain else connection
-                ending = self._ending = asyncio.ensure_future(self._call.read())
-                ending.add_done_callback(self._on_ending)
-                channel = DataChannel(connection, self._on_message, self._drained.set, self._on_failure)
-                channel.allocate = self._allocate
-                if moved.pings:
-                    channel.expect_answers()
-                self._data_channel = channel
-                self.ports.append(port)
-                log.info("messages for %s use port %d", self.address, port)
-            else:
-                await self._fall_back(port)
+            moved = await self._ask_to_move(identity_of(connection.socket, is_server=False))
+            if not moved.done:
+                return
+            stack.pop_all()
+        connection = Connection(connection.socket) if moved.plain else connection
+        self._ending = _start(self._call.read())
+        self._ending.add_done_callback(self._on_ending)
+        channel = DataChannel(connection, self._on_message, self._drained.set, self._on_failure)
+        channel.allocate = self._allocate
+        if moved.pings:
+            channel.expect_answers()
+        self._data_channel = channel
+        self.ports.append(port)
+        log.info("messages for %s use port %d", self.address, port)
 
     async def _fall_back(self, port: int, error: OSError | None = None) -> None:
         """Say why messages stay on gRPC: in the log, and through the server to the user who runs the job."""
@@ -259,10 +264,10 @@ class Stream:
         warn_once(log, fallback)
         await self.send(pb.TrainRequest(heartbeat=pb.Heartbeat(fallback=fallback)))
 
-    async def _move(self, connection: str) -> pb.Moved:
+    async def _ask_to_move(self, connection: str) -> pb.Moved:
         """Ask the server to use the connection, and return its answer; keep messages that arrive before that."""
-        await self.send(pb.TrainRequest(move=pb.Move(connection=connection)))
-        while (data := await self._call.read()) is not grpc.aio.EOF:
+        await self._send_on_grpc([encode(pb.TrainRequest(move=pb.Move(connection=connection)))])
+        while (data := await self._read_from_grpc()) is not grpc.aio.EOF:
             message, _ = decode_server_message(data)
             if message.HasField("moved"):
                 return message.moved
@@ -297,16 +302,14 @@ class Stream:
         self._wake()
         self._drained.set()
 
-    def _on_ending(self, ending: asyncio.Future[Any]) -> None:
-        if not ending.cancelled():
-            ending.exception()
+    def _on_ending(self, _ending: asyncio.Future[Any]) -> None:
         self._wake()
         self._drained.set()
 
     async def _next(self) -> Any:
         """Wait for the next message; EOF at the end of the stream."""
         if self._data_channel is None or self._ending is None:
-            return await self._call.read()
+            return await self._read_from_grpc()
         await self._spin()
         while not self._arrived:
             if self._ending.done():
@@ -319,6 +322,12 @@ class Stream:
             else:
                 await self._wait()
         return self._arrived.popleft()
+
+    async def _read_from_grpc(self) -> Any:
+        reading = self._reading = self._reading or _start(self._call.read())
+        await asyncio.wait([reading])
+        self._reading = None
+        return reading.result()
 
     async def _wait(self) -> None:
         self._waiting = asyncio.get_running_loop().create_future()
@@ -335,6 +344,21 @@ class Stream:
             before, now = now, time.monotonic()
             if not self._arrived and (now - before > YIELD_S or now - began > SPIN_S):
                 self._polls_from = now + PAUSE_S
+
+    async def _send_on_grpc(self, messages: Sequence[Message]) -> None:
+        async with self._write_lock:
+            if self._writing is not None and not self._writing.done():
+                await asyncio.wait([self._writing])
+            for message in messages:
+                if isinstance(message, SplitMessage) and not self._limits_unsent:
+                    self._limits_unsent = True
+                    limit_unsent(port_of(self.address))
+                self._writing = _start(self._call.write(whole(message)))
+                try:
+                    await _result_of(self._writing)
+                except asyncio.InvalidStateError:
+                    # gRPC raises this if another task has already seen the stream break.
+                    raise await self._failure() from None
 
     async def _send_on(self, channel: DataChannel, messages: Sequence[Message]) -> None:
         assert self._ending is not None
@@ -353,3 +377,17 @@ class Stream:
         if code is grpc.StatusCode.OK:
             code, details = grpc.StatusCode.UNAVAILABLE, "the server ended the stream"
         return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details=details)
+
+
+def _start(operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start a task whose error is not logged if nobody waits for it. The next use of the stream fails anyway."""
+    task = asyncio.create_task(operation)
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task
+
+
+async def _result_of(task: asyncio.Task[T]) -> T:
+    """Wait for a task, which continues if the caller is cancelled."""
+    # Since Python 3.14, `asyncio.shield` would log an error that comes after the cancellation.
+    await asyncio.wait([task])
+    return task.result()
