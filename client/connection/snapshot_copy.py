@@ -108,10 +108,11 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
                     self._wait()
         finally:
             self._is_cancelled = True
-            if self._call is not None:
-                self._call.cancel()
-            # A signal can interrupt gRPC while it holds a lock that the copy needs. The client must still end.
-            self._wait(CANCEL_WAIT_S)
+            if self._is_copying:
+                # A signal can interrupt gRPC while it holds a lock that the copy needs. The client must still end.
+                cancelling = threading.Thread(target=self._cancel, name="cancel-copy", daemon=True)
+                cancelling.start()
+                cancelling.join(CANCEL_WAIT_S)
 
     def update(self, status: Status) -> None:
         """Begin a copy if one is due; never waits.
@@ -130,12 +131,21 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
             raise JobLost(status.reason)
         self._status = status
         self._budget.observe(status)
-        if self._thread is None or not self._thread.is_alive():
+        if not self._is_copying:
             self._copy_if_due()
 
-    def _wait(self, timeout_s: float | None = None) -> None:
+    @property
+    def _is_copying(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def _cancel(self) -> None:
+        if self._call is not None:
+            self._call.cancel()
+        self._wait()
+
+    def _wait(self) -> None:
         if self._thread is not None:
-            self._thread.join(timeout_s)
+            self._thread.join()
 
     def _copy_if_due(self) -> None:
         status, now = self._status, time.monotonic()

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import signal
 import sys
 from collections.abc import Sequence
-from types import FrameType
 from typing import Annotated, Any, NoReturn
 
 import typer
@@ -31,7 +29,7 @@ from paramserver.cli.server_commands import (
 )
 from paramserver.cli.version import describe_version
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
-from paramserver.system.signals import ENDING, Terminated, handle
+from paramserver.system.signals import ENDING, interrupt_on, signal_of
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security.keys import use_no_key
 
@@ -59,7 +57,7 @@ class _Commands(TyperGroup):
             return super().invoke(ctx)
         except KeyboardInterrupt as error:
             print("; ".join(["interrupted", *getattr(error, "__notes__", [])]), file=sys.stderr)
-            sys.exit(128 + (error.number if isinstance(error, Terminated) else signal.SIGINT))
+            sys.exit(128 + signal_of(error))
 
 
 app = typer.Typer(
@@ -113,15 +111,13 @@ app.add_typer(key_app, name="key")
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run one command and exit with its status."""
     check_may_start("paramserver")
-    # This includes Ctrl-C. In Python it makes `train` return, but a command exits and says how to resume.
-    for number in ENDING:
-        handle(number, _interrupt)
     given = sys.argv[1:] if arguments is None else list(arguments)
     if "--insecure" in given and given[0] not in ("serve", "work", "launch", "check"):
         # Every command that connects accepts `--insecure`, even after the command's name.
         given = ["--insecure", *(each for each in given if each != "--insecure")]
     try:
-        with only_the_main_thread_starts():
+        # This includes Ctrl-C. In Python it makes `train` return, but a command exits and says how to resume.
+        with interrupt_on(ENDING), only_the_main_thread_starts():
             app(args=given, prog_name="paramserver")
     except ParamserverError as error:
         print(f"error: {error}", file=sys.stderr)
@@ -130,7 +126,3 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         print(f"error: not enough memory: {error}", file=sys.stderr)
         sys.exit(1)
     sys.exit(0)
-
-
-def _interrupt(number: int, frame: FrameType | None) -> NoReturn:  # noqa: ARG001
-    raise KeyboardInterrupt if number == signal.SIGINT else Terminated(number)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
 import sys
@@ -68,3 +69,8 @@ def drop_pages(mapping: mmap.mmap) -> None:
     """Release the pages of a read-only mapping of a file. They are read again when they are needed."""
     if sys.platform != "win32":
         mapping.madvise(mmap.MADV_DONTNEED)
+
+
+def never_free(value: object) -> None:
+    """Keep an object alive until the process ends, so that its destructor does not run, not even at exit."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import logging
 import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 #: A scheduler sends SIGTERM, Ctrl-C sends SIGINT, and a terminal that closes sends SIGHUP, or on Windows SIGBREAK.
@@ -22,6 +24,11 @@ else:
 
 #: How often an event loop on Windows wakes up, so that Python can run signal handlers.
 _WAKE_S = 0.1
+
+#: An exception at an arbitrary place in these packages can leave a lock in the wrong state, or be swallowed.
+_UNSAFE_TO_INTERRUPT = ("threading", "grpc")
+#: A signal that could not interrupt the program is sent again after this time.
+_RESEND_S = 0.01
 
 log = logging.getLogger(__name__)
 
@@ -112,6 +119,71 @@ class Terminated(KeyboardInterrupt):
         self.number = number
 
 
+@contextmanager
+def interrupt_on(numbers: Iterable[signal.Signals]) -> Iterator[None]:
+    """Let these signals raise an exception in the block: `KeyboardInterrupt` for SIGINT, otherwise `Terminated`.
+
+    Python runs a handler wherever the main thread happens to be. If an exception would do harm there, or is discarded
+    as it is in a destructor, the signal is sent again a moment later. Ignored signals stay ignored.
+    """
+    former_handlers = {number: signal.getsignal(number) for number in numbers}
+    former_hook = sys.unraisablehook
+    last_place: tuple[CodeType, int] | None = None
+
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        nonlocal last_place
+        module = "" if frame is None else str(frame.f_globals.get("__name__"))
+        if module == __name__:
+            # On a busy machine, a signal can come back before the code that has resent it returns.
+            _resend(number)
+            return
+        if frame is not None and module.partition(".")[0] in _UNSAFE_TO_INTERRUPT:
+            place = (frame.f_code, frame.f_lasti)
+            # A thread that has not moved since the last signal is blocked, and both packages expect an exception there.
+            if place != last_place:
+                last_place = place
+                _resend(number)
+                return
+        # Not `SystemExit`, which counts as an error of the model if it comes from the user's code.
+        raise KeyboardInterrupt if number == signal.SIGINT else Terminated(number)
+
+    def on_discarded(discarded: sys.UnraisableHookArgs) -> None:
+        if isinstance(discarded.exc_value, KeyboardInterrupt):
+            _resend(signal_of(discarded.exc_value))
+        else:
+            former_hook(discarded)
+
+    try:
+        sys.unraisablehook = on_discarded
+        for number in former_handlers:
+            handle(number, interrupt)
+        yield
+    finally:
+        sys.unraisablehook = former_hook
+        for number, handler in former_handlers.items():
+            signal.signal(number, handler)
+
+
+def signal_of(interruption: KeyboardInterrupt) -> int:
+    """Return the number of the signal that has caused this exception."""
+    return interruption.number if isinstance(interruption, Terminated) else signal.SIGINT
+
+
+def _resend(number: int) -> None:
+    """Send a signal to the calling thread after `_RESEND_S`."""
+    caller = threading.get_ident()
+
+    def send() -> None:
+        time.sleep(_RESEND_S)
+        if sys.platform == "win32":
+            signal.raise_signal(number)
+        else:
+            signal.pthread_kill(caller, number)
+
+    # `threading.Thread` needs locks that the interrupted code may hold.
+    _thread.start_new_thread(send, ())
+
+
 class CtrlC:
     """A context manager in which the first Ctrl-C does not raise `KeyboardInterrupt`, but sets `is_pressed`.
 
@@ -150,18 +222,11 @@ def exit_on_sigterm() -> Iterator[None]:
     if not is_main or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
         yield
         return
-
-    def interrupt(number: int, _frame: FrameType | None) -> None:
-        # Not `SystemExit`, which counts as an error of the model if it comes from the user's code.
-        raise Terminated(number)
-
-    signal.signal(signal.SIGTERM, interrupt)
     try:
-        yield
+        with interrupt_on([signal.SIGTERM]):
+            yield
     except Terminated as error:
         sys.exit(128 + error.number)
-    finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 #: An `Interruption` holds a signal back for this long at most.

@@ -1,12 +1,22 @@
-"""When the client copies a snapshot."""
+"""When the client copies a snapshot, and how it abandons a copy."""
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 
-from paramserver.client.connection.snapshot_copy import CopyBudget
+from paramserver.client.connection import snapshot_copy
+from paramserver.client.connection.snapshot_copy import CopyBudget, SnapshotCopier
 from paramserver.client.connection.status import Status
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import Unreachable
+from paramserver.wire.job.schema import Job
 
 MB = 10**6
 
@@ -40,3 +50,31 @@ def test_a_tiny_model_is_copied_at_once_then_at_intervals_and_at_the_end() -> No
     statuses = [pb.StatusResponse(snapshot_bytes=5000, state=pb.JOB_STATE_TRAIN) for _ in range(70)]
     statuses[-1].state = pb.JOB_STATE_DONE
     assert copies(statuses, 5000, every_s=30) == [0, 30, 60, 69]
+
+
+def test_an_interrupted_client_does_not_wait_for_a_call_that_cannot_be_cancelled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_reading, is_released, has_cancelled = threading.Event(), threading.Event(), threading.Event()
+
+    class StuckCall:
+        def __iter__(self) -> Iterator[object]:
+            is_reading.set()
+            is_released.wait()
+            raise Unreachable("cancelled")
+
+        def cancel(self) -> None:
+            is_released.wait(40)
+            has_cancelled.set()
+
+    monkeypatch.setattr(snapshot_copy, "CANCEL_WAIT_S", 0.01)
+    client: Any = SimpleNamespace(address="127.0.0.1:1", read_snapshot=lambda _job_id: StuckCall())
+    job = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}})
+    try:
+        with suppress(KeyboardInterrupt), SnapshotCopier(client, job, tmp_path) as copier:
+            copier.update(Status(pb.StatusResponse(version=1, state=pb.JOB_STATE_TRAIN)))
+            assert is_reading.wait(40)
+            raise KeyboardInterrupt
+        assert not has_cancelled.is_set()
+    finally:
+        is_released.set()

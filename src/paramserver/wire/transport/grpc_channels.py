@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 from collections.abc import Sequence
 from typing import Any
 
 import grpc
 
 from paramserver.system.linux.progress import limit_unsent
+from paramserver.system.memory import never_free
 from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.wire.errors import RequestError
 from paramserver.wire.limits import CONNECTIONS
@@ -63,6 +66,21 @@ def open_channel(address: str, options: Options = ()) -> grpc.Channel:
     if credentials is None:
         return grpc.insecure_channel(address, options)
     return grpc.secure_channel(address, credentials, options)
+
+
+@atexit.register
+def _skip_destructors_of_calls() -> None:
+    """Keep the calls that still exist at exit from blocking the process forever.
+
+    A daemon thread of gRPC handles the end of a cancelled call, even after its channel is closed, and holds the call's
+    lock meanwhile. At exit, Python stops that thread wherever it is. The call's destructor would wait for the lock.
+    """
+    call_types = [each for each in grpc.Future.__subclasses__() if issubclass(each, grpc.RpcError)]
+    for referrer in gc.get_referrers(*call_types):
+        if type(referrer) in call_types:
+            # A call is also an exception. Its traceback must not keep the program's objects alive, such as open files.
+            referrer.__traceback__ = referrer.__context__ = None
+            never_free(referrer)
 
 
 def open_async_channel(address: str, options: Options = ()) -> grpc.aio.Channel:
