@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
 import socket
 import struct
 import sys
+from typing import Any
 
 if sys.platform == "linux":
     import fcntl
 
+# Conda's Python is built for an older C library, and its `os` lacks `memfd_create` even where the system has it.
+_libc: Any = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
+
 #: Whether this system can create them.
-AVAILABLE = hasattr(os, "memfd_create")
+AVAILABLE = hasattr(_libc, "memfd_create")
+
+#: From linux/memfd.h.
+_CLOEXEC, _ALLOW_SEALING = 0x0001, 0x0002
 
 _SEAL_SHRINK = 0x0002
 _SEAL_GROW = 0x0004
@@ -29,7 +37,10 @@ _DESCRIPTOR, _CREDENTIALS = struct.Struct("i"), struct.Struct("iII")
 
 def create() -> int:
     """Return the descriptor of an empty file that only this user can open."""
-    descriptor = os.memfd_create("paramserver", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    descriptor: int = _libc.memfd_create(b"paramserver", _CLOEXEC | _ALLOW_SEALING)
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
     os.fchmod(descriptor, 0o600)
     return descriptor
 
