@@ -78,6 +78,7 @@ def test_a_copy_in_the_place_of_a_link_is_refused_and_kept(clone: Path) -> None:
     assert (clone / "src/paramserver/worker/turn.py").exists()
 
 
+@pytest.mark.skipif(shutil.which("git") is None, reason="Git is not installed")
 def test_the_version_tells_commits_and_edits_apart(clone: Path, tmp_path: Path) -> None:
     def commit() -> str:
         git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", "-c", "commit.gpgsign=false"]

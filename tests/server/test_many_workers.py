@@ -35,6 +35,8 @@ def instructions(action: Callable[[], object]) -> int:
 
     def trace(frame: FrameType, event: str, _argument: Any) -> Any:
         nonlocal count
+        # Since Python 3.13, opcodes are traced only in a frame that already has its trace function.
+        frame.f_trace = trace
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         count += event == "opcode"
         return trace

@@ -28,7 +28,7 @@ LINUX_ONLY = {
     socket: ["SO_PEERCRED", "TCP_CONGESTION", "TCP_INFO", "TCP_KEEPIDLE", "TCP_QUICKACK", "TCP_USER_TIMEOUT"],
     time: ["CLOCK_BOOTTIME"],
 }
-LINUX_ONLY_IN_C = "prctl", "mallopt", "malloc_trim"
+LINUX_ONLY_IN_C = "prctl", "mallopt", "malloc_trim", "memfd_create"
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 OPEN_MAX, UNLIMITED = 10_240, 2**63 - 1
 
@@ -51,7 +51,11 @@ def we_are_calling():
 
 
 class System(types.ModuleType):
-    platform = property(lambda _: "darwin" if is_ours(sys._getframe(1)) else "linux")
+    # Python 3.14 would bypass a property of a module in code that has run several times.
+    def __getattribute__(self, name):
+        if name == "platform" and is_ours(sys._getframe(1)):
+            return "darwin"
+        return super().__getattribute__(name)
 
 
 class Mapping(mmap.mmap):
@@ -97,6 +101,8 @@ for module, patterns in LINUX_ONLY.items():
         delattr(module, name)
         if name in getattr(module, "__all__", ()):
             module.__all__.remove(name)
+if hasattr(os, "process_cpu_count"):
+    os.process_cpu_count = os.cpu_count
 selectors.DefaultSelector = selectors.PollSelector
 sys.__class__, mmap.mmap, os.readlink, ctypes.CDLL.__getitem__ = System, Mapping, readlink, c_function
 sys.addaudithook(audit)

@@ -91,8 +91,9 @@ def test_rows_are_weighted_by_their_sample_weights() -> None:
     result = ps.train(
         "logistic_regression", table, label="kind", weight="weight", options={"l2": 0.01}, standardize=False, **SEARCH
     )
-    expected = LogisticRegression(C=1 / (2 * 0.01 * table["weight"].sum()), tol=1e-10)
-    expected.fit(table[["a", "b", "c"]].to_numpy(), table["kind"], table["weight"])
+    # Scaling the weights has the effect of `C`, which scikit-learn 1.10 has deprecated.
+    weights = table["weight"] / (2 * 0.01 * table["weight"].sum())
+    expected = LogisticRegression(tol=1e-10).fit(table[["a", "b", "c"]].to_numpy(), table["kind"], weights)
     assert result.reason.startswith("converged")
     np.testing.assert_allclose(result.theta["w"], expected.coef_[0], rtol=1e-4)
     np.testing.assert_allclose(result.theta["b"], expected.intercept_, rtol=1e-4)

@@ -118,7 +118,9 @@ def test_separable_classes_with_a_penalty_have_one_minimum(classes: int) -> None
     theta, outcome, losses = search(loss, 6 * classes)
     # For two classes, scikit-learn has one score, of which each class here gets half: the penalty is half as large.
     penalty = l2 if classes == 2 else 2 * l2
-    expected = LogisticRegression(C=1 / (penalty * ROWS), tol=1e-10, max_iter=10_000).fit(x, y)
+    # Equal weights have the effect of `C`, which scikit-learn 1.10 has deprecated.
+    weights = np.full(ROWS, 1 / (penalty * ROWS))
+    expected = LogisticRegression(tol=1e-10, max_iter=10_000).fit(x, y, weights)
     w, b = expected.coef_.T, expected.intercept_
     if classes == 2:
         w, b = np.hstack([-w, w]) / 2, np.append(-b, b) / 2

@@ -89,8 +89,9 @@ class Mean:
 """
 
 
-@pytest.mark.filterwarnings("default")
-def test_model_warnings_are_reported_for_every_job_of_a_worker(address: str, tmp_path: Path) -> None:
+def test_model_warnings_are_reported_for_every_job_of_a_worker(
+    address: str, tmp_path: Path, recwarn: pytest.WarningsRecorder
+) -> None:
     (tmp_path / "mean.py").write_text(WARNS)
     np.savez(tmp_path / "data.npz", x=np.eye(5), y=np.zeros(5))
     for _ in range(2):
@@ -100,6 +101,7 @@ def test_model_warnings_are_reported_for_every_job_of_a_worker(address: str, tmp
             ("UserWarning (mean.py, line 10): 2 rows are few",),
             ("UserWarning (mean.py, line 10): 3 rows are few",),
         )
+    assert "rows are few" in str(recwarn.pop(UserWarning).message), "the worker shows them too"
 
 
 def learnt(wanted: Job, address: str) -> str:

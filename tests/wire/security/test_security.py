@@ -81,6 +81,7 @@ def test_a_malformed_key_is_refused(home: Path, monkeypatch: pytest.MonkeyPatch,
     monkeypatch.delenv(security.KEY_VARIABLE)
     monkeypatch.setenv(security.FILE_VARIABLE, str(home / "secret"))
     (home / "secret").write_text("short")
+    (home / "secret").chmod(0o600)
     with pytest.raises(RequestError, match=r"secret does not contain a valid key"):
         security.own_key()
 
