@@ -63,7 +63,7 @@ chaos: $(READY) ### train JOB (a job file or a script) twice, once with 50 kill 
 	$(BIN)/python -m tests.chaos $(JOB) --kills 50
 
 test-all: $(VENV)/.with-frameworks ## all tests that need no Docker, Kubernetes or Wine, and 1,000 simulated runs (an hour)
-	$(PYTEST) -m 'not (compose or kubernetes or windows)'
+	$(PYTEST) -ra -m 'not (compose or kubernetes or windows)'
 	$(BIN)/python -m tests.simulation --seeds 1000
 
 SEEDS ?= 10000
