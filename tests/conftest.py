@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -64,6 +65,23 @@ def pytest_collection_finish() -> None:
     """Exclude the libraries and the collected tests from garbage collection. They live until the end anyway."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Say in one line why tests were skipped, unless pytest lists them all."""
+    skipped = terminalreporter.stats.get("skipped", [])
+    if not skipped or terminalreporter.hasopt("s"):
+        return
+    reasons = Counter[str]()
+    for report in skipped:
+        _file, _line, reason = report.longrepr
+        # Advice follows the colon.
+        reasons[reason.removeprefix("Skipped: ").partition(":")[0]] += 1
+    most_common = reasons.most_common(2)
+    parts = [f"{reason} ({count})" for reason, count in most_common]
+    if others := len(skipped) - sum(count for _, count in most_common):
+        parts.append(f"other reasons ({others})")
+    terminalreporter.write_line(f"Skipped: {', '.join(parts)}. To list them, set PYTEST_ADDOPTS=-ra.")
 
 
 @pytest.fixture(autouse=True, scope="session")
