@@ -219,6 +219,7 @@ def test_text_is_read_and_written_with_an_explicit_encoding() -> None:
 
 def test_the_portable_tests_use_nothing_that_only_linux_has() -> None:
     listed = [ROOT / line for line in (ROOT / "tests/portable.txt").read_text(encoding="utf-8").splitlines()]
+    listed.append(ROOT / "tests/support/server/engine.py")
     for path in (path for each in listed for path in (each.rglob("*.py") if each.is_dir() else [each])):
         assert not re.findall(_ONLY_LINUX, path.read_text(encoding="utf-8")), path
 
