@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import os
-import select
 import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 from benchmarks.machines import BURST_BYTES, Machine, Network
 from benchmarks.page import ROOT
+from tests.support.processes.cluster import has_ended, until
 
 
 def output(machine: Machine, script: str) -> str:
@@ -66,9 +66,7 @@ def test_machines_end_if_their_owner_is_killed(tmp_path: Path) -> None:
     )
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", script, tmp_path], cwd=ROOT, **pipes) as owner:
-        watched = [os.pidfd_open(int(pid)) for pid in owner.stdout.readline().split()]
+        watched = [psutil.Process(int(pid)) for pid in owner.stdout.readline().split()]
         owner.kill()
     assert len(watched) >= 2
-    for descriptor in watched:
-        assert select.select([descriptor], [], [], 60)[0]
-        os.close(descriptor)
+    until(lambda: all(map(has_ended, watched)), "the end of the machine's processes")

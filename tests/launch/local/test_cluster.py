@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import psutil
 import pytest
 
 from paramserver import Client, Job, JobFailed, RequestError
 from paramserver.launch.local.cluster import LocalCluster, check_counts
 from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE, new_key, own_key, use_key_for
 from tests.support.jobs import make_job
+from tests.support.processes.cluster import has_ended, until
 
 pytestmark = pytest.mark.usefixtures("new_interpreters")
 
@@ -46,14 +49,8 @@ def pids_of(folder: Path) -> dict[str, list[int]]:
 
 def wait_until_gone(pids: list[int], timeout_s: float = 10.0) -> None:
     for pid in pids:
-        try:
-            descriptor = os.pidfd_open(pid)
-        except ProcessLookupError:
-            continue
-        try:
-            assert select.select([descriptor], [], [], timeout_s)[0], f"process {pid} is still there"
-        finally:
-            os.close(descriptor)
+        with suppress(psutil.NoSuchProcess):
+            until(partial(has_ended, psutil.Process(pid)), f"the end of process {pid}", timeout_s)
 
 
 def start_training(folder: Path) -> tuple[subprocess.Popen[str], list[int]]:

@@ -72,6 +72,14 @@ def signal_family(process: Process, number: int) -> None:
             each.send_signal(number)
 
 
+def has_ended(process: psutil.Process) -> bool:
+    """Return whether a process has ended, even if no parent has collected its exit status."""
+    try:
+        return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
 def job_process(worker: Process) -> int:
     """Return the id of the process that computes for a worker, once there is one."""
 
