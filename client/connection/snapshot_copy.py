@@ -108,7 +108,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
                     self._wait()
         finally:
             self._is_cancelled = True
-            if self._is_copying:
+            if self._thread is not None:
                 # A signal can interrupt gRPC while it holds a lock that the copy needs. The client must still end.
                 cancelling = threading.Thread(target=self._cancel, name="cancel-copy", daemon=True)
                 cancelling.start()
@@ -131,12 +131,8 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
             raise JobLost(status.reason)
         self._status = status
         self._budget.observe(status)
-        if not self._is_copying:
+        if self._thread is None or not self._thread.is_alive():
             self._copy_if_due()
-
-    @property
-    def _is_copying(self) -> bool:
-        return self._thread is not None and self._thread.is_alive()
 
     def _cancel(self) -> None:
         if self._call is not None:
@@ -144,7 +140,8 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         self._wait()
 
     def _wait(self) -> None:
-        if self._thread is not None:
+        # A signal may have interrupted the start of the thread, which then cannot be joined.
+        if self._thread is not None and self._thread.is_alive():
             self._thread.join()
 
     def _copy_if_due(self) -> None:

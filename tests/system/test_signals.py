@@ -1,4 +1,4 @@
-"""A signal interrupts the program even if it arrives where Python discards exceptions, or during a long wait."""
+"""A signal interrupts the program once, even if it arrives twice, or where Python discards exceptions."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from paramserver.system.signals import interrupt_on, signal_of
+from paramserver.system.signals import Terminated, interrupt_on, signal_of
 
 
 class SignalledDestructor:
@@ -29,3 +29,15 @@ def test_a_signal_in_a_destructor_is_not_lost(number: signal.Signals) -> None:
         destroy_and_wait()
     assert signal_of(caught.value) == number
     assert signal.getsignal(number) is before
+
+
+def test_only_ctrl_c_interrupts_the_cleanup_right_after_a_signal() -> None:
+    caught = []
+    numbers = [signal.SIGTERM, signal.SIGHUP, signal.SIGINT]
+    with interrupt_on(numbers):
+        for number in numbers:
+            try:
+                signal.raise_signal(number)
+            except KeyboardInterrupt as error:
+                caught.append(type(error))
+    assert caught == [Terminated, KeyboardInterrupt]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import asyncio
 import logging
+import math
 import os
 import signal
 import sys
@@ -29,6 +30,9 @@ _WAKE_S = 0.1
 _UNSAFE_TO_INTERRUPT = ("threading", "grpc")
 #: A signal that could not interrupt the program is sent again after this time.
 _RESEND_S = 0.01
+#: SIGTERM and SIGHUP are ignored for this long after an interruption. A closing terminal and systemd send two signals,
+#: and the second must not interrupt the cleanup.
+_DUPLICATE_S = 1.0
 
 log = logging.getLogger(__name__)
 
@@ -123,45 +127,64 @@ class Terminated(KeyboardInterrupt):
 def interrupt_on(numbers: Iterable[signal.Signals]) -> Iterator[None]:
     """Let these signals raise an exception in the block: `KeyboardInterrupt` for SIGINT, otherwise `Terminated`.
 
-    Python runs a handler wherever the main thread happens to be. If an exception would do harm there, or is discarded
-    as it is in a destructor, the signal is sent again a moment later. Ignored signals stay ignored.
+    Ignored signals stay ignored. Only the main thread can use this.
     """
     former_handlers = {number: signal.getsignal(number) for number in numbers}
     former_hook = sys.unraisablehook
-    last_place: tuple[CodeType, int] | None = None
-
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        nonlocal last_place
-        module = "" if frame is None else str(frame.f_globals.get("__name__"))
-        if module == __name__:
-            # On a busy machine, a signal can come back before the code that has resent it returns.
-            _resend(number)
-            return
-        if frame is not None and module.partition(".")[0] in _UNSAFE_TO_INTERRUPT:
-            place = (frame.f_code, frame.f_lasti)
-            # A thread that has not moved since the last signal is blocked, and both packages expect an exception there.
-            if place != last_place:
-                last_place = place
-                _resend(number)
-                return
-        # Not `SystemExit`, which counts as an error of the model if it comes from the user's code.
-        raise KeyboardInterrupt if number == signal.SIGINT else Terminated(number)
-
-    def on_discarded(discarded: sys.UnraisableHookArgs) -> None:
-        if isinstance(discarded.exc_value, KeyboardInterrupt):
-            _resend(signal_of(discarded.exc_value))
-        else:
-            former_hook(discarded)
-
+    handler = _RaisingHandler(former_hook)
     try:
-        sys.unraisablehook = on_discarded
+        sys.unraisablehook = handler.on_discarded
         for number in former_handlers:
-            handle(number, interrupt)
+            handle(number, handler.on_signal)
         yield
     finally:
         sys.unraisablehook = former_hook
-        for number, handler in former_handlers.items():
-            signal.signal(number, handler)
+        for number, former in former_handlers.items():
+            signal.signal(number, former)
+
+
+class _RaisingHandler:
+    """Turns a signal into an exception.
+
+    Python runs a handler wherever the main thread happens to be. If an exception would do harm there, or Python
+    discards it (in a destructor, for example), the signal is sent again a moment later.
+
+    Args:
+        report: gets all other exceptions that Python discards.
+    """
+
+    def __init__(self, report: Callable[[sys.UnraisableHookArgs], object]) -> None:
+        self._report = report
+        self._raised_at = -math.inf
+        #: The instruction at which each signal was last postponed.
+        self._places: dict[int, tuple[CodeType, int]] = {}
+
+    def on_signal(self, number: int, frame: FrameType | None) -> None:
+        if number != signal.SIGINT and time.monotonic() < self._raised_at + _DUPLICATE_S:
+            return
+        if frame is not None and self._must_postpone(number, frame):
+            self._places[number] = (frame.f_code, frame.f_lasti)
+            _resend(number)
+            return
+        self._raised_at = time.monotonic()
+        # Not `SystemExit`, which counts as an error of the model if it comes from the user's code.
+        raise KeyboardInterrupt if number == signal.SIGINT else Terminated(number)
+
+    def on_discarded(self, discarded: sys.UnraisableHookArgs) -> None:
+        if isinstance(discarded.exc_value, KeyboardInterrupt):
+            self._raised_at = -math.inf
+            _resend(signal_of(discarded.exc_value))
+        else:
+            self._report(discarded)
+
+    def _must_postpone(self, number: int, frame: FrameType) -> bool:
+        module = str(frame.f_globals.get("__name__"))
+        if module == __name__:
+            # On a busy machine, the resent signal can arrive before this handler returns.
+            return True
+        # A thread that is still at the same instruction is assumed to be waiting, where an exception is safe.
+        is_waiting = self._places.get(number) == (frame.f_code, frame.f_lasti)
+        return module.partition(".")[0] in _UNSAFE_TO_INTERRUPT and not is_waiting
 
 
 def signal_of(interruption: KeyboardInterrupt) -> int:
