@@ -17,9 +17,6 @@ from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 
 ENDLESS = {"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}, "train": {"steps": 10**8}}
 
-#: By this wait, a worker has joined, moved to its data channel, and pushed some gradients.
-LAST_WAIT = 30
-
 
 @types.coroutine
 def cancelled_at(wait: int, coroutine: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:
@@ -42,7 +39,10 @@ def test_a_worker_that_is_stopped_at_any_moment_leaves_and_does_not_die(cluster:
     control.submit(ENDLESS)
 
     async def stop_workers() -> None:
-        for wait in range(1, LAST_WAIT + 1):
+        # Each worker gets one wait further than the last, until several have joined, moved and pushed.
+        wait = 0
+        while control.status().version < 20:
+            wait += 1
             session = WorkerSession(Identity(f"w{wait}"), transport=transport)
             # A worker that knows the speed of its link joins at once.
             session.link.bytes_per_s = 1e9
@@ -52,5 +52,6 @@ def test_a_worker_that_is_stopped_at_any_moment_leaves_and_does_not_die(cluster:
     until(lambda: not control.status().workers, "the end of all workers")
     log = cluster.logs()
     joined = re.findall(r"worker (\w+) joined", log)
-    assert re.findall(r"worker (\w+) at .* left: it was stopped", log) == joined, log
-    assert control.status().version > 0
+    left = re.findall(r"worker (\w+) at .* left: it was stopped", log)
+    assert joined
+    assert sorted(left) == sorted(joined), log
