@@ -33,12 +33,13 @@ sys.setprofile(interrupt)
 main()
 """
 
+#: These name private functions. If a library renames one, no signal is sent, and the test times out.
 PLACES = {
     "start of the copy": 'name == "start" and caller == "_copy_if_due"',
     "released lock": 'caller == "_wait_once" and event == "c_return" and function.__name__ == "_release_save"',
 }
 
-#: Exits while the thread of gRPC holds the lock of a cancelled call. On a busy machine, that happens by chance.
+#: Exits while gRPC's thread holds the lock of a cancelled call. On a busy machine, that happens by chance.
 STALLED = """
 import gc, sys, threading
 import grpc

@@ -68,7 +68,8 @@ class Stream:
     the conversation ends.
 
     The stream stays usable if a caller is cancelled, so that a worker that is stopped can still send `Leave`. gRPC
-    cancels the whole call when a read or a write is cancelled, so both run in tasks of their own. So does the move.
+    cancels the whole call when a read or a write is cancelled. Reads, writes and the move to a data channel therefore
+    run in separate tasks.
     """
 
     def __init__(self, address: str) -> None:
@@ -84,9 +85,9 @@ class Stream:
         self._call.add_done_callback(self._note_end)
         #: Held during a write: gRPC allows one at a time, and heartbeats use the stream too.
         self._write_lock = asyncio.Lock()
-        #: The last write on gRPC. It outlasts the lock if its caller is cancelled.
+        #: The last write on gRPC. If its caller is cancelled, the write continues after the lock is released.
         self._writing: asyncio.Task[None] | None = None
-        #: The move to a data channel. Until it is done, it is unknown where the server expects the next message.
+        #: The move to a data channel. Sends wait for it, because it decides which channel the server reads.
         self._moving: asyncio.Task[None] | None = None
         #: When the last message was sent, on the monotonic clock.
         self.last_sent = 0.0

@@ -116,7 +116,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         # Every command that connects accepts `--insecure`, even after the command's name.
         given = ["--insecure", *(each for each in given if each != "--insecure")]
     try:
-        # This includes Ctrl-C. In Python it makes `train` return, but a command exits and says how to resume.
+        # `ENDING` includes Ctrl-C. `ps.train` returns on Ctrl-C, but a command exits and says how to resume.
         with interrupt_on(ENDING), only_the_main_thread_starts():
             app(args=given, prog_name="paramserver")
     except ParamserverError as error:

@@ -53,7 +53,7 @@ def serve(connection: socket.socket) -> list[str]:
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
-    # A worker sets this variable for its job processes, but Python reads it only at its start.
+    # A worker sets this variable for its job processes, but Python reads it only at startup.
     if environment.get("PYTHONUNBUFFERED"):
         sys.stdout.reconfigure(line_buffering=True)
     # A new interpreter would have a fresh random state. The `random` module reseeds itself after a fork.
