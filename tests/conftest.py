@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 
 from paramserver.models.loading import stale_modules
 from paramserver.models.loading.import_path import ATTRIBUTE
+from paramserver.wire.logs import quiet_grpc
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 
 if TYPE_CHECKING:
@@ -39,6 +40,9 @@ settings.load_profile("steady")
 
 # Tests neither use nor make the key of the user who runs them.
 os.environ[KEY_VARIABLE] = new_key()
+
+# gRPC's threads may log a refused handshake between two tests, when pytest captures no output.
+quiet_grpc()
 
 # A shell makes background jobs ignore Ctrl-C, and `nohup` makes them ignore a closed terminal. Every process of a test
 # would inherit that.

@@ -49,7 +49,10 @@ def until(condition: Callable[[], Any], what: str, deadline_s: float = DEADLINE_
 def subprocess_env(*roots: str) -> dict[str, str]:
     """Return the environment for a process that starts in another folder, with extra entries on its import path."""
     found = [*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)), *roots]
-    return os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, found))}
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, found))}
+    # Our programs must silence gRPC by themselves.
+    environment.pop("GRPC_VERBOSITY", None)
+    return environment
 
 
 def reserve_port(port: int = 0) -> socket.socket:
