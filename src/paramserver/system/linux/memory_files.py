@@ -16,8 +16,8 @@ if sys.platform == "linux":
 # Conda's Python is built for an older C library, and its `os` lacks `memfd_create` even where the system has it.
 _libc: Any = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
-#: Whether this system can create them.
-AVAILABLE = hasattr(_libc, "memfd_create")
+#: Whether this system can create them, and tell which user asks for one.
+AVAILABLE = hasattr(_libc, "memfd_create") and hasattr(socket, "SO_PEERCRED")
 
 #: From linux/memfd.h.
 _CLOEXEC, _ALLOW_SEALING = 0x0001, 0x0002
