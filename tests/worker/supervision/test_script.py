@@ -148,7 +148,9 @@ def test_processes_get_their_settings_and_may_save_before_their_children_are_kil
     assert second["PARAMSERVER_PROCESS"].startswith("a/1#")
     stage.response = pb.ReportResponse(ended=pb.JobEnded(job_id="j", status=pb.JOB_STATE_STOPPED))
     assert process.wait(30) == 0
-    assert stage.text(pb.Output.STREAM_STDOUT).count("saved None\n") == 2
+    # `print` writes a line in several pieces, and those of two processes can alternate.
+    for each in first, second:
+        assert stage.text(pb.Output.STREAM_STDOUT, each["PARAMSERVER_PROCESS"]).count("saved None\n") == 1
     assert (stage.text(pb.Output.STREAM_NOTICE), stage.text(pb.Output.STREAM_STDERR)) == ("take care\ntake care", "")
     assert not any(each.HasField("exit_status") for request in stage.requests for each in request.processes)
     until(lambda: not is_running(first["child"]) and not is_running(second["child"]), "the children to die")
