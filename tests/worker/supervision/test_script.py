@@ -26,13 +26,14 @@ from paramserver.worker.supervision.own_copy import why_refused
 from tests.support.processes.cluster import Cluster, until
 from tests.support.processes.forked import Process
 
-#: Prints who it is, and then does what the file `order-PID` says.
+#: Prints who it is, and then does what the file `order-PID` says. The notice comes first, because a test may stop the
+#: process as soon as it knows who it is.
 SCRIPT = """
 import json, os, signal, subprocess, sys, time
 signal.signal(signal.SIGTERM, lambda *_: (print("saved", child.poll()), sys.exit(143)))
 child = subprocess.Popen(["sleep", "1000"])
-print(json.dumps({**os.environ, "pid": os.getpid(), "child": child.pid, "argv": sys.argv}))
 print("paramserver: take care", file=sys.stderr)
+print(json.dumps({**os.environ, "pid": os.getpid(), "child": child.pid, "argv": sys.argv}))
 while not os.path.exists(order := f"order-{os.getpid()}"):
     time.sleep(0.01)
 exec(open(order).read())
