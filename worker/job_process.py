@@ -81,7 +81,7 @@ class _OneJob(WorkerSession):
             if notice := close_project(self._arguments.server, *self._project, was_main=False, returns=False):
                 print(notice, file=sys.stderr)
         if is_deliberate:
-            self._tell_worker(ends=True)
+            self._tell_worker(exit_status=self.status)
 
     async def _fail(self, error: Exception) -> None:
         if self._project is not None and (hint := why_missing(self._project[1], str(error))):

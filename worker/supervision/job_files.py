@@ -30,7 +30,7 @@ _OWN_LINE = re.compile(rb' (INFO|WARNING) paramserver\.|"level": "(info|warning)
 
 
 def note_line(note: dict[str, object]) -> bytes:
-    """Return what a job process writes to stdout to tell its worker its `job`, or that it `ends`."""
+    """Return what a job process writes to stdout to tell its worker its `job`, or its `exit_status`."""
     return f"\0paramserver {os.environ[_WORD]} {json.dumps(note)}\n".encode()
 
 
@@ -86,7 +86,9 @@ class JobProcess(Piped):
         if (status := self.collect()) is None:
             return None
         # With a job, any exit status may come from the user's code.
-        is_deliberate = "ends" in self._notes or (status >= 0 and not self.job_id)
+        is_deliberate = "exit_status" in self._notes or (status >= 0 and not self.job_id)
+        # A signal can still kill a process that has finished its work and announced its status.
+        status = int(self._notes.get("exit_status", status))
         if is_deliberate and status != START_AGAIN:
             return status
         if is_ending or (is_overdue and self._setting.command_line.once):

@@ -91,6 +91,24 @@ def test_a_process_that_dies_or_hangs_is_restarted(cluster: Cluster, action: str
     until(lambda: notice in logs(control), "the notice")
 
 
+def test_a_worker_that_is_stopped_while_its_process_exits_has_status_0(cluster: Cluster) -> None:
+    worker = cluster.worker(control := cluster.server(), "w")
+    control.train(job(cluster, f"os._exit = lambda _: (pathlib.Path('exiting').touch(), {HANG})"))
+    until((cluster.folder / "exiting").exists, "the exit of the job process")
+    worker.terminate()
+    assert worker.wait(30) == 0
+
+
+@pytest.mark.parametrize("once", [False, True])
+def test_a_kill_during_the_exit_of_a_process_changes_nothing(cluster: Cluster, once: bool) -> None:
+    worker = cluster.worker(control := cluster.server(), "w", *["--once"] * once)
+    control.train(job(cluster, "os._exit = lambda _: os.kill(os.getpid(), 9)"))
+    if once:
+        assert worker.wait(30) == 0
+    else:
+        control.train(job(cluster, "pass"))
+
+
 def test_a_protocol_error_during_a_job_does_not_end_the_worker(cluster: Cluster) -> None:
     cluster.worker(control := cluster.server(), "w")
     action = "import paramserver.worker.session as s; take = s.WorkerSession.take_message; "
