@@ -118,7 +118,7 @@ proto: ## generate the stubs from the .proto; needs Python 3.11 to 3.13
 	    'grpcio-tools==1.67.1' 'protobuf==5.27.2' 'setuptools<80' \
 	    || { echo "the generator of the stubs needs Python 3.11 to 3.13: make proto PYTHON=python3.13" >&2; exit 1; }
 	.venv-proto/bin/python -m grpc_tools.protoc -Iprotos --python_out=src --pyi_out=src --grpc_python_out=src \
-	    protos/paramserver/v1/paramserver.proto
+	    protos/paramserver/v1/*.proto
 
 clean: ## remove what the other targets made, except the results in runs/
 	rm -rf $(VENV) .venv-oldest .venv-proto .venv-windows dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -7,15 +7,11 @@ parameters. Nothing is computed. Takes less than ten minutes on an idle machine.
 from __future__ import annotations
 
 import argparse
-import json
 import statistics
-import subprocess
-import sys
 from collections.abc import Callable
-from functools import partial
 
 from benchmarks.page import ROOT, environment, number, table, write_between
-from benchmarks.rounds import time_rounds
+from benchmarks.rounds import time_peer, time_rounds
 from benchmarks.sockets import time_sockets
 from paramserver.wire.security.keys import use_no_key
 
@@ -28,23 +24,13 @@ ROUNDS = {1_000: 2_000, 1_000_000: 200, 25_000_000: 20}
 REPEATS = 3
 
 
-def peer(script: str, size: int, rounds: int) -> float | None:
-    """Time another program; None if it is not installed."""
-    command = [sys.executable, str(ROOT / "benchmarks/peers" / script), *map(str, (size, WORKERS, rounds))]
-    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    if done.returncode:
-        print(f"note: {script} has no result: {done.stderr.strip().splitlines()[-1:] or 'not installed'}")
-        return None
-    return float(json.loads(done.stdout.strip().splitlines()[-1])["median_ms"])
-
-
 #: By column of the table: (parameters, rounds) to the milliseconds of a median round.
 PROGRAMS: dict[str, Callable[[int, int], float | None]] = {
     "shared memory": lambda size, rounds: time_rounds(size, WORKERS, rounds, "shm").median_ms,
     "TCP": lambda size, rounds: time_rounds(size, WORKERS, rounds, "stream").median_ms,
     "bare sockets": lambda size, rounds: 1e3 * statistics.median(time_sockets(size, WORKERS, rounds)),
-    "gloo": partial(peer, "gloo_allreduce.py"),
-    "Ray": partial(peer, "ray_actors.py"),
+    "gloo": lambda size, rounds: time_peer("gloo_allreduce.py", size, WORKERS, rounds),
+    "Ray": lambda size, rounds: time_peer("ray_actors.py", size, WORKERS, rounds),
 }
 
 

@@ -33,6 +33,18 @@ class Constant:
         return 1.0, out
 
 
+class OwnGradient:
+    """Like `Constant`, but returns the gradient in its own array, as most models and all programs do."""
+
+    def __init__(self, size: int) -> None:
+        self.init = Constant(size).init
+        self._gradient = {"theta": np.full(size, VALUE, np.float32)}
+
+    def loss_and_grad(self, _params: Params, _batch: Batch) -> tuple[float, Params]:
+        """Return the same array in every step."""
+        return 1.0, self._gradient
+
+
 def rows() -> tuple[NDArray[Any], NDArray[Any]]:
     """Return 64 rows of zeros, enough for a shard for each of 64 workers."""
     return np.zeros((64, 1)), np.zeros(64)

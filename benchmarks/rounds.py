@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Mapping
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import pairwise
 from typing import Annotated, get_args
 
 import typer
 
 from benchmarks import constant
+from benchmarks.page import ROOT
 from benchmarks.sockets import time_sockets
 from paramserver.client.connection.client import Client, Point
 from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport
@@ -19,6 +24,7 @@ from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job.schema import Job, WireSection
 from paramserver.wire.tensors.layout import MAX_ELEMENTS
+from paramserver.wire.transport.data_channel import MAX_BYTES
 
 #: Share of the rounds that are not counted: the first ones touch memory for the first time.
 WARM_UP = 0.2
@@ -81,8 +87,7 @@ def time_rounds(
         wire={"push": wire, "pull": pull},
     )
     points, pushed, pulled = run_locally(job, workers, transport)
-    times = [later.seconds - earlier.seconds for earlier, later in pairwise(points)]
-    counted = times[int(len(times) * WARM_UP) :]
+    counted = _round_seconds(points)
     deciles = statistics.quantiles(counted, n=10, method="inclusive")
     return Rounds(
         median_ms=1e3 * statistics.median(counted),
@@ -91,6 +96,67 @@ def time_rounds(
         bytes_pushed=pushed / rounds,
         bytes_pulled=pulled / rounds,
     )
+
+
+def _round_seconds(points: list[Point]) -> list[float]:
+    times = [later.seconds - earlier.seconds for earlier, later in pairwise(points)]
+    return times[int(len(times) * WARM_UP) :]
+
+
+def time_own_gradient(size: int, workers: int, rounds: int) -> float:
+    """Return the milliseconds of the median round of a job whose model returns its own array."""
+    task = {"use": f"{constant.__file__}:OwnGradient", "options": {"size": size}}
+    job = constant_job(size, workers, task=task, train={"steps": rounds}, server={"durability": "none"})
+    return 1e3 * statistics.median(_round_seconds(run_locally(job, workers)[0]))
+
+
+def time_program(kind: str, size: int, workers: int, rounds: int) -> float | None:
+    """Return the milliseconds of the median round of `benchmarks.program`; None if θ is too large for its calls.
+
+    Raises:
+        JobFailed: if a worker fails.
+    """
+    if kind == "unary" and 4 * size >= MAX_BYTES:
+        return None
+    with TemporaryFolder() as folder, LocalCluster(0, folder, folder) as cluster, ExitStack() as stack:
+        command = [sys.executable, "-m", "benchmarks.program", kind, cluster.address, str(size), str(workers)]
+        ranks = [subprocess.Popen([*command, str(rounds), str(rank)], cwd=ROOT) for rank in range(workers)]
+        for rank in ranks:
+            stack.enter_context(rank)
+            stack.callback(rank.kill)
+        if any(rank.wait() for rank in ranks):
+            raise JobFailed("a worker of the benchmark has failed")
+        with Client(cluster.address) as client:
+            points = [point for update in client.watch() for point in update.points]
+    return 1e3 * statistics.median(_round_seconds(points))
+
+
+def time_peer(script: str, size: int, workers: int, rounds: int) -> float | None:
+    """Return the milliseconds of another system's median round; None if it is not installed."""
+    command = [sys.executable, str(ROOT / "benchmarks/peers" / script), *map(str, (size, workers, rounds))]
+    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    if done.returncode:
+        print(f"note: {script} has no result: {done.stderr.strip().splitlines()[-1:] or 'not installed'}")
+        return None
+    return float(json.loads(done.stdout.strip().splitlines()[-1])["median_ms"])
+
+
+def compare_programs(size: int, workers: int, rounds: int, repeats: int) -> None:
+    """Time pull and push beside a job and Ray, in turn, and print the medians."""
+    timers: dict[str, Callable[[int, int, int], float | None]] = {
+        "job, gradient in place": lambda *numbers: time_rounds(*numbers).median_ms,
+        "job, own array": time_own_gradient,
+        "ps.connect": partial(time_program, "connect"),
+        "unary calls": partial(time_program, "unary"),
+        "Ray": partial(time_peer, "ray_actors.py"),
+    }
+    runs = [{name: timer(size, workers, rounds) for name, timer in timers.items()} for _ in range(repeats)]
+    print(f"{size:,} parameters, {workers} workers, {repeats} runs of {rounds} rounds")
+    for name in timers:
+        if times := [ms for run in runs if (ms := run[name]) is not None]:
+            print(f"{name:24}median {statistics.median(times):.3f} ms, from {min(times):.3f} to {max(times):.3f}")
+        else:
+            print(f"{name:24}no result")
 
 
 def constant_job(size: int, shards: int, **sections: Mapping[str, object]) -> Job:
@@ -117,6 +183,10 @@ def main(
         str,
         typer.Option(help="Codec. full: none. bf16: in both directions. int8: for gradients only."),
     ] = "full",
+    programs: Annotated[
+        bool, typer.Option("--programs", help="Compare ps.connect and the unary calls with a job and with Ray.")
+    ] = False,
+    repeats: Annotated[int, typer.Option(help="With --programs: the number of runs of each.")] = 5,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
 ) -> None:
     """Time a synchronous round: push gradients, update the parameters, pull them.
@@ -124,7 +194,11 @@ def main(
     The time to compute gradients is not included. More workers pay off only if computing a gradient takes longer than a
     round.
     """
-
+    if programs:
+        if (servers, transport, wire, as_json) != (1, "auto", "full", False):
+            raise typer.BadParameter("--programs cannot be combined with --servers, --transport, --wire or --json")
+        compare_programs(size, workers, rounds, repeats)
+        return
     found = time_rounds(size, workers, rounds, transport, wire, servers)
     sockets_ms = 1e3 * sorted(time_sockets(size, workers, rounds))[rounds // 2]
     if as_json:

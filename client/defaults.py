@@ -25,15 +25,9 @@ from paramserver.tabular import solvers
 from paramserver.tabular.recipes import Sections
 from paramserver.tabular.solvers import positive_or_zero, rows_in
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.optimizer_section import ALL_OPTIONS, OPTIMIZER_OPTIONS, OptimizerSection
+from paramserver.wire.job.optimizer_section import ADAMW_DECAY, ALL_OPTIONS, OPTIMIZER_OPTIONS, RATES, OptimizerSection
 from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.job.section import is_custom
-
-#: The learning rate of each optimizer for the user's own model.
-RATES = {"sgd": 0.1, "adam": 0.001, "adamw": 0.001, "adagrad": 0.01, "rmsprop": 0.001, "ftrl": 0.1}
-
-#: The weight decay of AdamW, as in PyTorch.
-ADAMW_DECAY = 0.01
 
 #: The defaults of optax that differ from ours. `paramserver.jax` uses them.
 OPTAX_DEFAULTS: dict[str, dict[str, float]] = {

@@ -202,7 +202,9 @@ def _type_in_call(kind: Any) -> str:
 def _defaults() -> str:
     """Return the record of defaults with today's keys. A recorded value stays, so that a test notices a change."""
     recorded = json.loads(DEFAULTS.read_text(encoding="utf-8"))
-    current = _job("mlp", is_private=True).model_dump(mode="json", exclude={"task", "versions", "project", "script"})
+    current = _job("mlp", is_private=True).model_dump(
+        mode="json", exclude={"task", "versions", "project", "script", "program"}
+    )
     merged = {
         section: {key: recorded.get(section, {}).get(key, value) for key, value in values.items()}
         for section, values in current.items()

@@ -17,8 +17,9 @@ from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
 from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.controller.program_jobs import ProgramJobs
 from paramserver.server.follower.follower import Follower
-from paramserver.server.rpc import backup_service, file_service, key_service, worker_service
+from paramserver.server.rpc import backup_service, file_service, key_service, program_service, worker_service
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import script_service as script
@@ -28,11 +29,13 @@ from paramserver.server.rpc.guard import Guard
 from paramserver.server.rpc.key_service import KeyService, share_keys
 from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
 from paramserver.server.rpc.training_service import TrainingService
+from paramserver.server.rpc.unary import service as unary
 from paramserver.server.storage.key_list import KeyList
 from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
 from paramserver.system.new_files import PRIVATE, write_text
 from paramserver.system.signals import on_end
 from paramserver.v1 import paramserver_pb2_grpc as rpc
+from paramserver.v1.pull_push_pb2_grpc import add_ParameterServiceServicer_to_server
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.methods import Loader, load_nothing
 from paramserver.wire.limits import QUOTA_GB
@@ -228,9 +231,23 @@ def add_services(
         rpc.add_ScriptServiceServicer_to_server(script.ScriptService(jobs), server)  # type: ignore[no-untyped-call]
         rpc.add_KeyServiceServicer_to_server(KeyService(keys), server)  # type: ignore[no-untyped-call]
         rpc.add_WorkerServiceServicer_to_server(worker_service.WorkerService(jobs), server)  # type: ignore[no-untyped-call]
-        modules = training, control, script, key_service, file_service, worker_service, backup_service
+        programs = ProgramJobs(jobs)
+        rpc.add_ProgramServiceServicer_to_server(program_service.ProgramService(jobs, programs), server)  # type: ignore[no-untyped-call]
+        add_ParameterServiceServicer_to_server(unary.ParameterService(jobs, programs), server)  # type: ignore[no-untyped-call]
+        modules = (
+            unary,
+            program_service,
+            training,
+            control,
+            script,
+            key_service,
+            file_service,
+            worker_service,
+            backup_service,
+        )
         return [each.SERVICE for each in modules]
     rpc.add_ControlServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
+    rpc.add_ProgramServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_KeyServiceServicer_to_server(FollowerControl(jobs), server)  # type: ignore[no-untyped-call]
     rpc.add_PartitionServiceServicer_to_server(PartitionService(jobs, data_port, keys), server)  # type: ignore[no-untyped-call]
     return [training.SERVICE, control.SERVICE, partition.SERVICE]
@@ -266,6 +283,7 @@ async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) 
             or jobs.sessions
             or controller.job_id == called
             or controller.job.is_script
+            or controller.job.program is not None
         ):
             continue
         if any(wait.since_s >= WITHOUT_WORKER_S for wait in controller.engine.waits(time.monotonic())):

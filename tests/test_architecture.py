@@ -26,6 +26,7 @@ ALLOWED = {
     "worker": {"v1", "system", "wire", "models"},
     "tabular": _CORE,
     "client": _CORE | {"tabular"},
+    "pull_push": _CORE | {"client"},
     "launch": _CORE | {"client"},
     "dashboard": _CORE | {"client", "launch"},
     "training": _TRAINING,

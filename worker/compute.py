@@ -49,6 +49,8 @@ class Gradient:
     denominator: float | None = None
     #: The tensors are already in the buffer for the push, times `scale`. `arrays` holds only table rows.
     is_packed: bool = False
+    #: The table rows have been through `Wanted.gather` already.
+    is_gathered: bool = False
 
     @property
     def scale(self) -> float:

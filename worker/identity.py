@@ -24,6 +24,8 @@ class Identity:
     acknowledge: bool = False
     #: See `wire.transport.features`.
     features: tuple[str, ...] = FEATURES
+    #: See `Join.program`.
+    program: str = ""
     #: A random number. Process ids do not identify a process: containers often have the same ones.
     instance: int = field(default_factory=lambda: int.from_bytes(os.urandom(8), "little"))
 
@@ -40,6 +42,7 @@ class Identity:
             acknowledge=self.acknowledge,
             features=self.features,
             job_id=job_id,
+            program=self.program,
             bytes_per_s=bytes_per_s,
             processes=processes,
             platform=describe_platform(),

@@ -67,21 +67,24 @@ async def work_until_signalled(locate: Locate, worker_session: Conversation, pat
         await work(locate, worker_session, patience_s)
 
 
-async def work(locate: Locate, worker_session: Conversation, patience_s: float) -> None:
+async def work(locate: Locate, worker_session: Conversation, patience_s: float, name_s: float | None = None) -> None:
     """Work until the task is cancelled; then return the leases.
 
     Raises:
         Unreachable: if no server answers for `patience_s` seconds, which may be infinite.
         Busy: if another worker holds this worker's name for `patience_s` seconds; if that is infinite, for `NAME_S`.
+            `name_s` sets a shorter time.
         RequestError: if the server has a different key.
         NotAllowed: if the worker's key is revoked, or its role may not compute.
         ProtocolError: if the server speaks another protocol.
     """
     with contextlib.suppress(asyncio.CancelledError):
-        await _work_and_reconnect(locate, worker_session, patience_s)
+        if name_s is None:
+            name_s = NAME_S if math.isinf(patience_s) else patience_s
+        await _work_and_reconnect(locate, worker_session, patience_s, name_s)
 
 
-async def _work_and_reconnect(locate: Locate, worker_session: Conversation, patience_s: float) -> None:
+async def _work_and_reconnect(locate: Locate, worker_session: Conversation, patience_s: float, name_s: float) -> None:
     backoff_s, alone_since = FIRST_BACKOFF_S, time.monotonic()
     # `untaken_at` is the last attempt at which the worker's name was not refused.
     reminded_at = untaken_at = alone_since
@@ -116,7 +119,7 @@ async def _work_and_reconnect(locate: Locate, worker_session: Conversation, pati
                     log.warning("no server answers%s: %s", where, cause)
         if taken is None:
             untaken_at = now
-        elif math.isinf(patience_s) and now - untaken_at > NAME_S:
+        elif now - untaken_at > name_s:
             raise taken
         if now - alone_since > patience_s:
             if taken is not None:
@@ -129,7 +132,7 @@ async def _work_and_reconnect(locate: Locate, worker_session: Conversation, pati
         # Do not warn about a missing address at once: the server may still be starting.
         if reason not in said and (addresses or backoff_s == LONGEST_BACKOFF_S):
             said.add(reason)
-            log.warning("%s; trying again %s", reason, limit)
+            log.warning("%s; trying again %s", reason, limit if taken is None else f"for up to {duration(name_s)}")
         elif now - reminded_at >= REMIND_S:
             reminded_at = now
             log.warning("still waiting for a server%s after %s", where, duration(now - alone_since))

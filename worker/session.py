@@ -143,7 +143,6 @@ class WorkerSession:
                     await self.take_message(*received)
         finally:
             heartbeats.cancel()
-            self.sent.abandon()
 
     async def take_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
         """Act on a message of the first server."""
@@ -162,8 +161,6 @@ class WorkerSession:
                     await self._take_stats(message.stats, payload)
             case "layout":
                 await self._take_layout(message.layout)
-            case "acknowledged":
-                self.sent.resolve(message.acknowledged.shard, message.acknowledged.step, True)
             case "refusal":
                 await self._take_refusal(message.refusal)
             case "ended":
@@ -348,7 +345,6 @@ class WorkerSession:
         self._job_id, self._computation, self._exchange = "", None, None
         self.servers.start_job("")
         self.runner.heartbeats.set_interval(None)
-        self.sent.abandon()
         release_free_memory()
         self._report_end(ended)
 

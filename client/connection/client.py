@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import socket
 import threading
 import time
 import uuid
@@ -15,9 +14,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import grpc
-import numpy as np
 
-from paramserver.client.connection.pulled_embeddings import PulledTables
+from paramserver.client.connection.pulled import assemble
 from paramserver.client.connection.retry import ABSENT_S, RetryPolicy, meter_from, open_channel, replies
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.defaults import complete
@@ -31,7 +29,6 @@ from paramserver.server.storage.repartition import repartition
 from paramserver.server.storage.run_state import newest_snapshots
 from paramserver.server.storage.snapshot_transfer import chunks
 from paramserver.system.linux.progress import limit_unsent
-from paramserver.system.processes import user_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub
 from paramserver.wire.errors import (
@@ -40,18 +37,16 @@ from paramserver.wire.errors import (
     NotAllowed,
     NotReady,
     NotSaved,
-    ProtocolError,
     RequestError,
     Unreachable,
 )
-from paramserver.wire.job.names import is_same_user
+from paramserver.wire.job.names import is_same_user, user_and_host
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import warn_once
 from paramserver.wire.security.keys import own_certificate, own_name
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.printable import make_printable, printable
-from paramserver.wire.tensors.embeddings import tables_from_proto
-from paramserver.wire.tensors.layout import Array, Layout, read_values
+from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, check_name, port_of
 
 log = logging.getLogger(__name__)
@@ -705,28 +700,13 @@ class Client(AbstractContextManager["Client"]):
         self._is_known = True
 
     def _pull_once(self, request: pb.PullRequest, retry: RetryPolicy) -> tuple[dict[str, Array], int, str]:
-        job_id, layout, version, flat, filled = "", None, 0, np.empty(0), 0
-        for reply in replies(self._control.Pull(request), retry.left_s, self.address):
-            retry.answered()
-            if layout is None:
+        def chunks() -> Iterator[pb.PullResponse]:
+            for reply in replies(self._control.Pull(request), retry.left_s, self.address):
+                retry.answered()
                 self._check_owner(request.job_id, reply.key)
-                if reply.dtype not in ("float32", "float64"):
-                    raise ProtocolError(f"parameters have dtype {reply.dtype!r}, allowed are float32 and float64")
-                layout, version = Layout.from_proto(reply.layout.tensors, reply.dtype), reply.version
-                job_id, flat = reply.job_id, np.empty(layout.size, layout.dtype)
-                described = tables_from_proto(reply.layout.tables, (tensor.name for tensor in layout.tensors))
-                tables = PulledTables(described, layout.dtype)
-            if reply.HasField("rows"):
-                tables.take(reply.rows, memoryview(reply.payload))
-                continue
-            if reply.offset != filled:
-                raise ProtocolError(f"a chunk of the parameters starts at {reply.offset}, expected {filled}")
-            values = read_values(memoryview(reply.payload), layout.dtype, filled, layout.size)
-            flat[filled : filled + values.size] = values
-            filled += values.size
-        if layout is None or filled != layout.size:
-            raise ProtocolError(f"the parameters end after {filled} of {layout.size if layout else 'unknown'} values")
-        return layout.views(flat) | tables.tensors(), version, job_id
+                yield reply
+
+        return assemble(chunks())
 
 
 def check_choice(named: str, job: Status | pb.JobSummary, server: str) -> None:
@@ -754,11 +734,6 @@ def _warn_of_other_key(job: Status | pb.JobSummary, server: str) -> None:
 def new_job_id() -> str:
     """Return a random id for a job."""
     return uuid.uuid4().hex[:12]
-
-
-def user_and_host() -> str:
-    """Return the user's name and this machine, as in "alice@laptop", so that others see whose job a server runs."""
-    return f"{user_name()}@{socket.gethostname()}"
 
 
 def _wait_for_address(server: Server, timeout_s: float, check: Callable[[], None] | None) -> str:

@@ -169,8 +169,9 @@ class RetryPolicy:
         now = time.monotonic()
         if self.timeout_s <= SHORT_S or now - self._since < QUIET_S:
             return
+        is_unlimited = math.isinf(self.timeout_s)
         if self._logged_at is None:
-            waiting = f"waiting up to {duration(self.timeout_s)} for it"
+            waiting = "waiting for it" if is_unlimited else f"waiting up to {duration(self.timeout_s)} for it"
             if (cause := likely_cause(address)) or not details:
                 log.warning("no server answers at %s; %s%s", address, waiting, cause and f" ({cause})")
             else:
@@ -178,7 +179,8 @@ class RetryPolicy:
                 log.warning("the server at %s is not ready; %s (%s)", address, waiting, details)
             self._logged_at = now
         elif now - self._logged_at >= REMIND_S:
-            log.warning("still waiting for the server at %s, for another %s", address, duration(self.left_s))
+            limit = "" if is_unlimited else f", for another {duration(self.left_s)}"
+            log.warning("still waiting for the server at %s%s", address, limit)
             self._logged_at = now
 
     def pause(self) -> None:

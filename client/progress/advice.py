@@ -29,7 +29,8 @@ def missing_sites(view: View) -> list[str]:
 def missing_workers(view: View) -> str:
     """Return advice to start a worker if a shard on a running server has had none for ten seconds; else nothing."""
     waits = [wait for wait in view.status.waiting_for if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
-    if not waits or not view.server:
+    # For a program, `Wait.reason` names the rank, and only the user knows how to start it.
+    if not waits or not view.server or view.is_program:
         return ""
     if view.sites and view.status.HasField("stats"):
         # `Wait.reason` already names the site and the remedy.
@@ -59,6 +60,8 @@ def idle_workers(view: View) -> str:
     [(site, processes)] = by_site.most_common(1) or [("", 0)]
     if view.is_script:
         return idle_processes(processes, view.shards)
+    if view.is_program:
+        return ""
     if not view.sites:
         return idle_advice(processes, view.shards)
     if (idle := processes - view.shards // view.sites) <= 0:

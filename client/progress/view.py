@@ -117,6 +117,11 @@ class View:
         return self._job.get("script") is not None
 
     @property
+    def is_program(self) -> bool:
+        """Whether the workers of the job pull and push by themselves, as with `paramserver.connect`."""
+        return self._job.get("program") is not None
+
+    @property
     def mode(self) -> str:
         """The mode of the job; empty without a job."""
         return str(self.setting("train", "mode", TrainSection().mode)) if self._job else ""
@@ -144,7 +149,8 @@ class View:
     @property
     def steps(self) -> str:
         """The step, and the planned number of steps if the job has one, such as `7/20`."""
-        return str(self.step) if self.is_script else f"{self.step}/{self.status.total_steps or '?'}"
+        has_no_limit = self.is_script or (self.is_program and not self.status.total_steps)
+        return str(self.step) if has_no_limit else f"{self.step}/{self.status.total_steps or '?'}"
 
     @property
     def limit_s(self) -> float:

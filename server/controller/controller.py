@@ -29,6 +29,7 @@ from paramserver.server.partition.intake import Received
 from paramserver.server.partition.noise import Noise
 from paramserver.server.partition.norms import needs_norm, sum_of_squares
 from paramserver.server.partition.partition import Partition, log_failure
+from paramserver.server.partition.selection import select_current
 from paramserver.server.partition.store import Frozen, Store
 from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
@@ -47,7 +48,7 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.methods import Loader, Methods, resolve
 from paramserver.wire.job.privacy import derived_key, expected_batch_size
-from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.schema import MAX_STEPS, Job, TrainSection
 from paramserver.wire.job.states import to_word
 from paramserver.wire.limits import STATISTICS_BYTES, TEXT
 from paramserver.wire.security.named_keys import ROOT
@@ -211,8 +212,8 @@ class Controller:
 
     @property
     def total_steps(self) -> int:
-        """The number of steps of the job; 0 if it is not known."""
-        return self.engine.total_steps
+        """The number of steps of the job; 0 if it is not known, or there is no limit."""
+        return 0 if self.job.train.steps == MAX_STEPS else self.engine.total_steps
 
     def waits(self, now: float) -> list[pb.Wait]:
         """Describe the shards that hold the job up."""
@@ -233,7 +234,9 @@ class Controller:
             session.drop_tensors()
 
     def takes_part(self, session: Session) -> bool:
-        """Return whether a connection is meant for this job. The processes of a script know only their own."""
+        """Return whether a connection is meant for this job. Programs and scripts take part only in their own."""
+        if session.join.program != ("" if self.job.program is None else self.job_id):
+            return False
         return not session.join.HasField("loop") and session.key.computes_for(self.owner)
 
     def _start(self, session: Session, admission: pb.Admission | None = None) -> None:
@@ -729,6 +732,8 @@ class Controller:
                     self.wal.pause()
             case ev.CombineStats():
                 return (yield from self._combine_stats())
+            case ev.SkipStats():
+                yield from [remote.prepare(self.engine.total_steps) for remote in self.remotes]
             case ev.End():
                 return (yield from self._end(effect))
         return None
@@ -911,8 +916,10 @@ class Controller:
 
     # What clients read.
 
-    async def capture(self, best: bool = False) -> Captured:
+    async def capture(self, best: bool = False, selection: pb.Selection | None = None) -> Captured:
         """Return the current θ of all partitions, unaffected by later updates; with `best`, the best θ if there is one.
+
+        With a `selection`, return only that part of the current θ.
 
         Raises:
             NotReady: if there are no parameters, or they may be incomplete.
@@ -926,7 +933,9 @@ class Controller:
                 raise NotReady(f"the job has failed, and its parameters may be incomplete: {self.engine.reason}")
             is_best = best and self.engine.validation.state.best_version > 0
             for remote in self.remotes:
-                remote.send(pb.FollowRequest(capture=pb.Capture(number=number, best=is_best)))
+                remote.send(pb.FollowRequest(capture=pb.Capture(number=number, best=is_best, selection=selection)))
+            if selection is not None:
+                return self.store.describe(memory=None), select_current(self.store, selection)
             return self.store.describe(memory=None), self.store.frozen(is_best, is_final=self.engine.ended)
 
         layout, own = await self.between_events(copy)

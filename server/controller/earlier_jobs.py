@@ -12,6 +12,7 @@ from paramserver.server.controller.followers import Followers
 from paramserver.server.controller.job_list import JobList
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, stream
+from paramserver.server.partition.selection import select_saved
 from paramserver.server.partition.store import Frozen
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.snapshot_transfer import belongs_to, chunks
@@ -21,6 +22,7 @@ from paramserver.wire.errors import JobFailed, JobLost
 from paramserver.wire.job.methods import BUILT_IN, Methods, load_nothing
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import tables_to_proto
+from paramserver.wire.tensors.partitions import Place
 
 #: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
 KEPT_S = 60.0
@@ -43,12 +45,15 @@ class SavedResult(Controller):
     def _methods_of(self, job: Job) -> Methods:  # noqa: ARG002
         return BUILT_IN
 
-    async def capture(self, best: bool = False) -> Captured:
+    async def capture(self, best: bool = False, selection: pb.Selection | None = None) -> Captured:
         """Return the last θ, or the best one, see `Controller.capture`."""
         version = self.engine.validation.state.best_version
         parts = [part.best for part in self._parts if part.best is not None and part.best.version == version]
         if not best or len(parts) < len(self._parts):
             parts = [Frozen(self.engine.version, part.theta, part.tables) for part in self._parts]
+        if selection is not None:
+            seed, count = self.job.train.seed, len(parts)
+            parts = [select_saved(part, Place(number, count), seed, selection) for number, part in enumerate(parts)]
         layout = pb.Layout(tensors=self._parts[0].layout.whole.to_proto())
         layout.tables.extend(tables_to_proto({name: contents.table for name, contents in parts[0].tables.items()}))
         tables = [merge_pieces([stream(part.tables[name]) for part in parts]) for name in parts[0].tables]

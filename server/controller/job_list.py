@@ -264,9 +264,10 @@ class JobList:
     def _with_start(self, record: JobRecord, before: Controller | None) -> dict[str, JobRecord]:
         records = self._records
         if before is not None and before.job_id != record.job_id:
-            end = End(before.engine.phase, before.engine.reason, before.engine.failure)
+            end = End(before.engine.phase, before.engine.reason, before.engine.failure, before.engine.cause)
             last = _changed(with_progress(records[before.job_id], before), end=end)
-            records = _with(records, _changed(last, job_json="") if last.steps and not before.job.is_script else last)
+            keeps_job = not last.steps or before.job.is_script or before.job.program is not None
+            records = _with(records, last if keeps_job else _changed(last, job_json=""))
         if record.waiting:
             return _with(records, _changed(record, started_at=time.time()))
         return _with(records, _changed(record, started_at=time.time()), is_last=True)

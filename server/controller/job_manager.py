@@ -19,6 +19,7 @@ from paramserver.server.controller.earlier_jobs import EarlierJobs
 from paramserver.server.controller.followers import Followers, begin_on_remotes
 from paramserver.server.controller.job_list import JobList
 from paramserver.server.controller.job_queue import JobQueue
+from paramserver.server.controller.program_workers import ProgramWorkers
 from paramserver.server.controller.quotas import Quotas
 from paramserver.server.controller.readers import Readers
 from paramserver.server.controller.recovery import newest_common, read_version, replay_log
@@ -109,6 +110,7 @@ class JobManager(WorkerHost):
         self._directory = directory
         self._load = load
         self.readers = Readers()
+        self.programs = ProgramWorkers(self)
         self.loop_states = LoopStates(
             *((None, KEPT_JOBS) if directory is None else (directory.path, directory.kept_jobs))
         )
@@ -218,6 +220,7 @@ class JobManager(WorkerHost):
         """
         if (controller := self.controller) is not None and controller.engine.ended:
             await self.until_idle()
+            await self.programs.until_gone(controller)
             await self.readers.until_gone(controller.job_id)
 
     async def start(self, controller: Controller, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None:
@@ -529,6 +532,7 @@ class JobManager(WorkerHost):
         controller.after_event = self._after_event
         controller.notify = partial(self.outputs.notify, controller.job_id)
         self.quotas.forget_names()
+        self.programs.note_presence()
         controller.add_to(self.totals)
         controller.confirm_end()
         self.set_timer()
@@ -642,6 +646,9 @@ class JobManager(WorkerHost):
             raise Unreachable("the job is being resumed")
         if join.HasField("loop") and self.job_list.owned(join.loop.job_id, key, computes=True) is None:
             raise Unreachable("the server does not have the job of this process yet")
+        if join.program:
+            self.job_list.owned(join.program, key, computes=True)
+            self.programs.claim_rank(join)
         # All processes of a script bring the same blocks, and the job keeps one copy.
         blocks = {name: len(name) + len(value) for name, value in join.loop.blocks.items()}
         for name, size in blocks.items():
@@ -676,7 +683,7 @@ class JobManager(WorkerHost):
         if not controller.engine.ended:
             controller.welcome(session)
             self.set_timer()
-        elif controller.job_id == before:
+        elif controller.job_id in (before, session.join.program):
             controller.announce_end(session)
 
     def _check_name(self, session: Session, older: Session) -> None:
@@ -776,6 +783,7 @@ class JobManager(WorkerHost):
         self._timer = None
         if self.controller is not None:
             self.controller.feed(ev.Tick())
+            self.programs.stop_if_abandoned(self.controller)
 
     def publish_change(self) -> None:
         """Wake the watchers, and let the disk and the queue react to a change of the job or of the list of jobs."""

@@ -363,6 +363,12 @@ class JobQueue:
             or (record := self._list.owned(controller.job_id, caller.key)) is None
         ):
             raise NotReady("no job is running")
+        return await self.stop_running(controller, record, reason, caller, interrupt)
+
+    async def stop_running(
+        self, controller: Controller, record: JobRecord, reason: str, caller: Caller, interrupt: bool = False
+    ) -> int:
+        """End the running job for a caller who may do so, and return the version of its parameters."""
         log_event("job_stopped", record, "was stopped", caller)
         controller.feed(ev.StopRequested(_why_stopped(reason, caller, record), "interrupt" if interrupt else "request"))
         await controller.until_handled()

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from paramserver.server.engine.events import Code, GradientHeader, Refuse
 from paramserver.server.engine.leases import ShardState
 from paramserver.server.engine.policies import Policy
+from paramserver.wire.limits import PROGRAM_SAMPLES
 from paramserver.wire.tensors.sum_tree import SumTree, name_of
 
 
@@ -51,14 +52,20 @@ def check_step(
     return None
 
 
-def check_numbers(c: GradientHeader, version: int, most: int, policy: Policy) -> Refuse | None:
+def check_numbers(c: GradientHeader, version: int, most: int | None, policy: Policy) -> Refuse | None:
     """Return why the gradient of an accepted step is refused; None if it counts.
 
     Args:
         version: the current version of θ.
-        most: the highest number of examples in one step of the shard.
+        most: the highest number of examples in one step of the shard; None for a program. A program may also leave
+            out the loss, which is NaN then, and may have no examples for a round.
     """
-    if not 1 <= c.samples <= most or not math.isfinite(c.loss):
+    if most is None:
+        least = 0 if policy.rounds else 1
+        if not least <= c.samples <= PROGRAM_SAMPLES or math.isinf(c.loss):
+            reason = f"samples = {c.samples} is not between {least} and {PROGRAM_SAMPLES:,}, or the loss is infinite"
+            return Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
+    elif not 1 <= c.samples <= most or not math.isfinite(c.loss):
         reason = f"samples = {c.samples} and loss = {c.loss}; 1 to {most} samples and a finite loss are needed"
         return Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
     if not 0 <= c.weight < math.inf:

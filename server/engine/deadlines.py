@@ -9,6 +9,7 @@ A worker loses its shards to other workers when
 
 A job fails if a shard has had no worker for `server.absent_s`, or if its worker has been late for that long and no
 other worker could replace it. A worker whose tensors are travelling is neither silent nor late, however slow its link.
+Rules 2 and 3 do not apply to a program, whose steps may take any time.
 
 This module imports no grpc, no threading, no time and no random. A worker's step time is measured from the answer to a
 pull until its next pull, divided by the number of assignments, so it includes the transfer of θ and of the gradient.
@@ -20,6 +21,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from paramserver.server.engine.leases import Leases, WorkerState
+from paramserver.server.engine.ranks import HEARTBEAT_S
 from paramserver.wire.job.schema import ServerSection
 
 #: Length of a lease, in heartbeats. It survives one lost heartbeat and a late one, and ends before the third.
@@ -38,11 +40,12 @@ CHECK_EVERY_S = 1.0
 class Deadlines:
     """The deadlines of one phase of a job, derived from the measured step time."""
 
-    def __init__(self, server: ServerSection) -> None:
+    def __init__(self, server: ServerSection, is_program: bool = False) -> None:
+        self._is_program = is_program
         self._lease_s = server.lease_s
         self._stuck_s = server.stuck_s
         #: Heartbeat interval of a worker whose step time is not measured yet.
-        self.longest_heartbeat_s = server.lease_s / HEARTBEATS_PER_LEASE
+        self.longest_heartbeat_s = HEARTBEAT_S if is_program else server.lease_s / HEARTBEATS_PER_LEASE
         self.heartbeat_s = self.longest_heartbeat_s
         #: Step time of the slowest worker; NaN before the first step.
         self.step_s = math.nan
@@ -84,10 +87,14 @@ class Deadlines:
 
     def silence_s(self, worker: WorkerState) -> float:
         """Return how long a worker may be silent."""
+        if self._is_program:
+            return math.inf
         return min(self._lease_s, HEARTBEATS_PER_LEASE * worker.heartbeat_s)
 
     def compute_s(self, worker: WorkerState) -> float:
         """Return how long a worker may compute its current assignments."""
+        if self._is_program:
+            return math.inf
         loading_s = STUCK_FACTOR * self._stuck_s
         if worker.validates:
             # The time depends on the validation data, so only earlier validations can predict it.

@@ -10,7 +10,7 @@ This module imports no grpc, no threading, no time and no random. The rules them
 `admission` (what is accepted), `policies` (when a round closes, which shard may proceed), `deadlines` (when a worker is
 dead or stuck), `validation` (when θ is scored, and which θ is the best), `stopping` (when training ends), `no_progress`
 (when a job fails because no worker completes its steps), `balance` (which worker should have which shards), `sites`
-(which worker has which data), `site_scoring` (how all sites score the same θ).
+(which worker has which data), `site_scoring` (how all sites score the same θ), `ranks` (the workers of a program).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import Self
 
-from paramserver.server.engine import admission, policies
+from paramserver.server.engine import admission, policies, ranks
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.balance import Balance
 from paramserver.server.engine.deadlines import CHECK_EVERY_S, Deadlines
@@ -89,10 +89,11 @@ class Engine:
 
     def __init__(self, job: Job, methods: Methods, term: int = 0) -> None:
         self._job = job
+        self._is_program = job.program is not None
         self.policy = policies.make_policy(job.train, methods, job.data.shards, job.data.sites)
         self._stop_rule = StopRule(job.stop)
         #: Replaced in every phase, because step times differ between phases.
-        self._deadlines = Deadlines(job.server)
+        self._deadlines = Deadlines(job.server, self._is_program)
         #: Heartbeat interval for a worker that has just joined.
         self.longest_heartbeat_s = self._deadlines.longest_heartbeat_s
         #: statistics, initialise, train, done, failed or stopped.
@@ -272,6 +273,10 @@ class Engine:
                 self._end("failed", reason, effects, now, kind)
             case ev.Tick():
                 self._tick(effects, now)
+        if self._is_program and self.phase == "statistics":
+            self.total_steps = total_steps(self._job, ())
+            self._begin("initialise")
+            effects.append(ev.SkipStats())
         gathers = self.phase == "statistics" and self.sites.are_incomplete and isinstance(event, _OF_SITES)
         if gathers and (broken := self.sites.gather()) is not None:
             self._end("failed", broken.reason, effects, now, broken.kind)
@@ -325,7 +330,7 @@ class Engine:
         if self.phase != "train":
             reason = f"the job is in its {self.phase} phase, not training"
             return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
-        most = self.shards[c.shard].rows * self._job.train.local_steps
+        most = None if self._is_program else self.shards[c.shard].rows * self._job.train.local_steps
         return admission.check_numbers(c, self.version, most, self.policy)
 
     def next_deadline(self) -> float:
@@ -348,6 +353,8 @@ class Engine:
             what += f" ({len(self._round)} gradients have arrived, {self.policy.enough} close the round)"
         leases, sites, outlook = self.leases, self.sites, self._outlook(now)
         chosen = longest_waits(leases, sites, self.late_shards())
+        if self._is_program:
+            return [ranks.explain_wait(self._job, leases, shard, what, now) for shard in chosen]
         return [explain_wait(leases, sites, self._deadlines, shard, what, outlook, now) for shard in chosen]
 
     def why_hanging(self, name: str, now: float) -> str:
@@ -441,7 +448,7 @@ class Engine:
 
     def _begin(self, phase: str) -> None:
         self.phase = phase
-        self._deadlines = Deadlines(self._job.server)
+        self._deadlines = Deadlines(self._job.server, self._is_program)
         for worker in self.workers.values():
             worker.step_s, worker.assigned = 0.0, 0
 
@@ -681,7 +688,8 @@ class Engine:
             validates = state.validates and shard in self.validation.shards
             what = name_of_work(self.phase, self.clocks[shard], self.is_finishing, validates)
             state.lost_at = state.lost_at or what
-            if self.shards[shard].deaths >= MAX_DEATHS and not self.ended:
+            # A program is restarted by its user, who sees why it has died.
+            if self.shards[shard].deaths >= MAX_DEATHS and not self.ended and not self._is_program:
                 self._end("failed", explain_deaths(what, shard, worker, reason), effects, now)
 
     def _finish(self, ending: Ending, effects: list[Effect], now: float) -> None:
@@ -738,7 +746,8 @@ class Engine:
             unknown = [s for s in sorted(worker.shards) if not shards[s].rows]
             return [Assignment(Kind.STATISTICS, s, shards[s].term, 0) for s in unknown[: worker.processes]]
         if self.phase == "initialise":
-            return [Assignment(Kind.INITIAL, 0, shards[0].term, 0)] if 0 in worker.shards else []
+            first = ranks.initialising_shard(self._job, self.leases, worker)
+            return [] if first is None else [Assignment(Kind.INITIAL, first, shards[first].term, 0)]
         ready = [(self.clocks[s], s) for s in worker.shards if self._may_start(s)]
         if not ready:
             return []

@@ -418,6 +418,10 @@ class CombineStats(NamedTuple):
     """The statistics of all shards have arrived. Combine them in shard order."""
 
 
+class SkipStats(NamedTuple):
+    """The job has no data to describe, so its first θ comes next."""
+
+
 class End(NamedTuple):
     """The job is over: "done", "failed" or "stopped"."""
 
@@ -440,5 +444,6 @@ Effect = (
     | Validated
     | SwitchPolicy
     | CombineStats
+    | SkipStats
     | End
 )

@@ -248,7 +248,8 @@ class Leases:
         total, summed = 0.0, 0.0
         # Avoid `sum`: the last bits of its result depend on the Python version.
         for shard in self.shards:
-            if shard.samples:
+            # A program need not report its loss.
+            if shard.samples and not math.isnan(shard.loss):
                 weight = shard.samples if shard.denominator is None else shard.denominator
                 total += weight
                 summed += weight * shard.loss

@@ -101,6 +101,8 @@ def total_steps(job: Job, rows: Sequence[int]) -> int:
 
 def steps_per_epoch(job: Job, rows: Sequence[int]) -> float:
     """Return the number of steps per epoch, given each shard's row count. With local steps it may be a fraction."""
+    if job.program is not None:
+        return 0.0
     return _batches_per_epoch(job, rows) / job.train.local_steps
 
 
@@ -116,7 +118,7 @@ def explain_divergence(job: Job, version: int, reason: str) -> str:
     train, rate = job.train, f"learning_rate={job.optimizer.learning_rate:g}"
     if train.local_learning_rate is not None:
         rate = f"local_learning_rate={train.local_learning_rate:g}"
-    can_standardize = not (job.data.standardize or job.data.hash or job.privacy)
+    can_standardize = not (job.data.standardize or job.data.hash or job.privacy or job.program)
     standardize = f", or set {how_to_set('data.standardize', True)}" if can_standardize else ""
     if job.optimizer.uses_line_search:
         return f"{reason}; check the data and the model{standardize}"

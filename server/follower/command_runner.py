@@ -13,6 +13,7 @@ from paramserver.server.follower.follower_engine import Command, Effect, Fetch, 
 from paramserver.server.partition import delivery
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.partition import Partition, log_failure
+from paramserver.server.partition.selection import select_current
 from paramserver.server.partition.store import Frozen, Store
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.snapshot import Parameters, Snapshot
@@ -298,7 +299,11 @@ class CommandRunner:
                 self._send(pb.FollowResponse(checked=pb.Checked(fault=partition.why_unusable())))
             case pb.Capture(number=number, best=best):
                 captured = self._capture(number)
-                if not captured.done():
+                if captured.done():
+                    return
+                if effect.HasField("selection"):
+                    captured.set_result(select_current(store, effect.selection))
+                else:
                     captured.set_result(self.snapshot() if effect.snapshot else store.frozen(best))
 
 

@@ -13,6 +13,7 @@ from paramserver.server.partition.worker_session import InitialInProgress, Sessi
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ModelError, TensorError, failure_kind
 from paramserver.wire.job.methods import Methods
+from paramserver.wire.job.program import layout_of, tables_of
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import tables_from_proto
 from paramserver.wire.tensors.layout import Layout, is_finite, read_values
@@ -78,6 +79,10 @@ def _begin(initial: pb.Initial, job: Job, partition: int, total_steps: int) -> I
     whole = Layout.from_proto(initial.tensors, job.train.dtype)
     layout = partition_layouts(whole, job)[partition]
     described = tables_from_proto(initial.tables, (tensor.name for tensor in whole.tensors))
+    if not whole.size and not described:
+        raise TensorError("the parameters have no elements")
+    if job.program is not None and (whole.tensors, described) != (layout_of(job).tensors, tables_of(job)):
+        raise TensorError("the parameters have other names or shapes than the job")
     tables = TableStore(job, described, total_steps, partition) if described else None
     return InitialInProgress(layout, tables, initial.rows)
 

@@ -160,8 +160,10 @@ class Session:
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Holds messages back until what they promise is durable; None if every message may be sent at once.
     wal: Log | None = None
-    #: Lets a worker in the server's process take its work without messages; returns whether it has done so.
+    #: Lets a worker without a stream take its work without messages; returns whether it has done so.
     takes_directly: Callable[[Grant], bool] | None = None
+    #: The worker has no stream, and makes the calls of pull_push.proto instead.
+    is_unary: bool = False
     #: Ends the stream even if its worker does not read.
     cut: Callable[[], object] = lambda: None
     #: Watches the connection on which the worker's messages arrive; None if they use no network.

@@ -23,7 +23,7 @@ from paramserver.wire.transport.grpc_channels import open_async_channel
 
 log = logging.getLogger(__name__)
 
-SERVICE = pb.DESCRIPTOR.services_by_name["BackupService"].full_name
+SERVICE = "paramserver.v1.BackupService"
 
 #: The messages of one server. Its files are open once the first one has been read.
 _Part = AsyncGenerator[pb.BackupResponse, None]

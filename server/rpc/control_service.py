@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable
-from contextlib import AsyncExitStack
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
+from contextlib import AsyncExitStack, aclosing
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -36,7 +37,7 @@ WAITING_EVERY_S = 1.0
 #: Maximum number of clients with one key that read a snapshot at the same time.
 MOST_COPIES = 2
 
-SERVICE = pb.DESCRIPTOR.services_by_name["ControlService"].full_name
+SERVICE = "paramserver.v1.ControlService"
 
 
 class ControlService(rpc.ControlServiceServicer):
@@ -168,7 +169,7 @@ class ControlService(rpc.ControlServiceServicer):
             step, validated = request.after_step, request.after_validation
             #: What the client knows about the data.
             stats: pb.DatasetStats | None = None
-            with self._readers_of(controller).watching() as sent:
+            with _readers_of(self._jobs, controller).watching() as sent:
                 while True:
                     controller = self._continued(controller)
                     if controller.engine.ended or self._jobs.controller is not controller:
@@ -208,11 +209,6 @@ class ControlService(rpc.ControlServiceServicer):
                     if not ended:
                         await _ends_within(WATCH_EVERY_S, changed.wait())
 
-    def _readers_of(self, controller: Controller) -> Readers:
-        """Return where to count a reader. Those of earlier jobs do not hold the next job back."""
-        current = self._jobs.controller
-        return self._jobs.readers if current is not None and current.job_id == controller.job_id else Readers()
-
     def _continued(self, controller: Controller) -> Controller:
         """Return the current controller of a job. When a follower is lost, a new controller takes over the job."""
         current = self._jobs.controller
@@ -227,27 +223,10 @@ class ControlService(rpc.ControlServiceServicer):
                     f"job {controller.job_id} is a script, so the server has no parameters: save the model "
                     "in your script, with `if run.is_main: torch.save(…)`"
                 )
-            owner = self._owner_of(controller)
-            start, itemsize = 0, np.dtype(controller.job.train.dtype).itemsize
-            with self._readers_of(controller).pulling() as sent:
-                captured = await controller.capture(request.best)
-                async for piece in captured.theta:
-                    yield pb.PullResponse(
-                        job_id=controller.job_id,
-                        key=owner,
-                        layout=captured.layout if start == 0 else None,
-                        dtype=controller.job.train.dtype,
-                        version=captured.version,
-                        offset=start // itemsize,
-                        payload=bytes(piece),
-                    )
-                    sent()
-                    start += len(piece)
-                for number, table in enumerate(captured.tables):
-                    async for rows in table:
-                        chunk, payload = rows.to_proto(number)
-                        yield pb.PullResponse(rows=chunk, payload=payload)
-                        sent()
+            chunks = stream_parameters(self._jobs, controller, self._owner_of(controller), request.best)
+            async with aclosing(chunks):
+                async for chunk in chunks:
+                    yield chunk
 
     async def SetPolicy(self, request: pb.SetPolicyRequest, context: Context) -> pb.SetPolicyResponse:
         """Change the policy of the running job."""
@@ -311,6 +290,34 @@ class ControlService(rpc.ControlServiceServicer):
             exit_status=controller.exit_status if controller is not None and controller.job_id == job_id else 0,
             newest=output.newest,
         )
+
+
+async def stream_parameters(
+    jobs: JobManager, controller: Controller, owner: str, best: bool = False, selection: pb.Selection | None = None
+) -> AsyncGenerator[pb.PullResponse, None]:
+    """Stream θ of one version; for the arguments and errors, see `Controller.capture`."""
+    start, dtype = 0, controller.job.train.dtype
+    with _readers_of(jobs, controller).pulling() as sent:
+        captured = await controller.capture(best, selection)
+        response = partial(pb.PullResponse, job_id=controller.job_id, key=owner, dtype=dtype, version=captured.version)
+        async for piece in captured.theta:
+            layout = captured.layout if start == 0 else None
+            yield response(layout=layout, offset=start // np.dtype(dtype).itemsize, payload=bytes(piece))
+            sent()
+            start += len(piece)
+        if start == 0:
+            yield response(layout=pb.Layout(tables=captured.layout.tables))
+        for number, table in enumerate(captured.tables):
+            async for rows in table:
+                chunk, payload = rows.to_proto(number)
+                yield pb.PullResponse(rows=chunk, payload=payload)
+                sent()
+
+
+def _readers_of(jobs: JobManager, controller: Controller) -> Readers:
+    """Return where to count a reader. Those of earlier jobs do not hold the next job back."""
+    current = jobs.controller
+    return jobs.readers if current is not None and current.job_id == controller.job_id else Readers()
 
 
 def _caller(context: Context, user: str) -> Caller:

@@ -17,7 +17,7 @@ from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotAllowed, NotReady, NotSaved, RequestError, StateError
 from paramserver.wire.job.file_names import MOST_BYTES
 
-SERVICE = pb.DESCRIPTOR.services_by_name["FileService"].full_name
+SERVICE = "paramserver.v1.FileService"
 
 
 class FileService(rpc.FileServiceServicer):

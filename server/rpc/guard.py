@@ -150,8 +150,9 @@ class Guard(grpc.aio.ServerInterceptor):
         if holder is None:
             yield
             return
-        kind = f"{name} calls" if (name := method.rpartition("/")[2]) in LARGE_CALLS else "calls"
-        if self._open[holder, kind] >= (most := OPEN_LARGE_CALLS if name in LARGE_CALLS else OPEN_CALLS[holder.role]):
+        is_large = method.rpartition(".")[2] in LARGE_CALLS
+        kind = f"{method.rpartition('/')[2]} calls" if is_large else "calls"
+        if self._open[holder, kind] >= (most := OPEN_LARGE_CALLS if is_large else OPEN_CALLS[holder.role]):
             # Clients and workers try again after this error.
             raise Unreachable(
                 f"the key {holder.name} has {most} {kind} open, which is its limit: wait until one has ended, or give "

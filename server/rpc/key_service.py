@@ -17,7 +17,7 @@ from paramserver.wire.security.named_keys import new_holder, new_named_key, sign
 
 log = logging.getLogger(__name__)
 
-SERVICE = pb.DESCRIPTOR.services_by_name["KeyService"].full_name
+SERVICE = "paramserver.v1.KeyService"
 
 
 class KeyService(rpc.KeyServiceServicer):

@@ -27,7 +27,7 @@ from paramserver.wire.transport.framing import Data
 #: Seconds between two progress reports to the coordinator.
 BEAT_EVERY_S = 0.3
 
-SERVICE = pb.DESCRIPTOR.services_by_name["PartitionService"].full_name
+SERVICE = "paramserver.v1.PartitionService"
 
 
 class PartitionService(rpc.PartitionServiceServicer):
@@ -168,7 +168,8 @@ class FollowerControl(rpc.ControlServiceServicer):
         yield
 
     Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = ReadOutput = Prioritize = _refuse
-    Watch = Pull = ReadSnapshot = ReadFiles = _refuse_stream
+    Watch = Pull = ReadSnapshot = ReadFiles = ReadProgram = _refuse_stream
+    OpenProgram = PollProgram = StopProgram = _refuse
     AddKey = ListKeys = RevokeKey = WriteProject = WriteResults = _refuse
 
 

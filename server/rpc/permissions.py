@@ -13,6 +13,13 @@ _ONLY_SERVERS: tuple[Role, ...] = ()
 
 #: The roles that may call each RPC. The server's own key may call all of them. Nobody may call an RPC that is missing.
 PERMISSIONS: dict[str, tuple[Role, ...]] = {
+    "/paramserver.pullpush.v1.ParameterService/Create": _COMPUTE,
+    "/paramserver.pullpush.v1.ParameterService/Pull": _COMPUTE,
+    "/paramserver.pullpush.v1.ParameterService/Push": _COMPUTE,
+    "/paramserver.v1.ProgramService/OpenProgram": _COMPUTE,
+    "/paramserver.v1.ProgramService/PollProgram": _COMPUTE,
+    "/paramserver.v1.ProgramService/StopProgram": _COMPUTE,
+    "/paramserver.v1.ProgramService/ReadProgram": _COMPUTE,
     "/paramserver.v1.TrainingService/Train": _COMPUTE,
     "/paramserver.v1.TrainingService/Probe": _COMPUTE,
     "/paramserver.v1.WorkerService/Report": _COMPUTE,

@@ -16,7 +16,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import Busy, NotReady, Unreachable
 
-SERVICE = pb.DESCRIPTOR.services_by_name["ScriptService"].full_name
+SERVICE = "paramserver.v1.ScriptService"
 
 #: An upload is aborted if the process sends nothing for this long.
 SILENCE_S = 120.0

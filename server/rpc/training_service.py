@@ -38,7 +38,7 @@ WRITE_S = 1.0
 #: These messages come with every step and hold only numbers, which the engine compares with its leases and the layout.
 _CHECKED_BY_ENGINE = {"push", "pushes", "push_rows", "pull_rows"}
 
-SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
+SERVICE = "paramserver.v1.TrainingService"
 
 
 class TrainingService:

@@ -33,7 +33,7 @@ LATE_S = 600.0
 
 _ENDED = "done", "stopped", "failed"
 
-SERVICE = pb.DESCRIPTOR.services_by_name["WorkerService"].full_name
+SERVICE = "paramserver.v1.WorkerService"
 
 
 class WorkerService(rpc.WorkerServiceServicer):

@@ -30,6 +30,8 @@ class End(NamedTuple):
     reason: str
     #: A `states.FailureKind`.
     failure: str = ""
+    #: A `states.Cause`.
+    cause: str = ""
 
     def __str__(self) -> str:
         return f"is over ({self.status}: {self.reason})"

@@ -18,6 +18,9 @@ from paramserver.launch.local.cluster import LocalCluster as LocalCluster
 from paramserver.launch.ray_cluster import RayCluster as RayCluster
 from paramserver.models.batches import Batch as Batch
 from paramserver.models.model import Model as Model
+from paramserver.pull_push.connect import connect as connect
+from paramserver.pull_push.connection import Connection as Connection
+from paramserver.pull_push.read import read as read
 from paramserver.tabular.estimators import Classifier as Classifier
 from paramserver.tabular.estimators import Regressor as Regressor
 from paramserver.training.results.result import Result as Result
@@ -36,7 +39,5 @@ from paramserver.wire.errors import StateError as StateError
 from paramserver.wire.errors import Unreachable as Unreachable
 from paramserver.wire.job.schema import Job as Job
 from paramserver.wire.tensors.embeddings import Table as Table
-from paramserver.worker.custom_loop import ShardStep as ShardStep
-from paramserver.worker.custom_loop import Worker as Worker
 
 __version__: str

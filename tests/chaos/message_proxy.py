@@ -23,7 +23,7 @@ from paramserver.system.new_files import write_text
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.grpc_channels import add_port, open_async_channel
 
-SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
+SERVICE = "paramserver.v1.TrainingService"
 
 #: Signals to lose and to repeat a message.
 LOSE, REPEAT = signal.SIGUSR1, signal.SIGUSR2

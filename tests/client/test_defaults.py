@@ -11,7 +11,8 @@ import pytest
 
 import paramserver as ps
 from paramserver.cli import main
-from paramserver.client.defaults import RATES, complete
+from paramserver.client.defaults import complete
+from paramserver.wire.job.optimizer_section import RATES
 from paramserver.models.loading.access import Access
 from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS
 

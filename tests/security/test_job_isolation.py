@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from paramserver import Client
-from paramserver.client.connection.client import user_and_host
+from paramserver.wire.job.names import user_and_host
 from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.client.script import script_job
 from paramserver.server.storage.snapshot import Snapshot

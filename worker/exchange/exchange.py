@@ -165,7 +165,9 @@ class Exchange:
         push = _header(assignment, version, gradient)
         if not self.tables:
             return Sum([Addend(push, ())], buffer)
-        sums = {name: w.gather(gradient.arrays[name], gradient.scale) for name, w in wanted.items()}
+        sums = gradient.arrays
+        if not gradient.is_gathered:
+            sums = {name: w.gather(gradient.arrays[name], gradient.scale) for name, w in wanted.items()}
         check_finite(sums, where)
         rows = await push_rows(self.servers, assignment, {name: w.keys for name, w in wanted.items()}, sums)
         return Sum([Addend(push, rows)], buffer)

@@ -47,7 +47,7 @@ def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> It
             for t, each in zip(tensors, flat, strict=True)
             if t.offset <= stop
         ]
-        yield start, np.concatenate(pieces, dtype=part.dtype)
+        yield start, np.concatenate(pieces or [np.empty(0)], dtype=part.dtype)
 
 
 async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows) -> None:

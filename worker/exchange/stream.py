@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
+_SERVICE = "paramserver.v1.TrainingService"
 METHOD = f"/{_SERVICE}/Train"
 
 OPTIONS = (
@@ -99,7 +99,6 @@ class Stream:
         self._arrived: deque[Data] = deque()
         #: A read on gRPC whose result `receive` has yet to return.
         self._reading: asyncio.Future[Any] | None = None
-        self._put_back: deque[tuple[pb.TrainResponse, memoryview] | None] = deque()
         #: Done when the gRPC stream ends. Only set with a data channel.
         self._ending: asyncio.Future[Any] | None = None
         #: Why the data channel has failed.
@@ -173,8 +172,6 @@ class Stream:
         Raises:
             grpc.RpcError: if the stream has broken.
         """
-        if self._put_back:
-            return self._put_back.popleft()
         data = self._arrived.popleft() if self._arrived else await self._next()
         if data is grpc.aio.EOF:
             if await self._call.code() is not grpc.StatusCode.OK:
@@ -187,8 +184,6 @@ class Stream:
 
         With `spins`, busy-poll first. The process can do nothing else during that time.
         """
-        if self._put_back:
-            return not done.done()
         if self._data_channel is not None:
             if spins and not done.done():
                 await self._spin()
@@ -206,10 +201,6 @@ class Stream:
         finally:
             done.remove_done_callback(self._wake)
         return bool(self._arrived or self._ending.done() or self._fault)
-
-    def put_back(self, received: tuple[pb.TrainResponse, memoryview] | None) -> None:
-        """Make `receive` return this next."""
-        self._put_back.append(received)
 
     async def probe(self, size: int, timeout_s: float) -> None:
         """Send `size` filler bytes over the gRPC connection, and return when the server has them.

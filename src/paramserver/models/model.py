@@ -36,7 +36,7 @@ class Layer(NamedTuple):
 class Model(Protocol):
     """A model that you write: its initial parameters, and its loss and gradient.
 
-    If the gradients come from your own loop with `ps.Worker`, `init` is enough. A model may have more methods:
+    A model may have more methods:
 
     - `loss(params, batch)` returns the mean loss in plain numpy. If a model has no `loss_and_grad`, autograd
       computes the gradient of this loss.
@@ -184,10 +184,7 @@ def loss_and_gradient(model: Model, params: Params, batch: Batch, out: Params | 
         ModelError: if the model has neither `loss_and_grad` nor `loss`, or they fail or return something wrong.
     """
     if not has_loss(model):
-        raise ModelError(
-            f"{type(model).__name__} has no method 'loss': without it, the gradients must come from your own loop with "
-            "ps.Worker, and the model cannot be validated"
-        )
+        raise ModelError(f"{type(model).__name__} has no method 'loss' or 'loss_and_grad'")
     if hasattr(model, "loss_and_grad"):
         given = (params, batch) if out is None else (params, batch, out)
         result = call(model, "loss_and_grad", *given)
@@ -242,14 +239,6 @@ def loss_of(model: Model, params: Params, batch: Batch) -> float:
     loss = checked_loss(call(model, "loss", params, batch))
     _check_weights(batch)
     return loss
-
-
-def check_gradient(params: Params, grad: Any, loss: Any) -> Params:
-    """Check a loss, and the names, shapes, dtypes and values of a gradient. Return the gradient as numpy arrays."""
-    arrays = _checked_arrays(params, grad)
-    checked_loss(loss)
-    check_finite(arrays)
-    return arrays
 
 
 def as_numpy(value: Any) -> Any:

@@ -10,7 +10,6 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from paramserver.client.defaults import RATES
 from paramserver.tabular.saved_model import read_saved
 from paramserver.torch.model.arguments import (
     check_examples,
@@ -27,6 +26,7 @@ from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.given_shards import refuse_shards
 from paramserver.training.settings.private_calls import PrivateCall, check_separate, remember
 from paramserver.wire.errors import RequestError
+from paramserver.wire.job.optimizer_section import RATES
 from paramserver.wire.job.privacy import REPEATED_ROWS
 from paramserver.wire.transport.address import Server
 

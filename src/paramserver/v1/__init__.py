@@ -1,1 +1,1 @@
-"""The stubs that `make proto` generates from protos/paramserver/v1/paramserver.proto."""
+"""The stubs that `make proto` generates from protos/paramserver/v1, and two modules that gather them."""

@@ -10,6 +10,9 @@ from sys import maxsize
 #: Counters stay exact in JSON and in floats, and a thousand of them can be added in 64 bits.
 MOST_COUNT = 2**53
 
+#: Examples in one push of a program. Their total over a job must stay a valid counter.
+PROGRAM_SAMPLES = 2**32
+
 #: Characters of a name or an id, and of a reason or another sentence.
 NAME, TEXT = 256, 2000
 
@@ -36,7 +39,8 @@ _COLUMNS = "ShardStats.columns", "ShardStats.names", "Categories.values"
 #: The length of each text and byte string, if it is not `NAME`. A name without a dot applies in every message.
 LENGTHS = {
     "payload": ANY,
-    "job_json": JOB_TEXT,
+    **dict.fromkeys(("job_json", "settings_json"), JOB_TEXT),
+    **dict.fromkeys(("Tensor.data", "Selection.keys"), ANY),
     **dict.fromkeys(("reason", "refusal", "notes", "block", "mode", "label"), TEXT),
     **dict.fromkeys(("Loop.identity", "origin", "Metric.name", "ScoreSums.totals", "ScoreSums.left_out"), TEXT),
     **dict.fromkeys(("Part.attachment", "Loop.blocks", "RunBlockRequest.value"), ANY),
@@ -51,7 +55,7 @@ SHORTENED = {"reason", "refusal", "error", "notes", "fallback", "user", "host", 
 
 #: The number of entries in each list and map, if it is not `MOST_ENTRIES`.
 ENTRIES = {
-    **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates"), ANY),
+    **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates", "Tensor.values"), ANY),
     **dict.fromkeys(("notes", "Scores.metrics", "ScoreSums.totals", "ScoreSums.left_out"), 4096),
     **dict.fromkeys(("ReportRequest.processes", "Connections.unreachable"), 1024),
     "ReportRequest.output": 1 << 14,
@@ -65,6 +69,7 @@ VALUES: dict[str, float] = {
     **dict.fromkeys(("computing_s", "bytes_per_s", "attempt"), MOST_COUNT),
     **dict.fromkeys(("Progress.sent", "Progress.received", "vector_bytes"), 1 << 40),
     "port": 65535,
+    "PushRequest.samples": PROGRAM_SAMPLES,
     # The column numbers of sparse data may be hashes.
     "ShardStats.features": 2**63 - 1,
 }
@@ -73,7 +78,22 @@ VALUES: dict[str, float] = {
 OPEN_CALLS = {"viewer": 32, "member": 256, "admin": 256, "worker": 512}
 
 #: These calls hold a job, an archive or parameters in memory, so a named key may have only a few of each open.
-LARGE_CALLS, OPEN_LARGE_CALLS = {"Submit", "Resume", "Pull", "ReadSnapshot", "WriteProject", "WriteResults"}, 4
+#: The unary Pull is not among them: it holds nothing while it waits, and all ranks must be able to wait at once.
+LARGE_CALLS = {
+    "ControlService/Submit",
+    "ControlService/Resume",
+    "ControlService/Pull",
+    "ControlService/ReadSnapshot",
+    "FileService/WriteProject",
+    "FileService/WriteResults",
+    "ProgramService/OpenProgram",
+    "ProgramService/ReadProgram",
+    "ParameterService/Create",
+}
+OPEN_LARGE_CALLS = 4
+
+#: Rows that one read can select by their keys, and the values in those rows.
+SELECTED_KEYS, SELECTED_VALUES = 1 << 20, 1 << 26
 
 #: Seconds for which the calls of a named key may keep all other calls waiting.
 SLICE_S = 0.05

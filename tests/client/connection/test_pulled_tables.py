@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from paramserver.client.connection.pulled_embeddings import PulledTables
+from paramserver.client.connection.pulled import PulledTables
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.tensors.embeddings import Table

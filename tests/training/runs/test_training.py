@@ -27,7 +27,8 @@ from paramserver import (
     resume,
     train,
 )
-from paramserver.client.connection.client import Point, user_and_host
+from paramserver.client.connection.client import Point
+from paramserver.wire.job.names import user_and_host
 from paramserver.lab.demo import show
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.system.signals import Terminated

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from docs.generate import COMMAND, PAGE, generated_files
-from paramserver.client.defaults import RATES
+from paramserver.wire.job.optimizer_section import RATES
 from paramserver.tabular.solvers import LINEAR_RATES, NETWORK_RATES
 from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS
 

@@ -26,8 +26,8 @@ def load_model(use: str, options: dict[str, Any], access: Access = NO_CODE) -> M
     A class or function is called with the options. Any other object is the model itself and takes no options.
 
     Raises:
-        ModelError: if the model cannot be found or imported, does not accept the options, lacks `init`, or has a method
-            that looks like a misspelt `loss`, or if autograd is missing.
+        ModelError: if the model cannot be found or imported, does not accept the options, lacks `init` or a loss,
+            or if autograd is missing.
     """
     if use in BUILT_IN:
         return cast(Model, _build(use, resolve_name(BUILT_IN[use]), options))
@@ -46,10 +46,10 @@ def load_model(use: str, options: dict[str, Any], access: Access = NO_CODE) -> M
     names = [name for name in dir(loaded) if not name.startswith("_")]
     if not callable(getattr(loaded, "init", None)):
         raise ModelError(f"{use!r} has no method 'init'{did_you_mean('init', names)}")
-    # A model without a loss is for loops with `ps.Worker`.
-    if not has_loss(loaded) and (hint := did_you_mean("loss", names) or did_you_mean("loss_and_grad", names)):
-        raise ModelError(f"{use!r} has no method 'loss'{hint}")
-    if has_loss(loaded) and not hasattr(loaded, "loss_and_grad") and importlib.util.find_spec("autograd") is None:
+    if not has_loss(loaded):
+        hint = did_you_mean("loss", names) or did_you_mean("loss_and_grad", names)
+        raise ModelError(f"{use!r} has no method 'loss'{hint or '. To push your own gradients, use ps.connect'}")
+    if not hasattr(loaded, "loss_and_grad") and importlib.util.find_spec("autograd") is None:
         raise ModelError(
             f"{use!r} has a loss but no method 'loss_and_grad', so autograd has to compute the gradient: "
             "pip install 'paramserver[autograd]'"

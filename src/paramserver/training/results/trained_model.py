@@ -481,7 +481,13 @@ def load(
 
 def _from_server(server: Server, name: str, model: Any, access: Access) -> TrainedModel:
     with Client(server) as client:
-        if View(client.status(name)).is_script:
+        view = View(client.status(name))
+        if view.is_program:
+            raise RequestError(
+                f"job {view.status.name} has no model, because a program computes its gradients: get its parameters "
+                "with ps.read or `paramserver export`"
+            )
+        if view.is_script:
             raise RequestError(
                 f"the server at {client.address} has no model, because it runs a training loop: run the same script, "
                 "which gets the current state when it joins"

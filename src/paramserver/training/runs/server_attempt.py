@@ -7,7 +7,7 @@ import re
 from collections.abc import Generator
 from contextlib import suppress
 
-from paramserver.client.connection.client import Client, Update, user_and_host
+from paramserver.client.connection.client import Client, Update
 from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.advice import idle_workers, missing_sites
@@ -30,6 +30,7 @@ from paramserver.wire.errors import (
     RequestError,
     Unreachable,
 )
+from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.notes import warning_pattern
 

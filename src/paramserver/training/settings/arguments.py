@@ -334,7 +334,7 @@ class Arguments:
         if key == "optimizer" and type(value) in (list, tuple):
             raise JobError(
                 f"{len(value)} optimizers are given, but the server has one: give its name, such as optimizer='adamw'; "
-                "for a GAN, write your own loop with ps.Worker or paramserver.torch.join"
+                "for a GAN, write your own loop with ps.connect or paramserver.torch.join"
             )
         if key == "optimizer" and not isinstance(value, str | Mapping):
             raise JobError(

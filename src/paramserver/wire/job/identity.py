@@ -56,7 +56,7 @@ def differences(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
     return phrases
 
 
-_SETTINGS = {"task", "data", "train", "optimizer", "stop", "server", "wire", "privacy"}
+_SETTINGS = {"task", "data", "train", "optimizer", "stop", "server", "wire", "privacy", "program"}
 
 
 def _flat(prefix: str, table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

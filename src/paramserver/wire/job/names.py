@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Container
 from itertools import count
 
+from paramserver.system.processes import user_name
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 
@@ -34,6 +36,11 @@ def default_name(job: Job) -> str:
 def unique_name(name: str, taken: Container[str]) -> str:
     """Return `name`, or the first of `name-2`, `name-3`, … that is not taken."""
     return next(each for n in count(1) if (each := name if n == 1 else f"{name}-{n}") not in taken)
+
+
+def user_and_host() -> str:
+    """Return the user's name and this machine, as in "alice@laptop", so that others see whose job a server runs."""
+    return f"{user_name()}@{socket.gethostname()}"
 
 
 def is_same_user(one: str, other: str) -> bool:

@@ -26,6 +26,12 @@ OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
 #: The options that only some optimizers have.
 ALL_OPTIONS = frozenset(option for options in OPTIMIZER_OPTIONS.values() for option in options)
 
+#: The learning rate of each optimizer for the user's own model or program.
+RATES = {"sgd": 0.1, "adam": 0.001, "adamw": 0.001, "adagrad": 0.01, "rmsprop": 0.001, "ftrl": 0.1}
+
+#: The weight decay of AdamW, as in PyTorch.
+ADAMW_DECAY = 0.01
+
 
 class TensorGroup(Section):
     """Settings for some of the tensors; the others use the section's settings."""

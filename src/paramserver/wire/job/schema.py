@@ -31,6 +31,7 @@ from paramserver.wire.errors import JobError
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.privacy import REQUIRED, SCORES_PRIVATE_ROWS, PrivacySection
+from paramserver.wire.job.program_section import FIXED, ProgramSection, why_refused
 from paramserver.wire.job.schema_errors import explain_faults
 from paramserver.wire.job.section import OR_CUSTOM, FileName, FileOrShare, Section, is_custom
 from paramserver.wire.job.watched import Watched
@@ -468,6 +469,8 @@ class Job(Section):
     privacy: PrivacySection | None = None
     #: None: the job has a model, and the server applies its gradients. The client fills it in.
     script: ScriptSection | None = None
+    #: Set if programs pull and push by themselves, without a model or a data source. `ps.connect` fills it in.
+    program: ProgramSection | None = None
     #: SHA-256 of the files that the job names, and of those that its code imports, by name. The client fills it in.
     versions: dict[str, str] = Field(default_factory=dict)
     #: SHA-256 of the archive of the files that travel with the job; empty if none do. The client fills it in.
@@ -525,6 +528,12 @@ class Job(Section):
     def _privacy_fits(self) -> Self:
         if self.privacy is not None:
             _check_private(self)
+        return self
+
+    @model_validator(mode="after")
+    def _program_fits(self) -> Self:
+        if self.program is not None:
+            _check_program(self)
         return self
 
     @model_validator(mode="after")
@@ -644,6 +653,8 @@ class Job(Section):
             raise JobError(f"{path}: not valid TOML: {error}{hint}") from None
         if "script" in sections:
             raise JobError(f"{path}: a job file cannot name a script: run it with `paramserver launch SCRIPT`")
+        if "program" in sections:
+            raise JobError(f"{path}: a job file cannot describe a program: give its settings to ps.connect")
         return cls.from_dict(sections, origin=str(path)).in_folder(path.parent)
 
     @classmethod
@@ -721,6 +732,30 @@ def _text(content: bytes) -> str:
     """Decode UTF-8. Also accept UTF-16 and byte order marks, which Windows editors write."""
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and b"\0" in content
     return content.decode("utf-16" if is_utf16 else "utf-8-sig")
+
+
+def _check_program(job: Job) -> None:
+    """Refuse settings that a program would ignore.
+
+    Raises:
+        ValueError: with the key and the reason.
+    """
+    if job.privacy is not None or job.script is not None or job.train.steps is None:
+        raise ValueError("the job of a program needs train.steps, and cannot have the sections privacy and script")
+    for name, section in SECTIONS.items():
+        for key, value in getattr(job, name):
+            expected = FIXED.get(name, {}).get(key, section.default_of(key))
+            if key != "shards" and (reason := why_refused(name, key)) and value != expected:
+                raise ValueError(f"{name}.{key} {reason}")
+    if is_custom(job.wire.push):
+        raise ValueError(f"push = {job.wire.push!r} is not built in: use 'bf16', 'int8' or 'int4' in a program")
+    if job.optimizer.schedule == "cosine" and job.train.steps == MAX_STEPS:
+        raise ValueError("schedule = 'cosine' needs the number of steps")
+    if job.server.durability == "log" and job.train.mode == "sync":
+        raise ValueError(
+            "durability = 'log' needs mode 'async' or 'ssp'. In 'sync', gradients are not logged, because the workers "
+            "repeat their steps after a crash: leave out durability"
+        )
 
 
 def _check_private(job: Job) -> None:

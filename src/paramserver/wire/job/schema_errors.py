@@ -69,8 +69,8 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
         case "extra_forbidden" if path[-1] in OPTIONS_OF_EXAMPLES:
             return f"unknown key {key!r}: {use_example('train.aggregate', OPTIONS_OF_EXAMPLES[path[-1]])}"
         case "extra_forbidden":
-            # The client fills in these two.
-            allowed = [name for name in _keys_at(path[:-1], job) if name not in ("project", "script")]
+            # The client fills in these.
+            allowed = [name for name in _keys_at(path[:-1], job) if name not in ("project", "script", "program")]
             # Advice names keys without their section, as Python does.
             homes = [name for name in _sections(job) if len(path) <= 2 and path[-1] in _keys_at([name], job)]
             if homes:

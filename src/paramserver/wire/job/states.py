@@ -10,7 +10,9 @@ JobState = Literal[
     "idle", "waiting", "statistics", "initialise", "train", "done", "failed", "stopped", "refused", "following"
 ]
 #: Why a job is done or stopped; empty in its other states.
-Cause = Literal["", "steps", "converged", "stalled", "target", "validation", "time", "request", "interrupt"]
+Cause = Literal[
+    "", "steps", "converged", "stalled", "target", "validation", "time", "request", "interrupt", "abandoned"
+]
 #: Which error ended a job or a worker's part in it, see `errors.failure`.
 FailureKind = Literal["", "job", "data", "model", "not_finite"]
 WorkerState = Literal["ready", "silent", "stuck", "slow", "failed", "left", "died"]

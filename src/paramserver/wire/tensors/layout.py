@@ -49,10 +49,10 @@ class Tensor(NamedTuple):
 
 
 class Layout:
-    """The tensors of θ back to back, in a fixed order, all of one dtype.
+    """The tensors of θ back to back, in a fixed order, all of one dtype. It is empty if θ has only tables.
 
     Raises:
-        TensorError: if names repeat or sizes are out of bounds; a whole layout must not be empty.
+        TensorError: if names repeat or sizes are out of bounds.
     """
 
     def __init__(
@@ -86,8 +86,6 @@ class Layout:
                 raise TensorError(
                     f"{len(names)} tensors with {offset} elements; allowed are {MAX_TENSORS} and {MAX_ELEMENTS}"
                 )
-        if offset == 0 and whole is None:
-            raise TensorError("the parameters have no elements")
         if whole is None and (length := len(json.dumps([*names]))) > TENSOR_NAMES:
             raise TensorError(f"the names of the tensors take {length:,} bytes; the limit is {TENSOR_NAMES:,}")
         #: Elements of the flat vector.

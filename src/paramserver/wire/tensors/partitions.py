@@ -76,6 +76,8 @@ def divide(layout: Layout, partitions: int) -> list[Layout]:
     """
     if partitions == 1:
         return [layout]
+    if not layout.size:
+        return [layout] * partitions
     ideal = [layout.size * number // partitions for number in range(1, partitions)]
     cuts = [0, *(_on_grid(layout, place) for place in ideal), layout.size]
     is_on_grid = all(start < stop for start, stop in itertools.pairwise(cuts))

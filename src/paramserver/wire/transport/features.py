@@ -73,11 +73,6 @@ _OPTIONAL = [(section, name) for section in _WITHOUT_FEATURE for name in _option
 #: All features. docs/wire-format.md#optional-parts explains them.
 FEATURES = (*(feature for key in _OPTIONAL for feature in _features_of(*key)), "privacy", TABLES)
 
-#: The features of `Worker`. The others are left out, since the user's loop would have to implement them.
-CUSTOM_LOOP_FEATURES = tuple(
-    each for each in FEATURES if not each.startswith(("train.local_", "optimizer.", "privacy"))
-)
-
 
 def required_features(job: Job, has_tables: bool = False) -> list[str]:
     """Return the features that a worker needs for a job."""

@@ -1,16 +1,53 @@
-"""Assembles the embedding tables of a pull from their chunks."""
+"""Assembles θ and its embedding tables from the chunks of a pull."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, TensorError
-from paramserver.wire.tensors.embeddings import Table, TableRows, concatenate_table_rows, read_keys, read_rows
-from paramserver.wire.tensors.layout import Array
+from paramserver.wire.tensors.embeddings import (
+    Table,
+    TableRows,
+    concatenate_table_rows,
+    read_keys,
+    read_rows,
+    tables_from_proto,
+)
+from paramserver.wire.tensors.layout import Array, Layout, read_values
+
+
+def assemble(chunks: Iterable[pb.PullResponse]) -> tuple[dict[str, Array], int, str]:
+    """Return the parameters by name, their version, and the id of their job.
+
+    Raises:
+        ProtocolError: if the chunks are incomplete or malformed.
+    """
+    job_id, layout, version, flat, filled = "", None, 0, np.empty(0), 0
+    for chunk in chunks:
+        if layout is None:
+            if chunk.dtype not in ("float32", "float64"):
+                raise ProtocolError(f"parameters have dtype {chunk.dtype!r}, allowed are float32 and float64")
+            layout, version = Layout.from_proto(chunk.layout.tensors, chunk.dtype), chunk.version
+            job_id, flat = chunk.job_id, np.empty(layout.size, layout.dtype)
+            described = tables_from_proto(chunk.layout.tables, (tensor.name for tensor in layout.tensors))
+            tables = PulledTables(described, layout.dtype)
+            if described and not layout.size:
+                continue
+        if chunk.HasField("rows"):
+            tables.take(chunk.rows, memoryview(chunk.payload))
+            continue
+        if chunk.offset != filled:
+            raise ProtocolError(f"a chunk of the parameters starts at {chunk.offset}, expected {filled}")
+        values = read_values(memoryview(chunk.payload), layout.dtype, filled, layout.size)
+        flat[filled : filled + values.size] = values
+        filled += values.size
+    if layout is None or filled != layout.size:
+        raise ProtocolError(f"the parameters end after {filled} of {layout.size if layout else 'unknown'} values")
+    return layout.views(flat) | tables.tensors(), version, job_id
 
 
 class PulledTables:

@@ -1,0 +1,241 @@
+"""Decides whether a program creates a job, joins it or extends it, and when its workers may see the end."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import time
+import uuid
+from contextlib import suppress
+from typing import NamedTuple
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.job_list import Caller
+from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.controller.program_workers import ABANDONED_S
+from paramserver.server.engine import ranks
+from paramserver.server.storage.job_records import End, JobRecord
+from paramserver.wire.errors import JobFailed, JobLost, NotAllowed, NotReady, RequestError, did_you_mean
+from paramserver.wire.job.program import check_parameters, differing_arguments
+from paramserver.wire.job.program_section import PROGRAM
+from paramserver.wire.job.schema import Job
+from paramserver.wire.security.ownership import Identity
+
+_NEW_NAME = "To start a new run, choose another name"
+
+
+class Progress(NamedTuple):
+    """The state of a job as its workers see it; see `PollProgramResponse`."""
+
+    state: str
+    reason: str
+    clocks: tuple[int, ...] = ()
+
+
+class ProgramJobs:
+    """The jobs of programs on one server, by name. Belongs to the event loop.
+
+    Invariants:
+        - A name stands for one run. No request of a program erases a result, or revives a job that a user has stopped.
+        - Workers see the end of a job only when its result is saved.
+    """
+
+    def __init__(self, jobs: JobManager) -> None:
+        self._jobs = jobs
+        #: Held from the search for a name until the job is created or changed. Taken before the queue's lock.
+        self._deciding = asyncio.Lock()
+
+    async def open(self, name: str, job: Job | None, caller: Caller, finished_ok: bool) -> tuple[str, Job]:
+        """Create, join or extend the job with a name, and return its id and its settings. Without `job`, only join.
+
+        Raises:
+            RequestError: if the job is invalid, differs from the one with this name, or has ended.
+            NotReady: if somebody else has to create or extend it first.
+            Busy, StateError, Unreachable: as `JobQueue.submit`.
+        """
+        if not name:
+            raise RequestError("the job needs a name")
+        if job is not None:
+            self._check(job)
+        async with self._deciding:
+            self._jobs.followers.check()
+            if self._jobs.job_list.get(self._jobs.job_list.id_of(name)) is None:
+                return await self._create(name, job, caller)
+            record = self.record_of(name, caller.key)
+            saved = await self._settings_of(record)
+            if job is not None and job != saved:
+                await self._extend(record, saved, job, caller)
+                return record.job_id, job
+            await self._resume_if_abandoned(record.job_id)
+            self._check_not_ended(record, finished_ok)
+            return record.job_id, saved
+
+    def _check(self, job: Job) -> None:
+        if job.program is None:
+            raise RequestError("the job has no section `program`: submit it instead")
+        check_parameters(job)
+        given, servers = job.server.partitions, self._jobs.place.partitions
+        if given != servers:
+            raise RequestError(
+                f"the number of addresses is {given}, but the number of servers is {servers}: name each server once, "
+                "the coordinator first, separated by commas"
+            )
+        if job.server.durability == "log" and not self._jobs.keeps_results:
+            raise RequestError("durability = 'log' needs a disk: start the server with --state DIR")
+
+    async def _create(self, name: str, job: Job | None, caller: Caller) -> tuple[str, Job]:
+        if caller.key.role == "worker":
+            raise NotReady(
+                f"job {name} does not exist yet, and the key {caller.key.name} has the role worker, so it can only "
+                "join. A member or an admin has to create the job"
+            )
+        if job is None:
+            raise NotReady(f"job {name} does not exist yet, and only a worker with init or tables can create it")
+        job_id = uuid.uuid4().hex[:12]
+        await self._jobs.queue.submit(job_id, job, caller, name)
+        return job_id, job
+
+    async def _extend(self, record: JobRecord, saved: Job, job: Job, caller: Caller) -> None:
+        differing = differing_arguments(saved, job)
+        has_ended = self._end_of(record.job_id) is not None
+        is_longer = len(differing) == 1 and (job.train.steps or 0) > (saved.train.steps or 0)
+        # If workers are training with fewer steps, one of the two numbers is a mistake.
+        if not is_longer or (not has_ended and self._jobs.programs.has_streams(record.job_id)):
+            state = "has already ended, and had" if has_ended else "exists with"
+            way_on = _NEW_NAME if has_ended else f"To join it, use its settings. {_NEW_NAME}"
+            raise RequestError(f"job {record.name} {state} other settings: here, {'; '.join(differing)}. {way_on}")
+        if caller.key.role == "worker":
+            raise NotReady(f"job {record.name} has {saved.train.steps} steps, and only its owner can extend it")
+        await self._jobs.until_free()
+        await self._resume(record, job, caller)
+        # A job that has converged or run out of time stays as it is.
+        self._check_not_ended(record, finished_ok=False)
+
+    async def _resume_if_abandoned(self, job_id: str) -> None:
+        record = self._jobs.job_list.get(job_id)
+        if record is not None and self._is_abandoned(job_id):
+            owner = Caller(record.submitted_by, Identity(record.key, "member"), sends_job=False)
+            await self._resume(record, await self._settings_of(record), owner)
+
+    async def _resume(self, record: JobRecord, job: Job, caller: Caller) -> None:
+        if await self._jobs.queue.resume(record.job_id, job, caller):
+            return
+        if record.steps or not self._jobs.keeps_results:
+            raise RequestError(f"job {record.name} cannot continue: the server no longer has its θ. {_NEW_NAME}")
+        # It has ended before it had parameters.
+        await self._jobs.queue.submit(record.job_id, job, caller)
+
+    def _check_not_ended(self, record: JobRecord, finished_ok: bool) -> None:
+        end, name = self._end_of(record.job_id), shlex.quote(record.name)
+        if end is None or (finished_ok and end.status != "failed"):
+            return
+        to_continue = "give more steps" if end.status == "done" else f"run `paramserver resume {name}` first"
+        to_accept = "" if end.status == "failed" else ". To get its result without training, pass finished_ok=True"
+        raise RequestError(
+            f"job {record.name} has already ended ({end.status}: {end.reason}). {_NEW_NAME}. To continue this one, "
+            f"{to_continue}{to_accept}"
+        )
+
+    def record_of(self, job: str, key: Identity) -> JobRecord:
+        """Return the record of a program's job, by its name or its id.
+
+        Raises:
+            JobLost: if the server does not have the job.
+            RequestError: if the key may not compute for it, or it is not that of a program.
+        """
+        job_list = self._jobs.job_list
+        record = job_list.owned(job_list.id_of(job), key, computes=True)
+        if record is None:
+            names = [each.name for each in job_list.records if len(each.name) <= 32]
+            hint = did_you_mean(job[:40], names[-100:]) or "."
+            raise JobLost(
+                f"the server has no job {job!r}{hint} Either nobody has created it, or the server was restarted "
+                "without its state directory (--state)"
+            )
+        if record.model != PROGRAM:
+            error = NotAllowed if key.role == "worker" else RequestError
+            raise error(
+                f"job {record.name} trains {record.model}, and does not use pull and push. Choose another name, or "
+                "get its result with `paramserver export`"
+            )
+        return record
+
+    async def _settings_of(self, record: JobRecord) -> Job:
+        job = Job.from_json(record.job_json) if record.job_json else (await self._jobs.find(record.job_id)).submitted
+        if job.program is None:
+            raise RequestError(f"job {record.name} does not use pull and push: choose another name")
+        return job
+
+    def running(self, job_id: str) -> Controller | None:
+        """Return the controller of a job if it has started and not yet ended."""
+        controller = self._jobs.controller
+        is_running = controller is not None and controller.job_id == job_id and not controller.engine.ended
+        return controller if is_running else None
+
+    def _end_of(self, job_id: str) -> End | None:
+        controller = self._jobs.controller
+        if self.running(job_id) or self._jobs.job_list.is_waiting(job_id):
+            return None
+        if controller is not None and controller.job_id == job_id:
+            return End(controller.engine.phase, controller.engine.reason, cause=controller.engine.cause)
+        return self._jobs.job_list.end_of(job_id) or End("failed", "the server has no snapshot of it")
+
+    def _is_abandoned(self, job_id: str) -> bool:
+        end = self._end_of(job_id)
+        return end is not None and end.cause == "abandoned"
+
+    async def progress(self, job_id: str) -> Progress:
+        """Return the state of a job for one of its workers. If the job was abandoned, it returns to the queue.
+
+        Raises:
+            Unreachable: while a follower is missing.
+        """
+        jobs = self._jobs
+        jobs.followers.check()
+        if self._is_abandoned(job_id):
+            async with self._deciding:
+                await self._resume_if_abandoned(job_id)
+        if self._end_of(job_id) is not None and jobs.job_list.current_id == job_id:
+            await jobs.until_idle()
+            is_failed = jobs.controller is not None and jobs.controller.engine.phase == "failed"
+            if jobs.saver is not None and jobs.saver.disk_error and not is_failed:
+                return Progress("train", f"the server to save the result: {jobs.saver.disk_error}")
+        if (controller := self.running(job_id)) is not None:
+            return Progress(controller.phase, _awaited_by(controller))
+        if (end := self._end_of(job_id)) is None:
+            return Progress("waiting", self._describe_running_job())
+        clocks: tuple[int, ...] = ()
+        with suppress(JobFailed):
+            state = (await jobs.find(job_id)).engine.state(time.monotonic())
+            clocks = () if state is None else tuple(shard.clock for shard in state.shards)
+        return Progress(end.status, end.reason, clocks)
+
+    def _describe_running_job(self) -> str:
+        controller = self.running(self._jobs.job_list.current_id)
+        record = self._jobs.job_list.get(self._jobs.job_list.current_id)
+        if controller is None or record is None:
+            return f"its turn: {self._jobs.queue.obstacle or 'the previous job is ending'}"
+        text = f"job {record.name}, because the server runs one job at a time."
+        if controller.job.program is not None and not self._jobs.programs.has_streams(record.job_id):
+            text += f" That job makes room after {ABANDONED_S:g} s without a worker."
+        return f"{text} To end it now: paramserver stop {shlex.quote(record.name)}"
+
+    async def stop(self, record: JobRecord, reason: str, caller: Caller, only_if_needed: bool) -> bool:
+        """Stop a job for one of its workers, and return whether it has ended; see `StopProgramRequest`.
+
+        Raises:
+            Unreachable: while a follower is missing.
+        """
+        self._jobs.followers.check()
+        controller = self.running(record.job_id)
+        if controller is not None and (ranks.needs_every_rank(controller.job) or not only_if_needed):
+            await self._jobs.queue.stop_running(controller, record, reason, caller)
+        return self._end_of(record.job_id) is not None
+
+
+def _awaited_by(controller: Controller) -> str:
+    engine = controller.engine
+    if controller.wal is not None and controller.wal.error:
+        return f"the server's disk: {controller.wal.error}"
+    late = ranks.name_workers(controller.job, engine.leases, engine.late_shards())
+    return late if engine.phase == "train" else f"the first θ from {late}"

@@ -1,0 +1,105 @@
+"""Which workers of programs are present: who has a rank, who still needs the result, and whether a job is abandoned."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import Protocol
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.job_list import JobList
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.ranks import SILENT_S
+from paramserver.server.partition.worker_session import Session
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import Busy, Unreachable
+
+#: A program's job makes room for a waiting job after this many seconds without a worker.
+ABANDONED_S = 60.0
+
+#: After the end of a job, its workers have this many seconds to read the result before the next job may start.
+RESULT_S = 10.0
+
+_POLL_S = 0.01
+
+
+class Host(Protocol):
+    """The job manager, as `ProgramWorkers` needs it."""
+
+    controller: Controller | None
+    job_list: JobList
+
+    @property
+    def sessions(self) -> Mapping[str, Session]: ...
+    def leave(self, session: Session, reason: str) -> None: ...
+
+
+class ProgramWorkers:
+    """The workers of the programs on one server. Belongs to the event loop.
+
+    A worker on a stream is present while it is connected. One that makes unary calls is present only during a call,
+    but keeps its session between calls.
+    """
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        #: When a worker of the current job was last present, or else when the job began.
+        self._present_at = time.monotonic()
+
+    def note_presence(self) -> None:
+        """Restart the time after which the current job counts as abandoned."""
+        self._present_at = time.monotonic()
+
+    def sessions_of(self, job_id: str) -> list[Session]:
+        """Return the sessions of a job's workers."""
+        return [each for each in self._host.sessions.values() if each.join.program == job_id]
+
+    def has_streams(self, job_id: str) -> bool:
+        """Return whether a worker of a job is connected."""
+        return any(not session.is_unary for session in self.sessions_of(job_id))
+
+    def holder_of(self, job_id: str, rank: int) -> Session | None:
+        """Return the session that has a rank."""
+        return next((each for each in self.sessions_of(job_id) if rank in each.join.accepts), None)
+
+    def claim_rank(self, join: pb.Join) -> None:
+        """Check that a worker's rank is free. A silent worker that makes unary calls loses it.
+
+        Raises:
+            Busy: if another process has the rank.
+            Unreachable: if that process is silent. Its machine may be gone, so the new worker tries again.
+        """
+        holder = self.holder_of(join.program, join.accepts[0]) if join.accepts else None
+        if holder is None or holder.name == join.worker:
+            return
+        who = "a worker that calls Pull and Push" if holder.is_unary else f"process {holder.join.pid}"
+        taken = f"rank {join.accepts[0]} is already taken by {who} on {holder.join.host}"
+        if not self._is_silent(holder):
+            raise Busy(f"{taken}: give each worker its own rank")
+        if not holder.is_unary:
+            raise Unreachable(f"{taken}, which is silent. The rank becomes free if that connection breaks")
+        self._host.leave(holder, "another worker has taken its rank")
+
+    def _is_silent(self, session: Session) -> bool:
+        controller = self._host.controller
+        worker = None if controller is None else controller.engine.workers.get(session.name)
+        return worker is not None and time.monotonic() > worker.last_seen + SILENT_S
+
+    def stop_if_abandoned(self, controller: Controller) -> None:
+        """Stop a program's job that has no workers and holds up another job. Call this about once a second."""
+        if controller.job.program is None or self.has_streams(controller.job_id):
+            self.note_presence()
+        elif self._host.job_list.waiting and time.monotonic() > self._present_at + ABANDONED_S:
+            reason = f"it had no worker for {ABANDONED_S:g} s, and another job was waiting"
+            controller.feed(ev.StopRequested(reason, "abandoned"))
+
+    async def until_gone(self, controller: Controller) -> None:
+        """Give the workers of a job that has ended some time to read its result."""
+        deadline = controller.engine.ended_at + RESULT_S
+        is_abandoned = controller.engine.cause == "abandoned"
+        while self.sessions_of(controller.job_id) and not is_abandoned and time.monotonic() < deadline:
+            await asyncio.sleep(_POLL_S)
+        for session in self.sessions_of(controller.job_id):
+            if session.is_unary:
+                self._host.leave(session, "the job has ended")

@@ -1,0 +1,68 @@
+"""The rules for a program's workers: whose θ comes first, whom the job needs, and for whom it waits.
+
+Rank r holds shard r, and nobody else can take it. This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from paramserver.server.engine.leases import Leases, WorkerState
+from paramserver.v1.paramserver_pb2 import Wait
+from paramserver.wire.job.schema import MAX_STEPS, Job
+
+#: Workers send a heartbeat at least this often. Silence ends no lease, but shows that a worker may be gone.
+HEARTBEAT_S = 1.0
+
+#: A worker counts as silent after this many seconds without a message.
+SILENT_S = 1.5
+
+_MOST_NAMED = 8
+
+
+def initialising_shard(job: Job, leases: Leases, worker: WorkerState) -> int | None:
+    """Return the shard for which a worker sends the first θ now; None if it does not.
+
+    That is shard 0, so that the result does not depend on who comes first. But a program that can train without
+    rank 0 should not have to wait for it.
+    """
+    if job.program is None or _has_full_rounds(job):
+        return 0 if 0 in worker.shards else None
+    if any(shard.busy for shard in leases.shards):
+        return None
+    return min(worker.shards, default=None)
+
+
+def needs_every_rank(job: Job) -> bool:
+    """Return whether the others would wait forever for a rank that has left."""
+    if job.train.mode == "sync":
+        return _has_full_rounds(job)
+    return job.train.mode != "async" or job.train.steps != MAX_STEPS
+
+
+def _has_full_rounds(job: Job) -> bool:
+    return job.train.mode == "sync" and not job.train.backup_workers
+
+
+def explain_wait(job: Job, leases: Leases, shard: int, what: str, now: float) -> Wait:
+    """Explain why a shard has not delivered `what`, such as "step 7"."""
+    state = leases.shards[shard]
+    wait = Wait(shard=shard, worker=state.holder, since_s=now - (state.since or now))
+    wait.reason = f"{what} waits for {name_workers(job, leases, [shard])}"
+    return wait
+
+
+def name_workers(job: Job, leases: Leases, shards: Sequence[int]) -> str:
+    """Name the workers of these shards, the absent ones first, as in "rank 2 (not connected), rank 1 (computing)"."""
+    assert job.program is not None
+    names = []
+    for shard in sorted(shards, key=lambda each: leases.shards[each].holder is not None):
+        holder = leases.shards[shard].holder
+        if job.program.has_ranks:
+            names.append(f"rank {shard} ({'computing' if holder else 'not connected'})")
+        else:
+            names.append(f"worker {holder} (computing)" if holder else "a worker to connect")
+    names = list(dict.fromkeys(names))
+    if len(names) > _MOST_NAMED:
+        names[_MOST_NAMED:] = [f"and {len(names) - _MOST_NAMED} more"]
+    return ", ".join(names)

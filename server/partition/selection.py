@@ -1,0 +1,66 @@
+"""Copies only the part of θ that a reader has asked for, so that reading a few rows costs little."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from paramserver.server.partition.embeddings.rows import Contents
+from paramserver.server.partition.store import Frozen, Store
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import RequestError, did_you_mean
+from paramserver.wire.job.program import tables_of
+from paramserver.wire.job.schema import Job
+from paramserver.wire.limits import SELECTED_KEYS, SELECTED_VALUES
+from paramserver.wire.tensors.embeddings import Keys, ascending, initial_rows
+from paramserver.wire.tensors.partitions import Place, partition_of
+
+
+def check_selection(selection: pb.Selection, job: Job) -> None:
+    """Check a reader's selection from the job of a program.
+
+    Raises:
+        RequestError: if a table is unknown, or the keys are invalid or too many.
+    """
+    tables = tables_of(job)
+    rows = values = 0
+    for name, keys in selection.keys.items():
+        if name not in tables:
+            hint = did_you_mean(name, tables) or "."
+            raise RequestError(f"the job has no table {name!r:.80}{hint} Its tables: {', '.join(tables) or 'none'}")
+        if len(keys) % 8 or not ascending(np.frombuffer(keys, "<i8")):
+            raise RequestError(f"the keys of table {name!r} must be int64 and strictly ascending")
+        rows += len(keys) // 8
+        values += len(keys) // 8 * tables[name].dim
+    if rows > SELECTED_KEYS or values > SELECTED_VALUES:
+        raise RequestError(
+            f"{rows:,} rows with {values:,} values are too many for one read; the limits are {SELECTED_KEYS:,} and "
+            f"{SELECTED_VALUES:,}. Read them in parts, or read all of θ"
+        )
+
+
+def select_current(store: Store, selection: pb.Selection) -> Frozen:
+    """Return a copy of this server's share of a selection."""
+    tables = {}
+    if store.tables is not None:
+        for number, (name, table) in enumerate(store.tables.tables.items()):
+            keys = _keys_on(store.tables.place, selection, name)
+            tables[name] = Contents(table, keys, store.tables.rows_of(number, keys), {}, None)
+    theta = store.copy_theta() if selection.dense else np.empty(0, store.layout.dtype)
+    return Frozen(store.version, theta, tables)
+
+
+def select_saved(saved: Frozen, place: Place, seed: int, selection: pb.Selection) -> Frozen:
+    """Return the share of a selection that is in the snapshot of one server."""
+    tables = {}
+    for name, contents in saved.tables.items():
+        keys = _keys_on(place, selection, name)
+        rows = initial_rows(seed, name, contents.table, keys, contents.rows.dtype)
+        is_selected = np.isin(contents.keys, keys)
+        rows[np.searchsorted(keys, contents.keys[is_selected])] = contents.rows[is_selected]
+        tables[name] = Contents(contents.table, keys, rows, {}, None)
+    return Frozen(saved.version, saved.theta if selection.dense else saved.theta[:0], tables)
+
+
+def _keys_on(place: Place, selection: pb.Selection, table: str) -> Keys:
+    keys = np.frombuffer(selection.keys.get(table, b""), "<i8").astype(np.int64)
+    return keys[np.flatnonzero(partition_of(keys, place.partitions) == place.partition)]

@@ -1,0 +1,135 @@
+"""The calls of `ProgramService`, repeated while the server is away."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import grpc
+
+from paramserver.client.connection.pulled import assemble
+from paramserver.client.connection.retry import RetryPolicy, open_channel
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1.paramserver_pb2_grpc import ProgramServiceStub
+from paramserver.wire.errors import NotReady, RequestError, Unreachable, from_rpc_error
+from paramserver.wire.job.names import user_and_host
+from paramserver.wire.job.schema import Job
+from paramserver.wire.limits import SELECTED_KEYS
+from paramserver.wire.security.printable import make_printable
+from paramserver.wire.tensors.embeddings import tensor_names
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport.address import Server, addresses_of
+from paramserver.worker.exchange.embedding_rows import Wanted
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+#: A shorter wait is not logged.
+QUIET_S = 2.0
+
+#: The same reason for waiting is logged again after this many seconds.
+REMIND_S = 60.0
+
+_PAUSE_S = 0.1
+
+
+class Calls:
+    """A channel to the coordinator. A call raises `Unreachable` after `timeout_s` seconds without an answer."""
+
+    def __init__(self, server: Server, timeout_s: float) -> None:
+        if not timeout_s >= 0:
+            raise RequestError(f"timeout_s is {timeout_s!r}, but must be 0 or more")
+        self.server, self.timeout_s = server, timeout_s
+        self._logged_at: dict[str, float] = {}
+        #: Those of all servers, the coordinator first.
+        self.addresses = self.repeat(lambda: addresses_of(server), Unreachable)
+        self._connect()
+
+    def _connect(self) -> None:
+        self._channel = open_channel(self.addresses[0])
+        self._stub: Any = ProgramServiceStub(self._channel)  # type: ignore[no-untyped-call]
+
+    def _reconnect(self) -> None:
+        self.close()
+        self._connect()
+
+    def close(self) -> None:
+        """Close the channel."""
+        self._channel.close()
+
+    def _locate(self) -> str:
+        with suppress(Unreachable):
+            before, self.addresses = self.addresses, addresses_of(self.server)
+            if before != self.addresses:
+                self._reconnect()
+        return self.addresses[0]
+
+    def _call(self, attempt: Callable[[], T]) -> T:
+        # These calls have no deadline, because the server may be writing a large snapshot. Pings notice a dead server.
+        return RetryPolicy(self._locate, self.timeout_s, reconnect=self._reconnect).call(lambda _left_s: attempt())
+
+    def repeat(self, attempt: Callable[[], T], temporary: type[Exception]) -> T:
+        """Repeat an attempt for up to `timeout_s` seconds while it raises a `temporary` error, and log why."""
+        began = time.monotonic()
+        while True:
+            try:
+                return attempt()
+            except temporary as error:
+                if time.monotonic() >= began + self.timeout_s:
+                    raise
+                self.log_wait(f"waiting: {error}", began)
+            time.sleep(_PAUSE_S)
+
+    def log_wait(self, message: str, began: float) -> None:
+        """Log why the program has waited since `began`, unless the wait is short or the reason is not new."""
+        now = time.monotonic()
+        if now >= began + QUIET_S and now >= self._logged_at.get(message, -math.inf) + REMIND_S:
+            self._logged_at = {text: at for text, at in self._logged_at.items() if now < at + REMIND_S}
+            self._logged_at[message] = now
+            log.warning("%s", message)
+
+    def open(self, name: str, job: Job | None, finished_ok: bool) -> tuple[str, Job]:
+        """Create or join a job, and return its id and its settings. Wait if somebody else has to create it."""
+        job_json = "" if job is None else job.to_json()
+        request = pb.OpenProgramRequest(name=name, job_json=job_json, user=user_and_host(), finished_ok=finished_ok)
+        response = self.repeat(lambda: self._call(lambda: self._stub.OpenProgram(request)), NotReady)
+        return response.job_id, Job.from_json(response.job_json)
+
+    def poll(self, job_id: str) -> pb.PollProgramResponse | None:
+        """Return the state of a job; None if the server does not answer. This call is not repeated."""
+        try:
+            response: pb.PollProgramResponse = self._stub.PollProgram(pb.PollProgramRequest(job_id=job_id))
+        except grpc.RpcError as failure:
+            error = from_rpc_error(failure, self._locate())
+            if not isinstance(error, Unreachable) and failure.code() is not grpc.StatusCode.CANCELLED:
+                raise error from None
+            # A new channel looks up the server's name and the user's key again.
+            self._reconnect()
+            return None
+        make_printable(response)
+        return response
+
+    def stop(self, job_id: str, reason: str, only_if_needed: bool) -> bool:
+        """Stop a job, and return whether it has ended."""
+        request = pb.StopProgramRequest(job_id=job_id, reason=reason, only_if_needed=only_if_needed)
+        request.user = user_and_host()
+        return bool(self._call(lambda: self._stub.StopProgram(request)).has_ended)
+
+    def read(self, job: str, selection: pb.Selection | None) -> tuple[dict[str, Array], int]:
+        """Return θ or a part of it, and its version."""
+        request = pb.ReadProgramRequest(job_id=job, selection=selection)
+        theta, version, _ = self._call(lambda: assemble(each.chunk for each in self._stub.ReadProgram(request)))
+        return theta, version
+
+    def read_rows(self, job: str, wanted: Mapping[str, Wanted]) -> tuple[dict[str, Array], int]:
+        """Return the rows of the distinct keys by table, shape (n, dim), and their version."""
+        if (count := sum(each.keys.size for each in wanted.values())) > SELECTED_KEYS:
+            raise RequestError(f"rows has {count:,} keys, but one read can have {SELECTED_KEYS:,}: read them in parts")
+        keys = {name: each.keys.tobytes() for name, each in wanted.items()}
+        theta, version = self.read(job, pb.Selection(keys=keys))
+        return {name: theta[tensor_names(name)[1]] for name in wanted}, version

@@ -1,0 +1,168 @@
+"""`ps.connect`: from its arguments to a job on the server, and a worker that has joined it."""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from paramserver.models.loading.user_code import check_may_start
+from paramserver.pull_push.arrays import check_mapping, dtype_of, first_parameters
+from paramserver.pull_push.calls import Calls
+from paramserver.pull_push.connection import Connection
+from paramserver.pull_push.session_thread import SessionThread
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady, RequestError
+from paramserver.wire.job.names import check_job_name
+from paramserver.wire.job.program import layout_of, program_job, settings_of, tables_of
+from paramserver.wire.job.schema import Job
+from paramserver.wire.limits import MOST_ENTRIES
+from paramserver.wire.tensors.embeddings import Table
+from paramserver.wire.transport.address import Server
+from paramserver.worker.identity import Identity
+from paramserver.worker.options import new_name
+
+
+def connect(
+    address: Server,
+    name: str,
+    *,
+    rank: int | None,
+    workers: int | None = None,
+    init: Mapping[str, ArrayLike] | None = None,
+    tables: Mapping[str, Table] | None = None,
+    steps: int | None = None,
+    finished_ok: bool = False,
+    timeout_s: float = math.inf,
+    **settings: Any,
+) -> Connection:
+    """Join the job with this name as a worker, and create the job if it does not exist.
+
+    All workers pass the same arguments, apart from `rank`. They may start in any order, and before the server.
+    Without `init` and `tables`, a worker only joins, and needs no other settings. docs/pull-push.md is the tutorial.
+
+    Example:
+        >>> import numpy as np
+        >>> import paramserver as ps
+        >>> with ps.LocalCluster(workers=0) as cluster:
+        ...     init = {"w": np.zeros(2)}
+        ...     with ps.connect(cluster.address, "mean", init=init, workers=1, rank=0, steps=100) as server:
+        ...         for step in server.steps():
+        ...             server.push({"w": server.pull()["w"] - [1, 2]})
+        ...     ps.read(cluster.address, "mean")["w"].round(3)
+        array([1., 2.])
+
+    Args:
+        address: `host:port`, or `@FILE` for a file that holds it. If several servers share θ, all of them, with the
+            coordinator first: `"a:50051,b:50051"`.
+        name: stands for one run. A job that was interrupted continues; one that has ended is an error.
+        rank: from 0 to `workers` − 1, if each worker has its own data. None if workers are interchangeable.
+        workers: the number of ranks. With `rank=None`, the most workers that compute at the same time.
+        init: the first θ, as arrays by name, all float32 or all float64. In mode sync, the values of rank 0 count;
+            otherwise, the first to arrive. `t.keys` and `t.rows` are the first rows of a table `t`.
+        tables: embedding tables by name, whose rows are pulled and pushed by key.
+        steps: the number of steps of each rank; None: until the job is stopped. A higher number extends a job.
+        finished_ok: accept a job that is done or stopped; the loop then takes no step. For automatic restarts.
+        timeout_s: how long to wait for a server that does not answer, or for somebody else to create the job.
+        **settings: keys of a job, such as `learning_rate`, `optimizer` and `mode`; see docs/pull-push.md#settings.
+
+    Raises:
+        RequestError: if an argument is invalid or differs from the job's, the rank is taken, or the job has ended.
+        Unreachable: if no server answers within `timeout_s`.
+    """
+    check_may_start("connect()")
+    if not isinstance(name, str) or not name:
+        raise RequestError(f"name is {name!r:.80}, but the job needs a name, such as 'line'")
+    check_job_name(name)
+    rank, workers = _plain(rank), _plain(workers)
+    settings = {key: _plain(value) for key, value in (settings | {"steps": steps}).items() if value is not None}
+    if "dtype" in settings:
+        settings["dtype"] = _dtype_name(settings["dtype"])
+    with ExitStack() as on_error:
+        calls = Calls(address, timeout_s)
+        on_error.callback(calls.close)
+        settings.setdefault("partitions", len(calls.addresses))
+        if init is None and tables is None:
+            job_id, job = _join_by_name(calls, name, rank, workers, settings, finished_ok)
+            assert job.program is not None
+            first, order = None, list(job.program.tensors)
+        else:
+            init, tables = {} if init is None else init, {} if tables is None else tables
+            _check_parameters(init, tables)
+            settings["dtype"] = settings.get("dtype") or dtype_of(init, tables)
+            dense, rows = first_parameters(init, tables, settings["dtype"])
+            shapes = {tensor: values.shape for tensor, values in dense.items()}
+            job = program_job(shapes, tables, _checked_workers(workers, rank), rank is not None, settings)
+            job_id, _ = calls.open(name, job, finished_ok)
+            first, order = dict(sorted(dense.items())) | rows, list(dense)
+        session = SessionThread(address, _identity(job_id, job, rank), first, timeout_s)
+        on_error.callback(session.close)
+        connection = Connection(calls, session, name, job_id, job, rank, order)
+        on_error.pop_all()
+    return connection
+
+
+def _join_by_name(
+    calls: Calls, name: str, rank: int | None, workers: int | None, settings: Mapping[str, Any], finished_ok: bool
+) -> tuple[str, Job]:
+    """Wait until a job exists and has its first θ, and return its id and its settings."""
+    _, saved = calls.open(name, None, finished_ok=True)
+    shapes = {tensor.name: tensor.shape for tensor in layout_of(saved).tensors}
+    workers = _checked_workers(saved.data.shards if workers is None else workers, rank)
+    # The server compares the settings that were given.
+    wanted = program_job(shapes, tables_of(saved), workers, rank is not None, {**settings_of(saved), **settings})
+    job_id, job = calls.open(name, wanted, finished_ok)
+
+    def check_initialised() -> None:
+        progress = calls.poll(job_id)
+        before_training = pb.JOB_STATE_WAITING, pb.JOB_STATE_STATISTICS, pb.JOB_STATE_INITIALISE
+        if progress is None or progress.state in before_training:
+            awaited = "its server" if progress is None else progress.reason
+            raise NotReady(f"this worker has no init, and job {name} waits for {awaited}")
+
+    calls.repeat(check_initialised, NotReady)
+    return job_id, job
+
+
+def _identity(job_id: str, job: Job, rank: int | None) -> Identity:
+    # In rounds, the next step confirms a push, which saves a message.
+    acknowledge = job.train.mode != "sync"
+    if rank is None:
+        return Identity(new_name(), acknowledge=acknowledge, program=job_id)
+    # With the same name, a second process with this rank would disconnect the first from the other servers.
+    return Identity(f"rank-{rank}-{secrets.token_hex(3)}", (rank,), acknowledge=acknowledge, program=job_id)
+
+
+def _plain(value: Any) -> Any:
+    """Turn a numpy scalar into a Python number."""
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def _dtype_name(dtype: Any) -> str:
+    for name in ("float32", "float64"):
+        if dtype in (name, np.dtype(name).type):
+            return name
+    raise RequestError(f"dtype is {dtype!r}, but must be 'float32' or 'float64'")
+
+
+def _checked_workers(workers: Any, rank: Any) -> int:
+    if type(workers) is not int or not 1 <= workers <= MOST_ENTRIES:
+        raise RequestError(f"workers is {workers!r}, but must be the number of ranks, from 1 to {MOST_ENTRIES:,}")
+    if rank is not None and (type(rank) is not int or not 0 <= rank < workers):
+        raise RequestError(
+            f"rank is {rank!r}, but with workers={workers} it must be an integer from 0 to {workers - 1}, or None"
+        )
+    return workers
+
+
+def _check_parameters(init: Any, tables: Any) -> None:
+    check_mapping("init", init, '{"w": np.zeros(3)}')
+    check_mapping("tables", tables, '{"words": ps.Table(8)}')
+    for name, table in tables.items():
+        if not isinstance(table, Table) or table.memory:
+            raise RequestError(f"table {name!r} is {table!r:.80}, but must be ps.Table(dim) or ps.Table(dim, scale)")

@@ -1,0 +1,262 @@
+"""What a program calls in its loop: `steps`, `pull` and `push`."""
+
+from __future__ import annotations
+
+import atexit
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Self
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from paramserver.pull_push.arrays import NO_KEYS, check_names, wanted_rows, write_gradient
+from paramserver.pull_push.calls import Calls
+from paramserver.pull_push.session_thread import SessionThread
+from paramserver.pull_push.step_source import StepSource
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError
+from paramserver.wire.job.program import tables_of, why_invalid_push
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.exchange.embedding_rows import Wanted
+from paramserver.worker.program_session import Push, Step
+
+#: How long a program that ends with an exception waits for the server to confirm its last push.
+LAST_PUSH_S = 2.0
+
+
+class Connection:
+    """One worker's part in a job; `connect` returns it. Use it in a `with` block, from one thread at a time.
+
+    Leaving the block waits until the server has decided on the last push. If you have left the loop early, and the
+    job cannot finish without this rank, the job is stopped for all. After an exception, it waits for the rank instead.
+
+    Attributes:
+        rank: this worker's rank. With `rank=None`, the rank whose step it is computing.
+    """
+
+    def __init__(
+        self,
+        calls: Calls,
+        session: SessionThread,
+        name: str,
+        job_id: str,
+        job: Job,
+        rank: int | None,
+        order: Sequence[str],
+    ) -> None:
+        self.rank = rank
+        self._calls, self._job_id, self._job, self._has_rank = calls, job_id, job, rank is not None
+        self._tables = tables_of(job)
+        #: The names of the dense tensors, in the order in which the program has given them.
+        self._order = order
+        label = f"job {name}" if rank is None else f"job {name}, rank {rank}"
+        self._source = StepSource(calls, session, job_id, label, self._number_of)
+        #: The step that has arrived and is not pushed yet.
+        self._step: Step | None = None
+        #: When `steps` yielded that step; None if it has not.
+        self._yielded_at: float | None = None
+        #: That step was lost during a pull of rows. The loop's body still finishes, but its push is dropped.
+        self._is_obsolete = False
+        self._has_looped = self._is_closed = False
+        self._source.until_joined()
+        atexit.register(self._abort)
+
+    @property
+    def reason(self) -> str:
+        """Why the job has ended, such as "all 300 steps are complete"; empty until it has."""
+        return "" if self._source.end is None else self._source.end.reason
+
+    def steps(self) -> Iterator[int]:
+        """Yield the number of each step that the server asks for, until the job has ended and its result is saved.
+
+        Push once in each step. The numbers start above 0 in a restarted worker, and go back after a crash of the
+        server. So derive the batch and all random numbers from the step's number.
+
+        Raises:
+            JobFailed: if the job fails, or the server has lost it.
+            RequestError: if the previous step was not pushed.
+        """
+        if not self._has_looped:
+            self._begin_loop()
+        while (step := self._current_step()) is not None:
+            number = self._number_of(step.assignment)
+            if self._yielded_at is not None:
+                raise RequestError(f"step {number} was not pushed. If this rank has no data for it, call push(None)")
+            self.rank, self._yielded_at = step.assignment.shard, time.perf_counter()
+            yield number
+
+    def _begin_loop(self) -> None:
+        step, self._has_looped = self._current_step(), True
+        if step is None:
+            return
+        if step.assignment.step or (step.version and not self._has_rank):
+            number = self._number_of(step.assignment)
+            self._source.warn(f"continuing at step {number}. To start a new run instead, choose another name")
+        if not step.is_in_round:
+            # Its θ has aged since `connect`, for example while the program loaded its data.
+            self._source.give_back(step)
+            self._step = None
+
+    def pull(self, rows: Mapping[str, ArrayLike] | None = None) -> dict[str, Array]:
+        """Return a copy of θ as it was at the beginning of the step.
+
+        After `push`, this waits for the θ of the next step. After the loop, it returns the result.
+
+        Args:
+            rows: integer keys of any shape, by the name of their table. A step may pull rows any number of times.
+                Outside mode sync, it gets their current values.
+
+        Returns:
+            The tensors of `init` by name. With `rows`, only an array of the shape (*keys.shape, dim) for each table.
+
+        Raises:
+            JobFailed: if the job fails, or the server has lost it.
+            RequestError: if a table is unknown, or the keys are not integers.
+        """
+        if rows is None:
+            step = None if self._source.end is not None else self._current_step()
+            theta = self._result()[0] if step is None else step.theta
+            return {name: theta[name].copy() for name in self._order}
+        wanted = wanted_rows(rows)
+        check_names("table", wanted, self._tables)
+        distinct = self._pull_rows(wanted)
+        return {name: keys.spread(distinct[name]).copy() for name, keys in wanted.items()}
+
+    def _pull_rows(self, wanted: Mapping[str, Wanted]) -> dict[str, Array]:
+        keys = {name: wanted[name].keys if name in wanted else NO_KEYS for name in self._tables}
+        while (step := self._current_step()) is not None and not self._is_obsolete:
+            if (rows := self._source.pull_rows(step, keys)) is not None:
+                return rows
+            if self._yielded_at is None:
+                self._step = None
+            else:
+                self._is_obsolete = True
+        try:
+            rows, version = self._calls.read_rows(self._job_id, wanted)
+        except NotReady:
+            if step is None:
+                raise
+            # The job is starting again. Any values will do for a gradient that is dropped.
+            return {name: np.zeros((keys[name].size, self._tables[name].dim), self._job.train.dtype) for name in wanted}
+        if step is None and version != self._result()[1]:
+            raise JobFailed("the job has continued since this loop ended: get its current rows with ps.read")
+        return rows
+
+    def push(self, gradient: Mapping[str, Any] | None, samples: int = 1, loss: float | None = None) -> None:
+        """Send the gradient of the current step. You may change its arrays as soon as this returns.
+
+        With `durability="log"`, this returns when the gradient is on the server's disk. If a push does not count, for
+        example because the job was stopped meanwhile, a warning is logged.
+
+        Args:
+            gradient: the mean gradient over the examples, with the names, shapes and dtype of θ. For a table, give
+                `(keys, gradients)`, where the gradients have the shape (*keys.shape, dim); those of a repeated key are
+                added. A table may be left out. In mode sync, None means that this rank has no data for the step.
+            samples: the number of examples. The gradients of a round are weighted by it.
+            loss: the mean loss, for the status and the dashboard.
+
+        Raises:
+            ModelError: if a name, a shape or a type is wrong, or a value is not finite. You can then push again.
+            RequestError: if the step was already pushed, or the call is outside the loop.
+        """
+        step, yielded_at = self._step, self._yielded_at
+        if step is None or yielded_at is None:
+            self._check_open()
+            raise RequestError("there is no step to push: call push once in each pass of `for step in server.steps()`")
+        if reason := why_invalid_push(step.job, 0 if gradient is None else 1, loss is not None):
+            raise RequestError(reason)
+        if self._is_obsolete:
+            self._source.warn(f"step {self._number_of(step.assignment)} was interrupted, so its push does not count")
+            self._step, self._yielded_at, self._is_obsolete = None, None, False
+            return
+        version, dtype = step.version, step.buffer.flat.dtype
+        while step is not None:
+            copied, wanted = write_gradient(gradient, samples, loss, step.buffer.views, self._tables, dtype)
+            self._step = self._yielded_at = None
+            self._source.push(step, Push(copied, wanted, min(version, step.version), time.perf_counter() - yielded_at))
+            if self._job.server.durability != "log":
+                return
+            self._source.until_confirmed()
+            step = self._source.repeated_step(step)
+
+    def stop(self, reason: str = "") -> None:
+        """End the job for all workers, after this worker's last push, and wait until the result is saved.
+
+        `paramserver resume NAME` undoes this.
+        """
+        self._check_open()
+        self._source.until_confirmed()
+        self._stop(reason, only_if_needed=False)
+
+    def _stop(self, reason: str, only_if_needed: bool) -> None:
+        self._source.until_stopped(lambda: self._calls.stop(self._job_id, reason, only_if_needed))
+        # The rest of the loop's body may still push.
+        self._is_obsolete = True
+
+    def close(self) -> None:
+        """Leave the job, as the end of the `with` block does."""
+        if self._is_closed:
+            return
+        try:
+            self._source.until_confirmed()
+            if not self._has_looped:
+                # The caller may only be creating the job, so the server must have the first θ.
+                self._current_step()
+            elif self._has_rank and (step := self._current_step()) is not None:
+                self._stop(f"rank {self.rank} left its loop before step {step.assignment.step}", only_if_needed=True)
+        finally:
+            self._release()
+
+    def __enter__(self) -> Self:
+        self._check_open()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:
+            self.close()
+        else:
+            self._abort()
+
+    def _abort(self) -> None:
+        if self._is_closed:
+            return
+        try:
+            with suppress(ParamserverError):
+                self._source.until_confirmed(LAST_PUSH_S)
+        finally:
+            self._release()
+
+    def _release(self) -> None:
+        self._is_closed, self._step = True, None
+        atexit.unregister(self._abort)
+        self._source.close()
+        self._calls.close()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise RequestError("the connection is closed: use it inside its `with` block, or get θ with ps.read")
+
+    def _current_step(self) -> Step | None:
+        """Return the step that is not pushed yet, or else wait for the next; None if the job has ended."""
+        self._check_open()
+        if self._source.end is not None:
+            return None
+        if self._step is None:
+            self._step = self._source.next_step()
+        return self._step
+
+    def _result(self) -> tuple[dict[str, Array], int]:
+        result = self._source.result
+        assert result is not None
+        if isinstance(result, ParamserverError):
+            raise result
+        return result
+
+    def _number_of(self, assignment: pb.Assignment) -> int:
+        if self._has_rank or self._job.train.mode == "sync":
+            return assignment.step
+        # Each shard counts from 0, so interchangeable workers would otherwise draw the same random numbers.
+        return assignment.step * self._job.data.shards + assignment.shard

@@ -1,0 +1,77 @@
+"""Runs a `ProgramSession` in a thread, so that the program's own loop needs no asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from paramserver.system.sockets import new_event_loop
+from paramserver.wire.errors import Busy, RequestError
+from paramserver.wire.tensors.layout import Array
+from paramserver.wire.transport.address import Server, addresses_of
+from paramserver.worker.identity import Identity
+from paramserver.worker.program_session import Event, ProgramSession, Request, Step
+from paramserver.worker.reconnect import work
+
+#: How long a worker waits for a rank that a live process has. If that process has just died, the server needs almost
+#: this long to see that it is silent.
+RANK_S = 2.0
+
+
+class SessionThread:
+    """Joins the servers at once, and again whenever a connection breaks."""
+
+    def __init__(self, server: Server, identity: Identity, init: Mapping[str, Array] | None, timeout_s: float) -> None:
+        self._events: queue.SimpleQueue[Event | Exception] = queue.SimpleQueue()
+        session = ProgramSession(identity, init, self._events.put)
+        self._loop = new_event_loop()
+        self._loop.set_exception_handler(_log_unless_harmless)
+        self._task = self._loop.create_task(work(lambda: addresses_of(server), session, timeout_s, RANK_S))
+        self._thread = threading.Thread(target=self._run, name="paramserver-connection", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        async def until_done() -> None:
+            await self._task
+
+        try:
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner, suppress(asyncio.CancelledError):
+                runner.run(until_done())
+        except Busy as error:
+            self._events.put(RequestError(str(error)))
+        except Exception as error:
+            self._events.put(error)
+
+    def next_event(self, timeout_s: float) -> Event | None:
+        """Return the next event; None if there is none in time. If the session has failed, raise its error."""
+        try:
+            event = self._events.get(timeout=timeout_s)
+        except queue.Empty:
+            return None
+        if isinstance(event, Exception):
+            # Every later call must raise it too.
+            self._events.put(event)
+            raise event
+        return event
+
+    def request(self, step: Step, request: Request) -> None:
+        """Pass a request to the session, without waiting."""
+        # The loop is closed if the session has failed, which `next_event` reports.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(step.requests.put_nowait, request)
+
+    def close(self) -> None:
+        """Leave the servers, and wait for the thread."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._task.cancel)
+        self._thread.join()
+
+
+def _log_unless_harmless(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    # gRPC wakes all event loops of a process through one socket. With several connections, some find it empty.
+    if not isinstance(context.get("exception"), BlockingIOError):
+        loop.default_exception_handler(context)

@@ -1,0 +1,205 @@
+"""Follows the events of a session in the program's thread: waits for steps, and reports every push that is lost."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping
+
+from paramserver.pull_push.calls import Calls
+from paramserver.pull_push.session_thread import SessionThread
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobFailed, ModelError, NotReady, ParamserverError
+from paramserver.wire.security.printable import printable
+from paramserver.wire.tensors.embeddings import Keys
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.program_session import Ask, Event, PullRows, Push, Rows, Step
+
+log = logging.getLogger(__name__)
+
+#: Seconds without an event after which the server is asked what the job waits for.
+POLL_S = 1.0
+
+
+class StepSource:
+    """The steps of one worker, and the end of its job.
+
+    Every wait also ends with the job. It raises `JobFailed` if the job fails, and the session's error if that does.
+
+    Args:
+        label: begins each line of the log, such as "job line, rank 0".
+        number_of: returns the number by which the program knows a step.
+    """
+
+    def __init__(
+        self, calls: Calls, session: SessionThread, job_id: str, label: str, number_of: Callable[[pb.Assignment], int]
+    ) -> None:
+        self._calls, self._session, self._job_id = calls, session, job_id
+        self._label, self._number_of = label, number_of
+        #: Set once the job is done or stopped, and its result is saved.
+        self.end: pb.PollProgramResponse | None = None
+        #: The dense tensors of the result and their version, or why they cannot be read; None before the end.
+        self.result: tuple[dict[str, Array], int] | ParamserverError | None = None
+        #: A step that has arrived, and that `next_step` has yet to return.
+        self._offered: Step | None = None
+        #: The step on which the session waits for `Ask.NEXT_STEP`, if it does.
+        self._paused: Step | None = None
+        #: The last push, until its outcome is known. In rounds, the next step is its confirmation.
+        self._unconfirmed: pb.Assignment | None = None
+        #: The last push of each shard, unless it was refused.
+        self._pushed: dict[int, pb.Assignment] = {}
+        #: The version of the last step.
+        self._version = 0
+        self._rows: Rows | None = None
+        #: No step has arrived since the session last joined the job.
+        self._has_just_joined = False
+        #: The server's answer to the last push; None if none has arrived.
+        self._outcome: pb.Acknowledged | pb.Refusal | None = None
+        self._refusals = 0
+
+    def until_joined(self) -> None:
+        """Wait until the job has its turn, and has accepted this worker."""
+        self._wait(lambda: self._has_just_joined)
+
+    def next_step(self) -> Step | None:
+        """Wait for the next step; return None if the job has ended. In mode sync, this is the barrier."""
+        self._until_offered()
+        step, self._offered = self._offered, None
+        return step
+
+    def _until_offered(self) -> None:
+        if self._paused is not None:
+            self._session.request(self._paused, Ask.NEXT_STEP)
+            self._paused = None
+        self._wait(lambda: self._offered is not None)
+
+    def give_back(self, step: Step) -> None:
+        """Give up a step without pushing, so that it comes again with the newest θ."""
+        self._session.request(step, Ask.NEXT_STEP)
+
+    def pull_rows(self, step: Step, keys: Mapping[str, Keys]) -> dict[str, Array] | None:
+        """Return the rows of these keys; None if the step has become obsolete."""
+        self._session.request(step, PullRows(keys))
+        self._wait(lambda: self._rows is not None)
+        answer, self._rows = self._rows, None
+        return None if answer is None else answer.rows
+
+    def push(self, step: Step, push: Push) -> None:
+        """Send a gradient, without waiting."""
+        self._unconfirmed = self._pushed[step.assignment.shard] = step.assignment
+        self._paused, self._outcome = None if step.is_in_round else step, None
+        self._session.request(step, push)
+
+    def until_confirmed(self, timeout_s: float = math.inf) -> None:
+        """Wait until the server has decided on the last push."""
+        if self._unconfirmed is not None and self._paused is not None:
+            self._session.request(self._paused, Ask.OUTCOME)
+        self._wait(lambda: self._unconfirmed is None, timeout_s)
+
+    def repeated_step(self, pushed: Step) -> Step | None:
+        """After `until_confirmed`, return the same step if a broken connection has lost its push."""
+        if self._outcome is not None or self._offered is None:
+            return None
+        return self.next_step() if _is_same_step(self._offered.assignment, pushed.assignment) else None
+
+    def until_stopped(self, stop: Callable[[], bool]) -> None:
+        """Wait for the end of the job if `stop` ends it. It is called again, because a crash can undo a stop."""
+        began = time.monotonic()
+        while self.end is None and stop():
+            self._poll(began)
+            if self.end is None:
+                time.sleep(POLL_S)
+
+    def close(self) -> None:
+        """Leave the job."""
+        self._session.close()
+        if self._unconfirmed is not None:
+            self.warn(f"the server has not confirmed step {self._number_of(self._unconfirmed)}, so it may be repeated")
+        if self._refusals > 1:
+            self.warn(f"the server has refused {self._refusals} pushes in all")
+
+    def warn(self, message: str) -> None:
+        """Log a line for the user."""
+        log.warning("%s: %s", self._label, message)
+
+    def _wait(self, is_over: Callable[[], bool], timeout_s: float = math.inf) -> None:
+        began = time.monotonic()
+        while not is_over() and self.end is None:
+            event = self._session.next_event(min(POLL_S, timeout_s))
+            if event is None and time.monotonic() >= began + timeout_s:
+                return
+            if event is None or isinstance(event, pb.JobEnded):
+                self._poll(began)
+            if event is not None:
+                self._handle(event)
+
+    def _handle(self, event: Event) -> None:
+        match event:
+            case Step():
+                if self._has_just_joined:
+                    self._report_lost_steps(event)
+                self._offered, self._version = event, event.version
+                self._paused, self._unconfirmed, self._has_just_joined = None, None, False
+            case Rows():
+                self._rows = event
+            case pb.JobStarted():
+                self._has_just_joined = True
+            case pb.JobEnded(status=pb.JOB_STATE_REFUSED):
+                raise JobFailed(printable(event.reason))
+            case pb.Acknowledged() | pb.Refusal():
+                if self._unconfirmed is not None and _is_same_step(event, self._unconfirmed):
+                    self._unconfirmed, self._outcome = None, event
+                if isinstance(event, pb.Refusal):
+                    self._report_refusal(event)
+
+    def _report_lost_steps(self, step: Step) -> None:
+        """Say which pushes a broken connection has cost, given the first step after it."""
+        number, last = self._number_of(step.assignment), self._pushed.get(step.assignment.shard)
+        if step.version < self._version or (last is not None and step.assignment.step < last.step):
+            self.warn(f"the server has gone back to its last snapshot, so the steps are repeated from step {number}")
+            self._pushed.clear()
+        elif last is not None and step.assignment.step == last.step:
+            self.warn(f"the push of step {number} was lost with the connection, so it is repeated")
+        elif self._unconfirmed is not None and self._unconfirmed.shard != step.assignment.shard:
+            self.warn(f"the server has not confirmed step {self._number_of(self._unconfirmed)}, so it may be repeated")
+
+    def _report_refusal(self, refusal: pb.Refusal) -> None:
+        self._pushed.pop(refusal.shard, None)
+        if refusal.code == pb.Refusal.CODE_INVALID:
+            raise ModelError(f"the server has refused the last push: {printable(refusal.reason)}")
+        self._refusals += 1
+        # With backup workers or max_delay, refusals are routine.
+        if self._refusals == 1:
+            self.warn(f"a push did not count: {printable(refusal.reason)}")
+
+    def _poll(self, began: float) -> None:
+        progress = self._calls.poll(self._job_id)
+        if progress is None:
+            # The session reports that the server is away.
+            return
+        if progress.state == pb.JOB_STATE_FAILED:
+            self._unconfirmed = None
+            raise JobFailed(progress.reason)
+        if progress.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED):
+            self._finish(progress)
+        else:
+            self._calls.log_wait(f"{self._label}: waiting for {progress.reason}", began)
+
+    def _finish(self, end: pb.PollProgramResponse) -> None:
+        # The result is read now, because the next job may replace it once this worker has left.
+        try:
+            self.result = self._calls.read(self._job_id, pb.Selection(dense=True))
+        except (JobFailed, NotReady) as error:
+            self.result = error
+        self._session.close()
+        self.end, self._offered, self._unconfirmed = end, None, None
+        lost = [each for shard, each in self._pushed.items() if end.clock and each.step >= end.clock[shard]]
+        if lost:
+            self.warn(f"the job has ended without the push of step {self._number_of(lost[0])}: {end.reason}")
+        elif end.state == pb.JOB_STATE_STOPPED:
+            self.warn(f"the job is stopped: {end.reason}")
+
+
+def _is_same_step(one: pb.Assignment | pb.Acknowledged | pb.Refusal, other: pb.Assignment) -> bool:
+    return (one.shard, one.step) == (other.shard, other.step)

@@ -1,0 +1,76 @@
+from paramserver.v1 import common_pb2 as _common_pb2
+from paramserver.v1 import control_pb2 as _control_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class OpenProgramRequest(_message.Message):
+    __slots__ = ("name", "job_json", "user", "finished_ok")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    JOB_JSON_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_OK_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    job_json: str
+    user: str
+    finished_ok: bool
+    def __init__(self, name: _Optional[str] = ..., job_json: _Optional[str] = ..., user: _Optional[str] = ..., finished_ok: bool = ...) -> None: ...
+
+class OpenProgramResponse(_message.Message):
+    __slots__ = ("job_id", "job_json")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    JOB_JSON_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    job_json: str
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ...) -> None: ...
+
+class PollProgramRequest(_message.Message):
+    __slots__ = ("job_id",)
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    def __init__(self, job_id: _Optional[str] = ...) -> None: ...
+
+class PollProgramResponse(_message.Message):
+    __slots__ = ("state", "reason", "clock")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_FIELD_NUMBER: _ClassVar[int]
+    state: _common_pb2.JobState
+    reason: str
+    clock: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clock: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class StopProgramRequest(_message.Message):
+    __slots__ = ("job_id", "reason", "user", "only_if_needed")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    ONLY_IF_NEEDED_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    reason: str
+    user: str
+    only_if_needed: bool
+    def __init__(self, job_id: _Optional[str] = ..., reason: _Optional[str] = ..., user: _Optional[str] = ..., only_if_needed: bool = ...) -> None: ...
+
+class StopProgramResponse(_message.Message):
+    __slots__ = ("has_ended",)
+    HAS_ENDED_FIELD_NUMBER: _ClassVar[int]
+    has_ended: bool
+    def __init__(self, has_ended: bool = ...) -> None: ...
+
+class ReadProgramRequest(_message.Message):
+    __slots__ = ("job_id", "selection")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    SELECTION_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    selection: _common_pb2.Selection
+    def __init__(self, job_id: _Optional[str] = ..., selection: _Optional[_Union[_common_pb2.Selection, _Mapping]] = ...) -> None: ...
+
+class ReadProgramResponse(_message.Message):
+    __slots__ = ("chunk",)
+    CHUNK_FIELD_NUMBER: _ClassVar[int]
+    chunk: _control_pb2.PullResponse
+    def __init__(self, chunk: _Optional[_Union[_control_pb2.PullResponse, _Mapping]] = ...) -> None: ...

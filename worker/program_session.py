@@ -1,0 +1,241 @@
+"""The conversation of a program's worker with its servers. The program computes, and this session moves the tensors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import NamedTuple
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import JobFailed, ProtocolError
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.program import tables_of
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import Keys
+from paramserver.wire.tensors.layout import Array
+from paramserver.worker.arithmetic import describe_platform
+from paramserver.worker.compute import Gradient
+from paramserver.worker.exchange.buffers import Buffer
+from paramserver.worker.exchange.embedding_rows import Wanted, pull_rows
+from paramserver.worker.exchange.exchange import Exchange
+from paramserver.worker.exchange.initial import send_initial
+from paramserver.worker.exchange.sent import SentPushes
+from paramserver.worker.exchange.server import WorkGivenUp
+from paramserver.worker.exchange.servers import Servers
+from paramserver.worker.exchange.stream import Stream
+from paramserver.worker.identity import Identity
+from paramserver.worker.runner import Heartbeats
+
+
+class PullRows(NamedTuple):
+    """Asks for `Rows`. It has sorted, distinct keys for every table."""
+
+    keys: Mapping[str, Keys]
+
+
+class Push(NamedTuple):
+    """Sends the gradient of a step. Its dense part is already in the step's buffer."""
+
+    gradient: Gradient
+    #: The keys of the gradient's rows, for every table.
+    wanted: Mapping[str, Wanted]
+    #: The version of θ at which it was computed.
+    version: int
+    computing_s: float
+
+
+class Ask(Enum):
+    """What a program can ask for if its steps are not in rounds."""
+
+    #: The next step, with the newest θ. Before the push, this gives the current step back.
+    NEXT_STEP = auto()
+    #: The server's acknowledgement or refusal of the push.
+    OUTCOME = auto()
+
+
+Request = PullRows | Push | Ask
+
+
+@dataclass(slots=True)
+class Step:
+    """A step that the server has assigned. `theta` and `buffer` belong to the program until it pushes."""
+
+    #: The job with the policy that it had when the worker joined.
+    job: Job
+    assignment: pb.Assignment
+    version: int
+    #: Read-only.
+    theta: dict[str, Array]
+    buffer: Buffer
+    #: Whether the next step follows the push by itself. Otherwise θ would age until the program needs it.
+    is_in_round: bool
+    requests: asyncio.Queue[Request] = field(default_factory=asyncio.Queue)
+
+
+class Rows(NamedTuple):
+    """The answer to `PullRows`, by table; None if the step is obsolete, and takes no more requests."""
+
+    rows: dict[str, Array] | None
+
+
+#: `JobStarted` comes once on every connection. The job's result may not be saved yet when `JobEnded` comes.
+Event = Step | Rows | pb.JobStarted | pb.Acknowledged | pb.Refusal | pb.JobEnded
+
+
+class ProgramSession:
+    """Offers each assigned step to a program and carries out its requests, over any number of connections.
+
+    The session has no thread and no clock, so the simulation can run it. Like `WorkerSession`, it decides nothing.
+
+    Args:
+        identity: names the job and the rank. It must ask for acknowledgements unless the job began in mode sync.
+        init: the first θ as `send_initial` needs it; None if the program has none.
+        tell: passes an event to the program, without waiting.
+        transport: see `WorkerSession`.
+    """
+
+    leave = pb.Leave(reason="its program has ended")
+
+    #: Set for each connection.
+    _servers: Servers
+    _heartbeats: Heartbeats
+    _job: Job
+
+    def __init__(
+        self,
+        identity: Identity,
+        init: Mapping[str, Array] | None,
+        tell: Callable[[Event], None],
+        transport: str = "auto",
+    ) -> None:
+        self._identity, self._init, self._tell, self._transport = identity, init, tell, transport
+        #: True once the first server has welcomed the worker on the current stream.
+        self.joined = False
+        self._sent = SentPushes()
+        #: None until the first server describes θ on the current stream.
+        self._exchange: Exchange | None = None
+
+    async def attach(self, streams: Sequence[Stream]) -> None:
+        """Keep the streams from polling, which would take the interpreter lock from the program."""
+        for stream in streams:
+            stream.stop_polling()
+
+    async def follow(self, *streams: Stream) -> None:
+        """Join the servers, and work until the first one ends its stream; see `WorkerSession.follow`."""
+        self.joined, self._sent, self._exchange = False, SentPushes(), None
+        self._servers = Servers(streams, self._handle)
+        await self._servers.join(self._identity.join())
+        self._heartbeats = Heartbeats(streams[0])
+        heartbeats = asyncio.create_task(self._heartbeats.run())
+        # If the stream breaks, the loop below reports it.
+        heartbeats.add_done_callback(lambda task: task.cancelled() or task.exception())
+        try:
+            while (received := await self._servers.receive()) is not None:
+                await self._handle(*received)
+        finally:
+            heartbeats.cancel()
+
+    async def _handle(self, message: pb.TrainResponse, payload: memoryview) -> None:
+        match message.WhichOneof("kind"):
+            case "work":
+                await self._receive_work(message.work, payload)
+            case "welcome":
+                self._servers.take_welcome(message.welcome)
+                self.joined = True
+                await self._servers.connect(self._transport)
+            case "job":
+                self._job, self._exchange = Job.from_json(message.job.job_json), None
+                self._servers.start_job(message.job.job_id)
+                self._heartbeats.set_interval(message.job.heartbeat_s)
+                await self._servers.send(pb.TrainRequest(pull=pb.PullWork(job_id=message.job.job_id)))
+                self._tell(message.job)
+            case "layout":
+                self._exchange = Exchange(self._servers, message.layout, self._job, BUILT_IN)
+                await self._servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(platform=describe_platform())))
+            case "acknowledged":
+                self._tell(message.acknowledged)
+            case "refusal":
+                if message.refusal.code != pb.Refusal.CODE_DUPLICATE:
+                    self._sent.refuse(message.refusal.shard, message.refusal.step)
+                    self._tell(message.refusal)
+            case "ended":
+                self._tell(message.ended)
+            case "rows":
+                # These rows belong to an obsolete step.
+                pass
+            case other:
+                raise ProtocolError(f"the server sent {other or 'an empty message'}, which this worker does not know")
+
+    async def _receive_work(self, work: pb.Work, payload: memoryview) -> None:
+        exchange = self._exchange
+        if exchange is not None:
+            self._servers.first.take(work, payload)
+        if not work.last:
+            return
+        if work.assignments[0].kind == pb.Assignment.KIND_INITIAL:
+            await self._send_initial(work.assignments[0])
+            return
+        if exchange is None:
+            raise ProtocolError("the server assigned a gradient without parameters")
+        try:
+            work.version = await exchange.pull(work)
+            exchange.check_theta()
+            if not self._sent.remove_repeated(work):
+                await self._offer_steps(exchange, work)
+        except WorkGivenUp as given_up:
+            if given_up.asks_again:
+                await self._servers.send(pb.TrainRequest(pull=pb.PullWork()))
+
+    async def _send_initial(self, assignment: pb.Assignment) -> None:
+        if self._init is None:
+            raise JobFailed("the server has lost the first θ, and this worker has no init: create the job again")
+        await send_initial(self._servers, assignment, self._job, tables_of(self._job), dict(self._init))
+        await self._servers.send(pb.TrainRequest(pull=pb.PullWork()))
+
+    async def _offer_steps(self, exchange: Exchange, work: pb.Work) -> None:
+        """Let the program compute each step, push its gradient, and ask for more work."""
+        # The mode may have been switched to sync. Only rounds have sums or several assignments.
+        is_in_round = not self._identity.acknowledge or work.sums or len(work.assignments) > 1
+        computing_s = 0.0
+        for count, assignment in enumerate(work.assignments, start=1):
+            step = Step(self._job, assignment, work.version, exchange.theta, exchange.buffer(), is_in_round)
+            self._tell(step)
+            push = await self._until_pushed(exchange, step)
+            computing_s += push.computing_s
+            total = await exchange.prepare(assignment, push.version, push.gradient, step.buffer, push.wanted)
+            self._sent.add(total)
+            asks = is_in_round and count == len(work.assignments)
+            await exchange.push(total, work.in_step, computing_s if asks else None)
+        if not is_in_round:
+            while await step.requests.get() is Ask.OUTCOME:
+                await self._receive_outcome(step.assignment)
+            await self._servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version, computing_s=computing_s)))
+
+    async def _until_pushed(self, exchange: Exchange, step: Step) -> Push:
+        while isinstance(request := await step.requests.get(), PullRows):
+            rows = None
+            try:
+                rows = await pull_rows(self._servers, step.assignment, exchange.tables, request.keys)
+            finally:
+                self._tell(Rows(rows))
+        if not isinstance(request, Push):
+            raise WorkGivenUp(asks_again=True)
+        return request
+
+    async def _receive_outcome(self, pushed: pb.Assignment) -> None:
+        while (received := await self._servers.receive()) is not None:
+            message, kind = received[0], received[0].WhichOneof("kind")
+            if kind == "work":
+                # A duplicate: the server sends no work before it is asked.
+                continue
+            await self._handle(*received)
+            if kind in ("job", "ended"):
+                break
+            if kind in ("acknowledged", "refusal"):
+                outcome = getattr(message, kind)
+                is_duplicate = message.refusal.code == pb.Refusal.CODE_DUPLICATE
+                if (outcome.shard, outcome.step) == (pushed.shard, pushed.step) and not is_duplicate:
+                    return
+        raise WorkGivenUp(asks_again=False)
