@@ -13,6 +13,7 @@ import paramserver as ps
 from benchmarks.constant import VALUE
 from paramserver.v1 import pull_push_pb2 as api
 from paramserver.v1.pull_push_pb2_grpc import ParameterServiceStub
+from paramserver.wire.transport.address import addresses_of
 from paramserver.wire.transport.grpc_channels import open_channel
 
 NAME, RATE = "rounds", 0.01
@@ -33,7 +34,7 @@ def with_unary_calls(address: str, size: int, workers: int, rounds: int, rank: i
     gradient = np.full(size, VALUE, np.float32)
     create = api.CreateRequest(name=NAME, workers=workers, rank=rank, steps=rounds, learning_rate=RATE, dtype="float32")
     create.init["theta"].CopyFrom(api.Tensor(shape=[size], data=np.ones(size, np.float32).tobytes()))
-    with open_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
+    with open_channel(addresses_of(address)[0], [("grpc.max_receive_message_length", -1)]) as channel:
         server = ParameterServiceStub(channel)  # type: ignore[no-untyped-call]
         server.Create(create)
         while not (pulled := server.Pull(api.PullRequest(name=NAME, rank=rank, as_bytes=True))).ended:

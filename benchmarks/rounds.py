@@ -119,7 +119,8 @@ def time_program(kind: str, size: int, workers: int, rounds: int) -> float | Non
     if kind == "unary" and 4 * size >= MAX_BYTES:
         return None
     with TemporaryFolder() as folder, LocalCluster(0, folder, folder) as cluster, ExitStack() as stack:
-        command = [sys.executable, "-m", "benchmarks.program", kind, cluster.address, str(size), str(workers)]
+        address = f"@{folder / 'server.address'}"
+        command = [sys.executable, "-m", "benchmarks.program", kind, address, str(size), str(workers)]
         ranks = [subprocess.Popen([*command, str(rounds), str(rank)], cwd=ROOT) for rank in range(workers)]
         for rank in ranks:
             stack.enter_context(rank)

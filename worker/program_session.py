@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, ProtocolError
@@ -71,7 +71,6 @@ class Step:
     buffer: Buffer
     #: Whether the next step follows the push by itself. Otherwise θ would age until the program needs it.
     is_in_round: bool
-    requests: asyncio.Queue[Request] = field(default_factory=asyncio.Queue)
 
 
 class Rows(NamedTuple):
@@ -84,6 +83,16 @@ class Rows(NamedTuple):
 Event = Step | Rows | pb.JobStarted | pb.Acknowledged | pb.Refusal | pb.JobEnded
 
 
+class Program(Protocol):
+    """The side that computes."""
+
+    def tell(self, event: Event) -> None:
+        """Pass an event to the program, without waiting."""
+
+    async def next_request(self, step: Step) -> Request:
+        """Wait for the program's next request about a step."""
+
+
 class ProgramSession:
     """Offers each assigned step to a program and carries out its requests, over any number of connections.
 
@@ -92,7 +101,6 @@ class ProgramSession:
     Args:
         identity: names the job and the rank. It must ask for acknowledgements unless the job began in mode sync.
         init: the first θ as `send_initial` needs it; None if the program has none.
-        tell: passes an event to the program, without waiting.
         transport: see `WorkerSession`.
     """
 
@@ -107,10 +115,10 @@ class ProgramSession:
         self,
         identity: Identity,
         init: Mapping[str, Array] | None,
-        tell: Callable[[Event], None],
+        program: Program,
         transport: str = "auto",
     ) -> None:
-        self._identity, self._init, self._tell, self._transport = identity, init, tell, transport
+        self._identity, self._init, self._program, self._transport = identity, init, program, transport
         #: True once the first server has welcomed the worker on the current stream.
         self.joined = False
         self._sent = SentPushes()
@@ -150,18 +158,18 @@ class ProgramSession:
                 self._servers.start_job(message.job.job_id)
                 self._heartbeats.set_interval(message.job.heartbeat_s)
                 await self._servers.send(pb.TrainRequest(pull=pb.PullWork(job_id=message.job.job_id)))
-                self._tell(message.job)
+                self._program.tell(message.job)
             case "layout":
                 self._exchange = Exchange(self._servers, message.layout, self._job, BUILT_IN)
                 await self._servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(platform=describe_platform())))
             case "acknowledged":
-                self._tell(message.acknowledged)
+                self._program.tell(message.acknowledged)
             case "refusal":
                 if message.refusal.code != pb.Refusal.CODE_DUPLICATE:
                     self._sent.refuse(message.refusal.shard, message.refusal.step)
-                    self._tell(message.refusal)
+                    self._program.tell(message.refusal)
             case "ended":
-                self._tell(message.ended)
+                self._program.tell(message.ended)
             case "rows":
                 # These rows belong to an obsolete step.
                 pass
@@ -201,7 +209,7 @@ class ProgramSession:
         computing_s = 0.0
         for count, assignment in enumerate(work.assignments, start=1):
             step = Step(self._job, assignment, work.version, exchange.theta, exchange.buffer(), is_in_round)
-            self._tell(step)
+            self._program.tell(step)
             push = await self._until_pushed(exchange, step)
             computing_s += push.computing_s
             total = await exchange.prepare(assignment, push.version, push.gradient, step.buffer, push.wanted)
@@ -209,17 +217,17 @@ class ProgramSession:
             asks = is_in_round and count == len(work.assignments)
             await exchange.push(total, work.in_step, computing_s if asks else None)
         if not is_in_round:
-            while await step.requests.get() is Ask.OUTCOME:
+            while await self._program.next_request(step) is Ask.OUTCOME:
                 await self._receive_outcome(step.assignment)
             await self._servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version, computing_s=computing_s)))
 
     async def _until_pushed(self, exchange: Exchange, step: Step) -> Push:
-        while isinstance(request := await step.requests.get(), PullRows):
+        while isinstance(request := await self._program.next_request(step), PullRows):
             rows = None
             try:
                 rows = await pull_rows(self._servers, step.assignment, exchange.tables, request.keys)
             finally:
-                self._tell(Rows(rows))
+                self._program.tell(Rows(rows))
         if not isinstance(request, Push):
             raise WorkGivenUp(asks_again=True)
         return request

@@ -19,10 +19,11 @@ from paramserver.wire.errors import NotReady, RequestError, Unreachable, from_rp
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import SELECTED_KEYS
+from paramserver.wire.security.keys import key_file, own_key
 from paramserver.wire.security.printable import make_printable
 from paramserver.wire.tensors.embeddings import tensor_names
 from paramserver.wire.tensors.layout import Array
-from paramserver.wire.transport.address import Server, addresses_of
+from paramserver.wire.transport.address import Server, addresses_of, likely_cause
 from paramserver.worker.exchange.embedding_rows import Wanted
 
 log = logging.getLogger(__name__)
@@ -48,7 +49,16 @@ class Calls:
         self._logged_at: dict[str, float] = {}
         #: Those of all servers, the coordinator first.
         self.addresses = self.repeat(lambda: addresses_of(server), Unreachable)
+        self.repeat(self._check_key_exists, Unreachable)
         self._connect()
+
+    def _check_key_exists(self) -> None:
+        """Raise `Unreachable` if there is neither a key nor a server. The first start of a server creates the key."""
+        try:
+            own_key(self.addresses[0])
+        except RequestError:
+            if not key_file().exists() and (cause := likely_cause(self.addresses[0])):
+                raise Unreachable(f"no server answers at {self.addresses[0]}: {cause}") from None
 
     def _connect(self) -> None:
         self._channel = open_channel(self.addresses[0])

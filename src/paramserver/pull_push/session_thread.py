@@ -21,13 +21,19 @@ from paramserver.worker.reconnect import work
 #: this long to see that it is silent.
 RANK_S = 2.0
 
+#: The session blocks its event loop this long for a request. Waking it through the loop would slow short steps down.
+_BLOCK_S = 0.01
+
 
 class SessionThread:
     """Joins the servers at once, and again whenever a connection breaks."""
 
     def __init__(self, server: Server, identity: Identity, init: Mapping[str, Array] | None, timeout_s: float) -> None:
         self._events: queue.SimpleQueue[Event | Exception] = queue.SimpleQueue()
-        session = ProgramSession(identity, init, self._events.put)
+        self._requests: queue.SimpleQueue[tuple[Step, Request]] = queue.SimpleQueue()
+        #: Wakes the session if it waits for a request in its event loop; otherwise None.
+        self._wake: asyncio.Event | None = None
+        session = ProgramSession(identity, init, self)
         self._loop = new_event_loop()
         self._loop.set_exception_handler(_log_unless_harmless)
         self._task = self._loop.create_task(work(lambda: addresses_of(server), session, timeout_s, RANK_S))
@@ -46,6 +52,25 @@ class SessionThread:
         except Exception as error:
             self._events.put(error)
 
+    def tell(self, event: Event) -> None:
+        """In the session's thread: see `Program`."""
+        self._events.put(event)
+
+    async def next_request(self, step: Step) -> Request:
+        """In the session's thread: see `Program`. Requests about the steps of an earlier connection are dropped."""
+        while True:
+            try:
+                about, request = self._requests.get(timeout=_BLOCK_S)
+            except queue.Empty:
+                self._wake = asyncio.Event()
+                # A request may have come before `_wake` was set.
+                if self._requests.empty():
+                    await self._wake.wait()
+                self._wake = None
+                continue
+            if about is step:
+                return request
+
     def next_event(self, timeout_s: float) -> Event | None:
         """Return the next event; None if there is none in time. If the session has failed, raise its error."""
         try:
@@ -60,9 +85,11 @@ class SessionThread:
 
     def request(self, step: Step, request: Request) -> None:
         """Pass a request to the session, without waiting."""
-        # The loop is closed if the session has failed, which `next_event` reports.
-        with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(step.requests.put_nowait, request)
+        self._requests.put((step, request))
+        if (wake := self._wake) is not None:
+            # The loop is closed if the session has failed, which `next_event` reports.
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(wake.set)
 
     def close(self) -> None:
         """Leave the servers, and wait for the thread."""
