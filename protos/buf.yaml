@@ -1,7 +1,0 @@
-version: v2
-lint:
-  use: [STANDARD]
-  ignore_only:
-    # pull_push.proto has its own package, so that its messages can have short names.
-    PACKAGE_DIRECTORY_MATCH: [paramserver/v1/pull_push.proto]
-    DIRECTORY_SAME_PACKAGE: [paramserver/v1]
