@@ -33,10 +33,10 @@ class SessionThread:
         self._requests: queue.SimpleQueue[tuple[Step, Request]] = queue.SimpleQueue()
         #: Wakes the session if it waits for a request in its event loop; otherwise None.
         self._wake: asyncio.Event | None = None
-        session = ProgramSession(identity, init, self)
+        self._session = ProgramSession(identity, init, self)
         self._loop = new_event_loop()
         self._loop.set_exception_handler(_log_unless_harmless)
-        self._task = self._loop.create_task(work(lambda: addresses_of(server), session, timeout_s, RANK_S))
+        self._task = self._loop.create_task(work(lambda: addresses_of(server), self._session, timeout_s, RANK_S))
         self._thread = threading.Thread(target=self._run, name="paramserver-connection", daemon=True)
         self._thread.start()
 
@@ -70,6 +70,11 @@ class SessionThread:
                 continue
             if about is step:
                 return request
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the session has joined and has no event ready. Otherwise the job may be waiting for this worker."""
+        return self._session.joined and self._events.empty()
 
     def next_event(self, timeout_s: float) -> Event | None:
         """Return the next event; None if there is none in time. If the session has failed, raise its error."""

@@ -183,7 +183,7 @@ class StepSource:
             raise JobFailed(progress.reason)
         if progress.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED):
             self._finish(progress)
-        else:
+        elif self._session.is_waiting:
             self._calls.log_wait(f"{self._label}: waiting for {progress.reason}", began)
 
     def _finish(self, end: pb.PollProgramResponse) -> None:
