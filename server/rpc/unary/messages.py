@@ -11,6 +11,7 @@ from paramserver.v1 import pull_push_pb2 as api
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.program import program_job
 from paramserver.wire.job.schema import Job
+from paramserver.wire.limits import MOST_ENTRIES
 from paramserver.wire.tensors.layout import Array, Layout, is_finite
 from paramserver.wire.transport.data_channel import MAX_BYTES
 
@@ -27,8 +28,8 @@ def job_of(request: api.CreateRequest) -> Job:
         raise RequestError(f"settings_json is not valid JSON: {error}") from None
     if not isinstance(settings, dict):
         raise RequestError('settings_json must be a JSON object, such as {"optimizer": "adam"}')
-    if not request.workers:
-        raise RequestError("workers is 0 or missing: give the number of ranks")
+    if not 1 <= request.workers <= MOST_ENTRIES:
+        raise RequestError(f"workers is {request.workers}, but must be the number of ranks, from 1 to {MOST_ENTRIES:,}")
     for field, value in request.ListFields():
         if field.name in ("steps", "mode", "learning_rate", "dtype"):
             if field.name in settings:

@@ -77,8 +77,9 @@ class UnaryRank:
             RequestError: if the push is invalid. Unlike on a stream, this is not held against the worker.
         """
         engine = self._controller.engine
-        # After a restart, the server does not know that it has given out this step.
-        if push.step == engine.clocks[self._rank] and not self.ask_for_work():
+        # After a restart, the server does not know that it has given out this step. A step that a change of policy
+        # has recalled needs a new Pull.
+        if push.step == engine.clocks[self._rank] and not self._shard.recalled and not self.ask_for_work():
             return f"rank {self._rank} may not begin step {push.step} yet"
         push.shard, push.term = self._rank, self._shard.term
         header = header_of(self.session.name, push)

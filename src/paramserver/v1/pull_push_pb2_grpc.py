@@ -28,7 +28,7 @@ if _version_not_supported:
 class ParameterServiceStub(object):
     """Every call can be repeated safely. Repeat it after UNAVAILABLE, for example while the server restarts.
     INVALID_ARGUMENT: the request is wrong, and has changed nothing. PERMISSION_DENIED: the key does not allow the call.
-    OUT_OF_RANGE: the server has no job with this name. ABORTED: the job has failed, or its result is gone.
+    OUT_OF_RANGE: the server has no job with this name, or its result is gone. ABORTED: the job has failed.
     ALREADY_EXISTS: a worker that uses `ps.connect` has this rank.
     """
 
@@ -58,7 +58,7 @@ class ParameterServiceStub(object):
 class ParameterServiceServicer(object):
     """Every call can be repeated safely. Repeat it after UNAVAILABLE, for example while the server restarts.
     INVALID_ARGUMENT: the request is wrong, and has changed nothing. PERMISSION_DENIED: the key does not allow the call.
-    OUT_OF_RANGE: the server has no job with this name. ABORTED: the job has failed, or its result is gone.
+    OUT_OF_RANGE: the server has no job with this name, or its result is gone. ABORTED: the job has failed.
     ALREADY_EXISTS: a worker that uses `ps.connect` has this rank.
     """
 
@@ -115,7 +115,7 @@ def add_ParameterServiceServicer_to_server(servicer, server):
 class ParameterService(object):
     """Every call can be repeated safely. Repeat it after UNAVAILABLE, for example while the server restarts.
     INVALID_ARGUMENT: the request is wrong, and has changed nothing. PERMISSION_DENIED: the key does not allow the call.
-    OUT_OF_RANGE: the server has no job with this name. ABORTED: the job has failed, or its result is gone.
+    OUT_OF_RANGE: the server has no job with this name, or its result is gone. ABORTED: the job has failed.
     ALREADY_EXISTS: a worker that uses `ps.connect` has this rank.
     """
 
