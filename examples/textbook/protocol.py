@@ -1,16 +1,17 @@
 """What the server and the workers agree on. docs/textbook.md explains this example."""
 
-import json
+import sys
+from pathlib import Path
 
-WORKERS = 2
-STEPS = 300
+import grpc
+
 PORT = 5151
 
+# gRPC looks for the .proto file on the import path, and compiles it with grpcio-tools.
+sys.path.append(str(Path(__file__).resolve().parents[2] / "protos/paramserver/v1"))
+messages, services = grpc.protos_and_services("pull_push.proto")
 
-def encode(message):
-    """gRPC carries bytes. Ours are JSON, so there is no .proto file to compile."""
-    return json.dumps(message).encode()
 
-
-def decode(data):
-    return json.loads(data)
+def tensors(vector):
+    """A message carries arrays by name. We have only one, and call it w."""
+    return {"w": messages.Tensor(shape=[len(vector)], values=vector)}

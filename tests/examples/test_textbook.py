@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import json
 import re
 import shutil
 import signal
@@ -18,10 +17,14 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from tests.support.processes.cluster import DEADLINE_S, until
+from paramserver.v1.pull_push_pb2 import PullRequest
+from paramserver.v1.pull_push_pb2_grpc import ParameterServiceStub
+from tests.support.processes.cluster import DEADLINE_S, Cluster, listens, until
+from tests.support.processes.forked import Process
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "examples/textbook").glob("*.py"))
+PROTO = Path("protos/paramserver/v1/pull_push.proto")
 PAGE = (ROOT / "docs/textbook.md").read_text(encoding="utf-8")
 X, Y = np.loadtxt(ROOT / "examples/line.csv", delimiter=",", skiprows=1).T
 #: θ is still far from the minimum after this many steps, so it depends on every one of them.
@@ -36,11 +39,13 @@ class Textbook:
     """A copy of the example that a test may edit, and its processes."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder / "textbook"
-        self.folder.mkdir()
+        self.folder = folder / "examples/textbook"
+        self.folder.mkdir(parents=True)
         for source in SOURCES:
             shutil.copy(source, self.folder)
-        shutil.copy(ROOT / "examples/line.csv", folder)
+        shutil.copy(ROOT / "examples/line.csv", self.folder.parent)
+        (folder / PROTO.parent).mkdir(parents=True)
+        shutil.copy(ROOT / PROTO, folder / PROTO)
         self.logs: dict[subprocess.Popen[bytes], Path] = {}
         self.port = "0"
 
@@ -52,13 +57,21 @@ class Textbook:
         (path,) = [path for path, text in texts.items() for _ in range(text.count("\n" + old))]
         path.write_text(texts[path].replace(old, new), encoding="utf-8")
 
-    def server(self, *options: str) -> subprocess.Popen[bytes]:
-        server = self._start("server.py", "--port", "0", *options)
+    def server(self) -> subprocess.Popen[bytes]:
+        server = self._start("server.py", "--port", "0")
         self.port = self.printed(server, r"listening on port (\d+)\n")[1]
         return server
 
-    def worker(self, shard: int, *options: str) -> subprocess.Popen[bytes]:
-        return self._start("worker.py", str(shard), "--port", self.port, "--pause", "0", *options)
+    def real_server(self, cluster: Cluster) -> Process:
+        """Start paramserver with the command on the page, but on a free port."""
+        self.port = str(cluster.port())
+        (command,) = re.findall(r"^    paramserver (serve --insecure .*)", PAGE, re.MULTILINE)
+        server = cluster.start("cli", *command.replace("5151", self.port).split())
+        until(lambda: listens(f"127.0.0.1:{self.port}"), "the real server")
+        return server
+
+    def worker(self, rank: int, *options: str) -> subprocess.Popen[bytes]:
+        return self._start("worker.py", str(rank), "--port", self.port, "--pause", "0", *options)
 
     def _start(self, script: str, *arguments: str) -> subprocess.Popen[bytes]:
         path = self.folder / f"{len(self.logs)}.log"
@@ -77,19 +90,28 @@ class Textbook:
         for process in processes:
             assert process.wait(DEADLINE_S) == 0, self.output(process)
 
-    def result(self, server: subprocess.Popen[bytes]) -> list[float]:
-        """Return the slope and the intercept that a server prints at its end."""
-        self.finish(server)
-        return [float(number) for number in self.printed(server, r"done: slope (\S+), intercept (\S+)\n").groups()]
+    def train(self, *options: str) -> list[str]:
+        """Run both workers, and return the lines about θ that worker 0 has printed."""
+        workers = [self.worker(rank, *options) for rank in (0, 1)]
+        self.finish(*workers)
+        return re.findall("^update .*", self.output(workers[0]), re.MULTILINE)
 
-    def pull(self, step: int, timeout_s: float = DEADLINE_S) -> list[float]:
+    def pull(self, rank: int, timeout_s: float = DEADLINE_S) -> list[float]:
         with grpc.insecure_channel(f"127.0.0.1:{self.port}") as channel:
-            call = channel.unary_unary("/ParameterServer/Pull")
-            return json.loads(call(json.dumps({"step": step}).encode(), timeout=timeout_s))["theta"]
+            pulled = ParameterServiceStub(channel).Pull(PullRequest(name="line", rank=rank), timeout=timeout_s)
+        return list(pulled.theta["w"].values)
+
+    def is_blocked(self, rank: int) -> bool:
+        try:
+            self.pull(rank, timeout_s=0.5)
+        except grpc.RpcError as error:
+            return error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        return False
 
 
 @pytest.fixture
 def textbook(tmp_path: Path) -> Iterator[Textbook]:
+    pytest.importorskip("grpc_tools", reason="grpcio-tools compiles the .proto")
     copy = Textbook(tmp_path)
     yield copy
     for process in copy.logs:
@@ -121,47 +143,56 @@ def theta_of_paramserver(tmp_path_factory: pytest.TempPathFactory) -> list[float
 @pytest.mark.long
 def test_sync_computes_the_theta_of_paramserver(textbook: Textbook, theta_of_paramserver: list[float]) -> None:
     textbook.server()
-    textbook.finish(*(textbook.worker(shard, "--steps", str(FEW_STEPS)) for shard in (0, 1)))
-    assert textbook.pull(FEW_STEPS) == pytest.approx(theta_of_paramserver, abs=1e-12)
+    textbook.train("--leave-at", str(FEW_STEPS))
+    assert textbook.pull(0) == pytest.approx(theta_of_paramserver, abs=1e-12)
+
+
+@pytest.mark.ci
+def test_the_worker_gets_the_same_result_from_both_servers(textbook: Textbook, cluster: Cluster) -> None:
+    textbook.server()
+    lines, theta = textbook.train(), textbook.pull(0)
+    assert theta == pytest.approx(np.polyfit(X, Y, 1), abs=1e-4)
+    assert set(blocks("text")[0].splitlines()) - {"…"} <= set(lines)
+    textbook.real_server(cluster)
+    assert textbook.train() == lines
+    assert textbook.pull(0) == pytest.approx(theta, abs=1e-12)
 
 
 @pytest.mark.long
-def test_sync_reaches_the_closed_form_and_prints_what_the_page_shows(textbook: Textbook) -> None:
-    server = textbook.server()
-    textbook.finish(textbook.worker(0), textbook.worker(1))
-    assert textbook.result(server) == pytest.approx(np.polyfit(X, Y, 1), abs=1e-4)
-    shown = set(blocks("text")[0].splitlines()) - {"listening on port 5151", "…"}
-    assert shown <= set(textbook.output(server).splitlines())
-
-
-@pytest.mark.long
-def test_async_has_no_barrier_applies_every_push_and_converges(textbook: Textbook) -> None:
-    server = textbook.server("--mode", "async")
-    assert textbook.pull(7) == [0, 0]
-    textbook.finish(textbook.worker(0), textbook.worker(1))
+@pytest.mark.parametrize("is_real", [False, True], ids=["small server", "real server"])
+def test_async_has_no_barrier_applies_every_push_and_converges(
+    textbook: Textbook, cluster: Cluster, is_real: bool
+) -> None:
+    if is_real:
+        textbook.real_server(cluster)
+    else:
+        textbook.server()
+    first = textbook.worker(0, "--mode", "async")
+    textbook.printed(first, "update 250:")
+    textbook.finish(textbook.worker(1, "--mode", "async"), first)
     # The tolerance holds for any order of the pushes: the steps of one shard alone come this close.
-    assert textbook.result(server) == pytest.approx(np.polyfit(X, Y, 1), abs=0.05)
-    assert "update 600:" in textbook.output(server)
+    assert textbook.pull(0) == pytest.approx(np.polyfit(X, Y, 1), abs=0.05)
+    assert "update 600:" in textbook.output(first)
 
 
 @pytest.mark.long
-def test_a_dead_worker_blocks_the_other_at_the_barrier(textbook: Textbook) -> None:
+def test_a_dead_worker_blocks_the_other_at_the_barrier_until_it_is_restarted(textbook: Textbook) -> None:
     server = textbook.server()
     survivor = textbook.worker(0)
-    textbook.finish(textbook.worker(1, "--steps", "100"))
-    textbook.printed(survivor, "step 100:")
-    with pytest.raises(grpc.RpcError, match="DEADLINE_EXCEEDED"):
-        textbook.pull(101, timeout_s=0.3)
+    textbook.finish(textbook.worker(1, "--leave-at", "100"))
+    until(lambda: textbook.is_blocked(0), "worker 0 to reach the barrier")
     assert (server.poll(), survivor.poll()) == (None, None)
-    assert "update 100:" in textbook.output(server)
+    assert textbook.output(survivor).splitlines()[-1].startswith("update 100:")
+    textbook.finish(textbook.worker(1), survivor)
 
 
 def test_a_repeated_push_closes_the_round_and_gives_a_wrong_line(textbook: Textbook) -> None:
     textbook.edit(blocks("diff")[0])
-    server = textbook.server()
-    textbook.finish(textbook.worker(0))
-    assert textbook.result(server) != pytest.approx([2, 1], abs=0.01)
-    assert blocks("text")[1] in textbook.output(server)
+    textbook.server()
+    worker = textbook.worker(0)
+    textbook.finish(worker)
+    assert textbook.pull(0) != pytest.approx([2, 1], abs=0.01)
+    assert blocks("text")[1] in textbook.output(worker)
 
 
 @pytest.mark.long
@@ -169,12 +200,13 @@ def test_the_repair_counts_a_repeated_push_once(textbook: Textbook, theta_of_par
     for diff in blocks("diff"):
         textbook.edit(diff)
     textbook.server()
-    first = textbook.worker(0, "--steps", str(FEW_STEPS))
+    first = textbook.worker(0, "--leave-at", str(FEW_STEPS))
+    textbook.printed(first, "update 0:")
     # Without the repair, the two copies of this step would be a round.
-    textbook.printed(first, "step 0:")
-    assert textbook.pull(0) == [0, 0]
-    textbook.finish(first, textbook.worker(1, "--steps", str(FEW_STEPS)))
-    assert textbook.pull(FEW_STEPS) == pytest.approx(theta_of_paramserver, abs=1e-12)
+    until(lambda: textbook.is_blocked(0), "worker 0 to reach the barrier")
+    assert textbook.pull(1) == [0, 0]
+    textbook.finish(first, textbook.worker(1, "--leave-at", str(FEW_STEPS)))
+    assert textbook.pull(0) == pytest.approx(theta_of_paramserver, abs=1e-12)
 
 
 @pytest.mark.long
@@ -182,21 +214,36 @@ def test_a_crashed_server_ends_the_workers_and_loses_theta(textbook: Textbook) -
     server = textbook.server()
     # Worker 1 leaves early, so the job cannot finish before the crash.
     worker = textbook.worker(0)
-    textbook.finish(textbook.worker(1, "--steps", "50"))
-    textbook.printed(worker, "step 50:")
-    assert textbook.pull(50) == pytest.approx([2, 1], abs=0.1)
+    textbook.finish(textbook.worker(1, "--leave-at", "50"))
+    assert textbook.pull(1) == pytest.approx([2, 1], abs=0.1)
     server.send_signal(signal.SIGINT)
     assert server.wait(DEADLINE_S) == -signal.SIGINT
     assert worker.wait(DEADLINE_S) == 1
     assert "StatusCode.UNAVAILABLE" in textbook.output(worker)
     textbook.server()
-    assert textbook.pull(0) == [0, 0]
+    textbook.printed(textbook.worker(0), "update 0: slope 0.0000, intercept 0.0000")
+
+
+@pytest.mark.long
+def test_the_real_server_survives_the_three_experiments(textbook: Textbook, cluster: Cluster) -> None:
+    textbook.edit(blocks("diff")[0])
+    server = textbook.real_server(cluster)
+    worker = textbook.worker(0)
+    textbook.finish(textbook.worker(1, "--leave-at", "50"))
+    status = "cli", "status", "--insecure", "--server", f"127.0.0.1:{textbook.port}"
+    until(lambda: "waits for rank-1" in cluster.run(*status)[1], "the status to name rank 1")
+    server.send_signal(signal.SIGINT)
+    server.wait(DEADLINE_S)
+    assert worker.wait(DEADLINE_S) == 1
+    textbook.real_server(cluster)
+    assert textbook.train()[:2] == blocks("text")[0].splitlines()[1:3]
+    textbook.printed(textbook.worker(0), "job line has already ended")
 
 
 def test_the_example_has_100_lines_and_does_not_import_paramserver() -> None:
     code = "".join(path.read_text(encoding="utf-8") for path in SOURCES)
     assert sum(bool(line.strip()) for line in code.splitlines()) <= 100
-    assert "paramserver" not in code
+    assert "paramserver" not in code.replace(PROTO.parent.as_posix(), "")
 
 
 def test_the_page_quotes_the_code_as_it_is() -> None:
@@ -204,6 +251,7 @@ def test_the_page_quotes_the_code_as_it_is() -> None:
     assert blocks("python")
     for block in blocks("python"):
         assert any(textwrap.indent(block, indent) in code for indent in ("", "    ")), block
+    assert blocks("proto")[0].splitlines() == re.findall("rpc .*;", (ROOT / PROTO).read_text(encoding="utf-8"))
 
 
 def test_the_page_names_functions_that_exist() -> None:
