@@ -218,13 +218,7 @@ class GradientComputation:
             loss, gradient = loss_and_gradient(
                 self.model, theta, batch, out if out and self._has_out_parameter else None
             )
-            return self.in_unit_of_labels(batch, loss, gradient)
-
-    def in_unit_of_labels(
-        self, batch: Batch, loss: float, gradient: dict[str, Array]
-    ) -> tuple[float, dict[str, Array]]:
-        """Return the loss and the gradient of `batch.standardized()` as they are pushed, see `gradient`."""
-        unit = loss_unit(self.model, batch)
+            unit = loss_unit(self.model, batch)
         if unit != 1 and self.job.optimizer.uses_line_search:
             # A line search compares the slope with the loss, so both need the same unit.
             gradient = {name: values * unit for name, values in gradient.items()}

@@ -22,8 +22,6 @@ class Identity:
     site: str = ""
     #: Whether the server acknowledges each gradient.
     acknowledge: bool = False
-    #: See `wire.transport.features`.
-    features: tuple[str, ...] = FEATURES
     #: See `Join.program`.
     program: str = ""
     #: A random number. Process ids do not identify a process: containers often have the same ones.
@@ -40,7 +38,7 @@ class Identity:
             site=self.site,
             instance=self.instance,
             acknowledge=self.acknowledge,
-            features=self.features,
+            features=FEATURES,
             job_id=job_id,
             program=self.program,
             bytes_per_s=bytes_per_s,

@@ -115,8 +115,6 @@ class WorkerSession:
         self._reported_end = ""
         #: The last assigned step of each shard in memory.
         self._last_steps: dict[int, int] = {}
-        #: The current work.
-        self.work = pb.Work()
 
     async def attach(self, streams: Sequence[Stream]) -> None:
         """See `Link.attach`."""
@@ -204,7 +202,7 @@ class WorkerSession:
 
     async def _do_assignments(self, work: pb.Work, exchange: Exchange | None) -> None:
         """Compute and send what the server has assigned, and ask for more."""
-        self.work, turn = work, Turn(self.runner, self._compute, self._current, work)
+        turn = Turn(self.runner, self._compute, self._current, work)
         self._forget_shards(work)
         gradients = [each for each in work.assignments if each.kind == pb.Assignment.KIND_GRADIENT]
         if exchange is not None:
@@ -212,7 +210,7 @@ class WorkerSession:
             if exchange.receives_large_messages:
                 await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(begins=True)))
         if len(gradients) < len(work.assignments):
-            await self._do_other_assignments(turn, exchange)
+            await self._do_other_assignments(work, turn, exchange)
         if not gradients:
             await self.servers.send(pb.TrainRequest(pull=pb.PullWork(computing_s=turn.computing_s)))
         elif exchange is None:
@@ -220,10 +218,10 @@ class WorkerSession:
         else:
             await turn.push_gradients(exchange, gradients, self.sent)
 
-    async def _do_other_assignments(self, turn: Turn, exchange: Exchange | None) -> None:
+    async def _do_other_assignments(self, work: pb.Work, turn: Turn, exchange: Exchange | None) -> None:
         """Do the assignments that are not gradients."""
         computation, runner = self._current, self.runner
-        others = [each for each in self.work.assignments if each.kind != pb.Assignment.KIND_GRADIENT]
+        others = [each for each in work.assignments if each.kind != pb.Assignment.KIND_GRADIENT]
         runner.place([each.shard for each in others])
         unread = [each for each in others if each.kind == pb.Assignment.KIND_STATISTICS]
         read = await turn.timed([runner.in_thread(computation.shard_stats, each.shard) for each in unread])
@@ -232,7 +230,7 @@ class WorkerSession:
         for assignment in others:
             match assignment.kind:
                 case pb.Assignment.KIND_VALIDATION if exchange is not None:
-                    await self._send_scores(turn, exchange, assignment)
+                    await self._send_scores(turn, exchange, assignment, work.version)
                 case pb.Assignment.KIND_VALIDATION:
                     raise ProtocolError("the server assigned a validation without parameters")
                 case pb.Assignment.KIND_INITIAL:
@@ -243,7 +241,7 @@ class WorkerSession:
                 case other if other != pb.Assignment.KIND_STATISTICS:
                     raise ProtocolError(f"the server assigned work of an unknown kind {other}")
 
-    async def _send_scores(self, turn: Turn, exchange: Exchange, assignment: pb.Assignment) -> None:
+    async def _send_scores(self, turn: Turn, exchange: Exchange, assignment: pb.Assignment, version: int) -> None:
         computation = self._current
         scores = pb.Scores(shard=assignment.shard, term=assignment.term, step=assignment.step)
         for key in _scored_data(computation.job):
@@ -253,7 +251,7 @@ class WorkerSession:
                 theta, _ = await exchange.with_rows(assignment, keys)
             scores.MergeFromString(*await turn.timed([self.runner.in_thread(computation.scores, theta, key)]))
         await send_warnings(self.servers)
-        scores.version = self.work.version
+        scores.version = version
         await self.servers.send(pb.TrainRequest(scores=scores))
 
     async def _send_shard_stats(self, assignment: pb.Assignment, stats: pb.ShardStats, moments: Moments | None) -> None:

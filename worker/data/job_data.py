@@ -133,7 +133,7 @@ class JobData:
             opened = self.dataset.open_shard(shard)
             self.dataset.prepare(opened, self.stats, self.moments)
             self._shards[shard] = opened
-        # Checked here too, because a user's own training loop bypasses `in_step`.
+        # `in_step` checks only afterwards, and reading a mapped file that has shrunk would kill the process.
         self._shards[shard].check_unchanged()
         return self._shards[shard]
 
