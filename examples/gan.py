@@ -1,16 +1,16 @@
 """A GAN: one network draws digits, and another learns to tell them from real ones.
 
-Run each command in a terminal of its own, and the second one in as many as you like:
+Run each command in its own terminal. The two workers each have half of the images, which come from scikit-learn:
 
     paramserver serve
-    python examples/gan.py
-    paramserver train examples/gan.toml --server 127.0.0.1:50051 --run gan
+    python examples/gan.py 0
+    python examples/gan.py 1
 """
 
-import sys
-from pathlib import Path
+import argparse
 
 import torch
+from sklearn.datasets import load_digits
 from torch import nn
 from torch.nn.functional import softplus
 
@@ -24,19 +24,26 @@ discriminator = nn.Sequential(nn.Linear(64, 256), nn.LeakyReLU(0.2), nn.Dropout(
 both = nn.ModuleDict({"generator": generator, "discriminator": discriminator})
 
 
-class Start:
-    def init(self, rng, batch):
-        return both.state_dict()
+WORKERS, BATCH_SIZE = 2, 128
+
+# The group gives the discriminator its own learning rate.
+OPTIMIZER = {
+    "optimizer": "adam",
+    "beta1": 0.5,
+    "learning_rate": 0.0005,
+    "groups": [{"tensors": ["discriminator.*"], "learning_rate": 0.001}],
+}
 
 
-if __name__ == "__main__":
-    address = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:50051"
-    with ps.Worker(address, base=Path(__file__).parent) as worker:
-        for step in worker.steps():
-            both.load_state_dict({name: torch.tensor(values) for name, values in step.theta.items()})
-            # If another worker repeats this step, it gets the same noise.
-            torch.manual_seed(step.batch.seed)
-            real = torch.tensor(step.batch.x)
+def train(address, rank, steps):
+    images = torch.tensor(load_digits().data[rank::WORKERS] / 16, dtype=torch.float32)
+    init = both.state_dict()
+    with ps.connect(address, "gan", init=init, workers=WORKERS, rank=rank, steps=steps, **OPTIMIZER) as server:
+        for step in server.steps():
+            both.load_state_dict({name: torch.from_numpy(values) for name, values in server.pull().items()})
+            # A step that is repeated after a crash gets the same images and the same noise.
+            torch.manual_seed(step * WORKERS + rank)
+            real = images[torch.randint(len(images), (BATCH_SIZE,))]
             drawn = generator(torch.randn(len(real), 16))
             both.zero_grad()
             softplus(-discriminator(drawn)).mean().backward()
@@ -45,5 +52,14 @@ if __name__ == "__main__":
             loss = softplus(discriminator(drawn.detach())).mean() + softplus(-discriminator(real)).mean()
             loss.backward()
             gradient = {name: parameter.grad for name, parameter in both.named_parameters()}
-            step.push(gradient, loss=loss.item(), samples=len(real))
-    print(worker.reason)
+            server.push(gradient, loss=loss.item(), samples=len(real))
+    print(server.reason)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser()
+    parser.add_argument("rank", type=int)
+    parser.add_argument("--server", default="127.0.0.1:50051")
+    parser.add_argument("--steps", type=int, default=1500)
+    arguments = parser.parse_args()
+    train(arguments.server, arguments.rank, arguments.steps)
