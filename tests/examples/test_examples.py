@@ -31,8 +31,6 @@ JOBS = sorted(EXAMPLES.glob("*.toml"))
 
 @pytest.mark.parametrize("path", JOBS, ids=lambda path: path.stem)
 def test_a_job_file_names_a_task_that_loads(path: Path) -> None:
-    if path.stem == "gan":
-        pytest.importorskip("torch", reason="needs PyTorch: make test-all")
     job = Job.from_toml(path)
     assert load_model(job.task.use, job.task.options, Access.unrestricted(EXAMPLES))
 

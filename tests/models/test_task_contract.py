@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from paramserver.models.batches import Batch
-from paramserver.models.model import check_gradient, initial_parameters, loss_and_gradient, metrics
+from paramserver.models.model import check_finite, initial_parameters, loss_and_gradient, metrics
 from paramserver.wire.errors import ModelError
 
 PARAMS = {"weight": np.zeros((2, 3), np.float32), "bias": np.zeros(3, np.float32)}
@@ -16,9 +16,14 @@ def gradient(**changes):
     return {name: np.ones_like(value) for name, value in PARAMS.items()} | changes
 
 
+def check_result(grad, loss):
+    model = SimpleNamespace(loss_and_grad=lambda _params, _batch: (loss, grad))
+    check_finite(loss_and_gradient(model, PARAMS, BATCH)[1])
+
+
 def test_a_valid_gradient_passes_even_if_its_sum_overflows():
-    check_gradient(PARAMS, gradient(), np.float32(1.5))
-    check_gradient(PARAMS, gradient(bias=np.full(3, 3e38, np.float32)), 0)
+    check_result(gradient(), np.float32(1.5))
+    check_result(gradient(bias=np.full(3, 3e38, np.float32)), 0)
 
 
 @pytest.mark.parametrize(
@@ -41,7 +46,7 @@ def test_a_valid_gradient_passes_even_if_its_sum_overflows():
 )
 def test_an_invalid_gradient_is_refused_and_named(grad, loss, message):
     with pytest.raises(ModelError, match=message):
-        check_gradient(PARAMS, grad, loss)
+        check_result(grad, loss)
 
 
 class OtherLibraryArray:
@@ -80,7 +85,6 @@ def test_arrays_of_other_libraries_are_accepted(kind):
     task = SimpleNamespace(loss_and_grad=lambda _params, _batch: (np.float32(1.5), given), init=lambda *_: given)
     for found in (
         loss_and_gradient(task, PARAMS, BATCH)[1],
-        check_gradient(PARAMS, given, 1.5),
         initial_parameters(task, np.random.default_rng(0), BATCH),
     ):
         assert {name: type(value) for name, value in found.items()} == dict.fromkeys(PARAMS, np.ndarray)
@@ -89,7 +93,7 @@ def test_arrays_of_other_libraries_are_accepted(kind):
 
 def test_an_array_that_numpy_cannot_read_is_explained():
     with pytest.raises(ModelError, match=r"type OnDevice.*cuda:0.*CPU memory"):
-        check_gradient(PARAMS, gradient(bias=OnDevice()), 1.5)
+        check_result(gradient(bias=OnDevice()), 1.5)
 
 
 @pytest.mark.parametrize(

@@ -64,18 +64,13 @@ def test_theta_is_the_sum_of_exactly_what_was_acknowledged(cluster: Cluster, see
 @pytest.mark.long
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_accounting_is_exact_with_several_servers_and_the_worker_library(
-    cluster: Cluster, seed: int, count: int
-) -> None:
+def test_accounting_is_exact_with_several_servers_and_connect(cluster: Cluster, seed: int, count: int) -> None:
     chance = random.Random(3 * seed + count)
     servers = Servers(cluster, count, keep=True)
     coordinator = servers.coordinator
-    workers = Accountants(cluster, servers.addresses, "accounting_loop.py")
-    job = tables("log")
-    job["task"]["use"], job["data"]["source"] = "accounting_loop.py:Sums", "accounting_loop.py:rows"
-    job["server"]["partitions"] = count
     cluster.gate.hold(STEPS - 1)
-    coordinator.submit(job, "j")
+    workers = Accountants(cluster, servers.addresses, "accounting_loop.py", SHARDS)
+    until(coordinator.running, "the job")
     # Before that point nothing is guaranteed, and the job might restart from scratch.
     coordinator.when(lambda s: "snapshot of version" in s.durability)
     pulled: list[dict[int, float]] = []
@@ -100,7 +95,8 @@ def test_accounting_is_exact_with_several_servers_and_the_worker_library(
         theta = client.pull()[0]["sum"]
     workers.check(theta)
     _, acked = workers.said()
-    assert sum(map(len, acked.values())) >= SHARDS * STEPS / 8
+    # Each rank is killed twice, which may keep one push out of the journal each time.
+    assert sum(map(len, acked.values())) >= SHARDS * (STEPS - 2)
     # Values that a client has already seen are never lost.
     assert pulled
     final = nonzero(theta)

@@ -14,10 +14,8 @@ import grpc
 import numpy as np
 import pytest
 
-from paramserver import Client, Worker
-from paramserver.wire.errors import ParamserverError
+from paramserver import Client, connect
 from paramserver.wire.job.schema import Job
-from paramserver.worker.custom_loop import ShardStep
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, subprocess_env, until
 from tests.support.processes.servers import Servers, kill, start
 from tests.support.storage.file_size_limit import resource_limit
@@ -197,93 +195,24 @@ def namespaced(cluster: Cluster, mount: str, *arguments: str) -> subprocess.Pope
     return process
 
 
-def test_pushes_of_a_custom_loop_are_counted_once_across_restarts(cluster: Cluster) -> None:
-    """Every push through the client library carries a unique number, so θ shows which pushes were counted."""
-    steps, shards = 40, 2
-    (cluster.folder / "waits.py").write_text(INIT_ONLY_MODEL, encoding="utf-8")
-    tables = {
-        "task": {"use": "waits.py:Nothing", "options": {"size": steps * shards}},
-        "data": {"source": "waits.py:rows", "shards": shards, "batch_size": 1},
-        "train": {"mode": "async", "reduce": "sum", "steps": steps, "dtype": "float64"},
-        "optimizer": {"learning_rate": 1.0},
-        "server": {"durability": "log", "snapshot_every_s": 0.3},
-    }
-    control = start(cluster)
-    control.submit(tables, "j")
-    chance = random.Random(3)
-    kills = [10, 25, 50]
-    #: The pushed values in order, and the acknowledged value, by shard and step.
-    pushed: dict[tuple[int, int], list[float]] = {}
-    acknowledged: dict[tuple[int, int], float] = {}
-    with Worker(control.address, base=str(cluster.folder)) as worker:
-        for step in worker.steps():
-            name = step.shard, step.number
-            value = float(chance.randrange(1, 2**40))
-            gradient = np.zeros(steps * shards)
-            gradient[step.shard * steps + step.number] = value
-            pushed.setdefault(name, []).append(value)
-            step.push({"sum": gradient}, loss=1.0, samples=1)
-            # Sometimes the loop continues without waiting, and gets ahead of the disk.
-            if chance.random() < 0.5 and step.wait(DEADLINE_S):
-                acknowledged[name] = value
-            if kills and sum(map(len, pushed.values())) > kills[0]:
-                kills.pop(0)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("rank", "workers"), [(0, 1), (None, 2)])
+def test_a_push_that_has_returned_survives_a_kill_and_counts_once(
+    cluster: Cluster, rank: int | None, workers: int
+) -> None:
+    """Every push carries a unique number, so θ shows which pushes were counted."""
+    control, chance, pushed = start(cluster), random.Random(3), np.zeros(60)
+    settings: dict[str, Any] = {"mode": "async", "reduce": "sum", "learning_rate": 1.0, "durability": "log"}
+    settings |= {"rank": rank, "workers": workers, "steps": pushed.size // workers}
+    with connect(control.address, "sums", init={"sum": np.zeros_like(pushed)}, **settings) as server:
+        for step in server.steps():
+            assert not pushed[step], f"step {step} is repeated"
+            gradient = np.zeros_like(pushed)
+            gradient[step] = pushed[step] = chance.randrange(1, 2**40)
+            server.push({"sum": gradient})
+            if step in (0, 25, 50):
                 kill(control.process)
                 control = start(cluster, control.address)
-    assert not kills
-    assert control.finish().state == "done"
-    theta = control.theta()["sum"]
-    for shard in range(shards):
-        for number in range(steps):
-            # Exactly one attempt counts, and it is the acknowledged one. A step is assigned again only if the server
-            # has no record of the earlier push.
-            counted = -theta[shard * steps + number]
-            assert counted in pushed[shard, number]
-            assert acknowledged.get((shard, number), counted) == counted
-            assert len(pushed[shard, number]) <= 1 + 3
-    assert len(acknowledged) > steps * shards / 4
-
-
-def test_in_rounds_a_push_is_acknowledged_with_its_round(cluster: Cluster) -> None:
-    (cluster.folder / "waits.py").write_text(INIT_ONLY_MODEL, encoding="utf-8")
-    tables = {
-        "task": {"use": "waits.py:Nothing", "options": {"size": 4}},
-        "data": {"source": "waits.py:rows", "shards": 2, "batch_size": 1},
-        "train": {"steps": 2, "dtype": "float64"},
-        "optimizer": {"learning_rate": 1.0},
-        "server": {"durability": "log"},
-    }
-    control = start(cluster)
-    control.submit(tables, "j")
-    done: list[ShardStep] = []
-    with Worker(control.address, base=str(cluster.folder)) as worker:
-        for step in worker.steps():
-            with pytest.raises(ParamserverError, match="push all steps of its round first"):
-                step.wait(0.0)
-            step.push({"sum": np.zeros(4)}, loss=1.0, samples=1)
-            if step.shard == 0:
-                with pytest.raises(ParamserverError, match=r"round first \(1 missing\)"):
-                    step.wait(0.0)
-            else:
-                assert all(earlier.wait(DEADLINE_S) for earlier in done)
-                assert step.wait(DEADLINE_S)
-            done.append(step)
-    assert [(step.shard, step.number) for step in done] == [(0, 0), (1, 0), (0, 1), (1, 1)]
-
-
-INIT_ONLY_MODEL = """
-import numpy as np
-
-class Nothing:
-    def __init__(self, size):
-        self.size = size
-
-    def init(self, rng, batch):
-        return {"sum": np.zeros(self.size)}
-
-    def loss_and_grad(self, params, batch):
-        raise AssertionError("the loop computes")
-
-def rows():
-    return np.zeros((8, 1)), np.zeros(8)
-"""
+        assert pushed.all()
+        np.testing.assert_array_equal(server.pull()["sum"], -pushed)
+    assert "replayed" in cluster.logs()

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver import Client, ParamserverError, Worker
+from paramserver import Client
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError, Unreachable
 from paramserver.wire.security.certificates import certificate_for
@@ -277,13 +277,3 @@ def test_readers_of_one_version_share_a_copy(cluster: Cluster) -> None:
     assert memory() - before < 10 * 20_000_000
     for pull in pulls:
         pull.cancel()
-
-
-@pytest.mark.parametrize("source", ["/etc/passwd", "os:getcwd"])
-def test_a_custom_loop_reads_nothing_outside_its_base_either(cluster: Cluster, source: str) -> None:
-    control = cluster.server()
-    with Worker(control.address, base=cluster.folder) as worker:
-        control.submit(job(data__source=source))
-        with pytest.raises(ParamserverError):
-            next(worker.steps())
-    assert "this worker may not" in control.finish().reason

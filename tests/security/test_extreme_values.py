@@ -1,4 +1,4 @@
-"""Every call of the .proto with extreme values in every field, during a job. New calls and fields are included by
+"""Every call of the protocol with extreme values in every field, during a job. New calls and fields are included by
 themselves. The fixture fails a test if the server logs a traceback.
 """
 
@@ -11,6 +11,7 @@ import uuid
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain, product
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,11 @@ import pytest
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from paramserver import Table, connect
 from paramserver.client.script import job_of
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import pull_push_pb2 as api
+from paramserver.wire.job.program import program_job, settings_of
 from paramserver.wire.job.schema import SECTIONS
 from paramserver.wire.limits import MOST_COUNT
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
@@ -30,6 +34,7 @@ from tests.support.processes.extreme_values import variants
 from tests.support.processes.gate import slow_model
 from tests.support.processes.raw_worker import METHOD, RawWorker
 from tests.support.processes.servers import start_servers
+from tests.support.protocol import SERVICES
 from tests.support.security.named_keys import add, revoke, using
 from tests.support.workloads.regression import data, job
 
@@ -41,7 +46,7 @@ MOST_GROWTH = 500 << 20
 KINDS = [field.name for field in pb.TrainRequest.DESCRIPTOR.oneofs_by_name["kind"].fields]
 CALLS = {
     f"/{service.full_name}/{method.name}": GetMessageClass(method.input_type)
-    for service in pb.DESCRIPTOR.services_by_name.values()
+    for service in SERVICES.values()
     for method in service.methods
 }
 LEAVE = pb.TrainRequest(leave=pb.Leave()).SerializeToString()
@@ -75,6 +80,8 @@ def usual_request(kind: type[Message], job_id: str) -> Message:
     for each in (request, getattr(request, "job", None), getattr(request, "caller", None)):
         for name in (name for name in values if hasattr(each, name)):
             setattr(each, name, values[name])
+    if kind in (api.PullRequest, api.PushRequest, pb.OpenProgramRequest):
+        request.name = job_id
     return request  # type: ignore[no-any-return]
 
 
@@ -208,25 +215,27 @@ def test_a_member_who_holds_a_shard_of_their_own_job_harms_only_that_job(team: t
         stop(admin, job_id, field)
 
 
+EXTREME_SETTINGS = (
+    10**400,
+    MOST_COUNT,
+    {"w": ["x" * 20_000, *[0] * 10_000]},
+    [{"tensors": [f"*{number}" for number in range(40_000)]}],
+    65536,
+    1.7e308,
+    5e-324,
+    math.nan,
+    "x" * 900_000,
+    "\ud800",
+    ["\ud800"],
+    {"": [[]] * 200_000},
+)
+
+
 @pytest.mark.long
 def test_no_setting_of_a_job_harms_the_server(team: tuple[Control, ...]) -> None:
     admin, member = team
-    extremes = (
-        10**400,
-        MOST_COUNT,
-        {"w": ["x" * 20_000, *[0] * 10_000]},
-        [{"tensors": [f"*{number}" for number in range(40_000)]}],
-        65536,
-        1.7e308,
-        5e-324,
-        math.nan,
-        "x" * 900_000,
-        "\ud800",
-        ["\ud800"],
-        {"": [[]] * 200_000},
-    )
     for key in (f"{name}__{key}" for name, section in SECTIONS.items() for key in section.model_fields):
-        for value in extremes:
+        for value in EXTREME_SETTINGS:
             text, job_id = json.dumps(job(**{"data__shards": 1, key: value})), uuid.uuid4().hex
             request = pb.SubmitRequest(job_id=job_id, job_json=text).SerializeToString()
             if send(member.channel, "/paramserver.v1.ControlService/Submit", request) == "OK":
@@ -271,3 +280,86 @@ def test_the_main_process_of_a_members_script_harms_only_that_script(team: tuple
                 send(member.channel, methods[kind], changed, pb.SaveStateRequest(last=True).SerializeToString())
         finish(worker)
         stop(admin, "s", field)
+
+
+PROGRAM_CALLS = {
+    method.rpartition("/")[2]: method for method in CALLS if re.search("(Program|Parameter)Service", method)
+}
+PROGRAM_JOB = program_job({"w": (1,)}, {}, 1, True, {"dtype": "float64"})
+
+
+def program_request(call: str, name: str) -> Any:
+    """Return a valid request for a program's job that has one rank."""
+    tensors = {"w": api.Tensor(shape=[1], values=[1])}
+    return {
+        "Create": api.CreateRequest(name=name, init=tensors, workers=1),
+        "Pull": api.PullRequest(name=name, rank=0),
+        "Push": api.PushRequest(name=name, gradient=tensors),
+        "OpenProgram": pb.OpenProgramRequest(name=name, job_json=PROGRAM_JOB.to_json()),
+        "PollProgram": pb.PollProgramRequest(job_id=name),
+        "StopProgram": pb.StopProgramRequest(job_id=name),
+        "ReadProgram": pb.ReadProgramRequest(job_id=name, selection=pb.Selection(keys={"t": bytes(8)})),
+    }[call]
+
+
+def send_usual(member: Control, call: str, name: str) -> str:
+    return send(member.channel, PROGRAM_CALLS[call], program_request(call, name).SerializeToString())
+
+
+def end_program(admin: Control, member: Control, field: str) -> None:
+    """Use the current job and stop it. Then pull its result, for which the next job would wait."""
+    if job_id := admin.status().job_id:
+        for call in ("Push", "ReadProgram", "PollProgram"):
+            send_usual(member, call, job_id)
+        stop(admin, job_id, field)
+        send_usual(member, "Pull", job_id)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("call", PROGRAM_CALLS)
+def test_a_member_who_pulls_and_pushes_harms_only_their_own_job(team: tuple[Control, ...], call: str) -> None:
+    admin, member = team
+    nameless, outcomes = program_request(call, ""), set()
+    name_field = "name" if hasattr(nameless, "name") else "job_id"
+    for field, changed in chain([("", nameless.SerializeToString())], variants(nameless)):
+        print(field)
+        name = uuid.uuid4().hex
+        if call == "ReadProgram":
+            connect(member.address, name, tables={"t": Table(2)}, workers=1, rank=0).close()
+        elif call not in ("Create", "OpenProgram"):
+            assert send_usual(member, "Create", name) == "OK"
+        named = type(nameless)(**{name_field: name}).SerializeToString()
+        outcomes.add(send(member.channel, PROGRAM_CALLS[call], named + changed))
+        end_program(admin, member, field)
+    assert {"OK", "INVALID_ARGUMENT"} <= outcomes
+
+
+@pytest.mark.long
+def test_no_setting_of_a_program_harms_the_server(team: tuple[Control, ...]) -> None:
+    admin, member = team
+    for key, value in product(settings_of(PROGRAM_JOB), (*EXTREME_SETTINGS, None)):
+        print(key)
+        request = program_request("Create", uuid.uuid4().hex)
+        request.settings_json = json.dumps({key: value})
+        if send(member.channel, PROGRAM_CALLS["Create"], request.SerializeToString()) == "OK":
+            end_program(admin, member, key)
+    assert admin.status().job_id
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("method", [PROGRAM_CALLS["OpenProgram"], "/paramserver.v1.ControlService/Submit"])
+def test_no_tensor_or_table_of_a_program_harms_the_server(team: tuple[Control, ...], method: str) -> None:
+    admin, member = team
+    changes: list[dict[str, Any]] = [{"tensors": {}}, {"tensors": {"\ud800": [1]}}, {"tensors": {"w": [1] * 100_000}}]
+    for value in (*EXTREME_SETTINGS, -1, 0, 2**39):
+        changes.append({"tensors": {"w": [value]}})
+        changes += [{"tables": {"t": {"dim": 1, "scale": 1.0, key: value}}} for key in ("dim", "scale")]
+    for change in changes:
+        print(field := f"{change!a:.80}")
+        sections = json.loads(PROGRAM_JOB.to_json())
+        sections["program"] |= change
+        request: Any = usual_request(CALLS[method], uuid.uuid4().hex)
+        request.job_json = json.dumps(sections)
+        if send(member.channel, method, request.SerializeToString()) == "OK":
+            end_program(admin, member, field)
+    assert admin.status().job_id

@@ -17,7 +17,6 @@ import numpy as np
 import pytest
 
 from paramserver import Client
-from paramserver.wire.job.names import user_and_host
 from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.client.script import script_job
 from paramserver.server.storage.snapshot import Snapshot
@@ -25,6 +24,7 @@ from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunk
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import JobError, NotAllowed
+from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Layout
 from paramserver.wire.tensors.partitions import partition_layouts

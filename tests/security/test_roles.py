@@ -34,6 +34,7 @@ from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.processes.servers import start_servers
+from tests.support.protocol import DESCRIPTORS
 from tests.support.security.members import State
 from tests.support.security.named_keys import STATUS, add, call, revoke, status_with, using
 from tests.support.workloads.marked_model import MARKED
@@ -41,13 +42,15 @@ from tests.support.workloads.regression import data, job
 
 METHODS = [
     f"/{service.full_name}/{method.name}"
-    for file in (pb.DESCRIPTOR, health_pb2.DESCRIPTOR, reflection_pb2.DESCRIPTOR)
+    for file in (*DESCRIPTORS, health_pb2.DESCRIPTOR, reflection_pb2.DESCRIPTOR)
     for service in file.services_by_name.values()
     for method in service.methods
 ]
 #: Newer releases of gRPC declare this call, but do not implement it.
 UNLISTED = "/grpc.health.v1.Health/List"
 DENIED = grpc.StatusCode.PERMISSION_DENIED
+#: How a server may answer an empty request. OUT_OF_RANGE means that it has no job with this name.
+ANSWERS = "OK", "NOT_FOUND", "OUT_OF_RANGE", "INVALID_ARGUMENT", "FAILED_PRECONDITION", DENIED.name
 UNSAVED = {"server": {"durability": "none"}}
 
 #: Each process computes 20 gradients, and then waits until the test creates the file `open`.
@@ -88,12 +91,12 @@ def test_every_rpc_allows_exactly_the_roles_in_the_documented_table(cluster: Clu
     servers = start_servers(cluster, 2)
     all_keys = {role: add(servers[0], f"a-{role}", role) for role in ROLES}
     until(lambda: status_with(all_keys["admin"], servers[1].address)[0] is grpc.StatusCode.OK, "the follower's list")
-    for server, missing in zip(servers, ("PartitionService", "(Script|Worker|File)Service"), strict=True):
+    for server, missing in zip(servers, ("PartitionService", "(Script|Worker|File|Parameter)Service"), strict=True):
         for role, key in (all_keys | {"server's key": keys.encoded_key()}).items():
             with using(key), open_channel(server.address) as channel:
                 for method in (each for each in METHODS if not re.search(missing, each)):
                     code, details = call(channel, method)
-                    assert code.name in ("OK", "NOT_FOUND", "INVALID_ARGUMENT", "FAILED_PRECONDITION", DENIED.name)
+                    assert code.name in ANSWERS, (method, details)
                     if method == UNLISTED:
                         assert "no key may call" in details
                         continue

@@ -25,6 +25,7 @@ from paramserver.worker.job_process import main
 from paramserver.worker.session import WorkerSession
 from tests.support.jobs import make_job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
+from tests.support.protocol import SERVICES
 
 
 def test_health_check_and_reflection_answer(cluster: Cluster) -> None:
@@ -41,7 +42,8 @@ def test_health_check_and_reflection_answer(cluster: Cluster) -> None:
     services, file = stub.ServerReflectionInfo(iter(requests), timeout=10)
     names = {service.name for service in services.list_services_response.service}
     assert {"paramserver.v1.TrainingService", "paramserver.v1.ControlService", "grpc.health.v1.Health"} <= names
-    assert pb.DESCRIPTOR.serialized_pb in file.file_descriptor_response.file_descriptor_proto
+    assert {"paramserver.v1.ProgramService", "paramserver.pullpush.v1.ParameterService"} <= names
+    assert SERVICES["TrainingService"].file.serialized_pb in file.file_descriptor_response.file_descriptor_proto
 
 
 def test_a_peer_may_ping_as_often_as_it_likes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

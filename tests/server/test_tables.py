@@ -14,8 +14,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from paramserver import Client, Job, JobError, Worker, train
-from paramserver.tabular.models.sparse import FactorizationMachine
+from paramserver import Client, Job, JobError, train
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.processes.cluster import Cluster, Control
 from tests.support.processes.forked import Process
@@ -100,11 +99,11 @@ def test_kills_do_not_change_the_rows_over_either_transport(cluster: Cluster) ->
 
 
 @pytest.mark.long
-def test_tables_are_exported_as_keys_and_rows_and_a_custom_loop_gives_the_same_tables(cluster: Cluster) -> None:
+def test_tables_are_exported_as_keys_and_rows(cluster: Cluster) -> None:
     job = make_job(cluster.folder, table_max_rows=0)
     job["train"]["steps"] = 20
     control = cluster.server()
-    worker = cluster.worker(control, "w")
+    cluster.worker(control, "w")
     control.train(job)
     out = cluster.folder / "theta.safetensors"
     command = [sys.executable, "-m", "paramserver.cli", "export"]
@@ -128,13 +127,6 @@ def test_tables_are_exported_as_keys_and_rows_and_a_custom_loop_gives_the_same_t
     assert len(tensors["v.keys"]) == len(tensors["v.rows"]) > 50
     assert (np.diff(tensors["v.keys"]) > 0).all()
     assert json.loads(done.stdout)["theta_sha256"] == theta_sha256(tensors)
-    kill(worker)
-    model = FactorizationMachine(rank=3)
-    with Worker(control.address, base=cluster.folder) as own:
-        control.submit(job)
-        for step in own.steps():
-            loss, gradient = model.loss_and_grad(step.theta, step.batch)
-            step.push(gradient, loss=loss, samples=step.batch.n)
     assert theta_sha256(theta(control)) == theta_sha256(tensors)
 
 

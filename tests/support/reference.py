@@ -14,7 +14,7 @@ import paramserver as ps
 PUBLIC_MODULES = {"jax": "jax/__init__.py", "testing": "testing.py", "torch": "torch/__init__.py"}
 
 #: Classes that must have an example, as every function must.
-MAIN_CLASSES = {"Classifier", "Client", "Job", "LocalCluster", "Model", "Regressor", "Result", "TrainedModel", "Worker"}
+MAIN_CLASSES = {"Classifier", "Client", "Job", "LocalCluster", "Model", "Regressor", "Result", "TrainedModel"}
 
 #: The time that `plan` takes, and its answer, depend on the machine. Its tests are in tests/lab/planner.
 MAY_SKIP = {"paramserver.plan"}

@@ -11,27 +11,25 @@ import pytest
 pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 
 import paramserver as ps
-from tests.support.processes.cluster import DEADLINE_S, Cluster, until
+from tests.support.processes.cluster import DEADLINE_S, Cluster
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 @pytest.mark.long
 def test_a_gan_needs_only_initial_parameters_and_a_loop(tmp_path: Path) -> None:
-    job = ps.Job.from_toml(EXAMPLES / "gan.toml")
     cluster = Cluster(tmp_path)
     try:
         control = cluster.server()
-        loops = [cluster.popen(str(EXAMPLES / "gan.py"), control.address) for _ in range(2)]
-        # A loop that joined after the three steps would wait for the next job.
-        until(lambda: len(control.status().workers) == 2, "both loops to join", 90)
-        result = ps.train(job, server=control.address, base=EXAMPLES, epochs=0.2)
-        assert [loop.wait(DEADLINE_S) for loop in loops] == [0, 0], cluster.logs()
+        options = "--server", control.address, "--steps", "3"
+        loops = [cluster.popen(str(EXAMPLES / "gan.py"), str(rank), *options) for rank in range(2)]
+        assert [loop.wait(2 * DEADLINE_S) for loop in loops] == [0, 0], cluster.logs()
+        status, theta = control.status(), ps.read(control.address, "gan")
     finally:
         cluster.end()
-    assert (result.status, result.steps) == ("done", 3)
+    assert (status.state, status.version) == ("done", 3)
     first = runpy.run_path(str(EXAMPLES / "gan.py"))["both"].state_dict()
-    change = {name: np.abs(result.theta[name] - values.numpy()).max() for name, values in first.items()}
+    change = {name: np.abs(theta[name] - values.numpy()).max() for name, values in first.items()}
     # A step of Adam is about as long as the learning rate, if the gradient keeps its sign.
     for network, rate in (("generator", 0.0005), ("discriminator", 0.001)):
         longest = max(value for name, value in change.items() if name.startswith(network))

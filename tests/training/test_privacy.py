@@ -21,7 +21,7 @@ from paramserver.client.privacy import epsilon_of
 from paramserver.server.partition.noise import Noise
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.wire.transport.features import CUSTOM_LOOP_FEATURES, required_features
+from paramserver.wire.transport.features import required_features
 from tests.support.jobs import make_job
 from tests.support.server.in_process import Training, at_once, read_snapshots
 
@@ -159,7 +159,7 @@ def test_a_run_reports_epsilon_but_neither_losses_nor_batch_sizes(tmp_path: Path
     summary = json.loads((result.run / "result.json").read_bytes())
     assert (summary["loss"], summary["privacy"]["epsilon"]) == (None, epsilon_of(0.1, 2.0, 9, 1e-5))
     assert not re.search(r"\bnan\b", result._repr_html_())
-    assert not {*required_features(result.job)} <= {*CUSTOM_LOOP_FEATURES}
+    assert "privacy" in required_features(result.job)
     with pytest.raises(ps.RequestError, match="plan cannot be combined with privacy"):
         ps.plan(result.job)
 

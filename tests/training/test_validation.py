@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import threading
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,6 @@ from paramserver.server.storage.snapshot import theta_by_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
 from paramserver.worker.blas_threads import single_threaded_blas
-from paramserver.worker.custom_loop import ShardStep
 from tests.support.command_line import run_cli
 from tests.support.server.in_process import Training, at_once
 
@@ -208,29 +206,6 @@ def test_commands_use_the_best_parameters_of_a_running_server(
         assert capsys.readouterr().out == "test_loss 0.25\n"
         with ps.Client(cluster.address) as client:
             assert client.pull()[0]["w"] == [10.0]
-
-
-def test_a_custom_loop_leaves_validation_to_the_model(tmp_path: Path, walk: dict[str, Any]) -> None:
-    found: list[ps.Result] = []
-    with LocalCluster(0, tmp_path, tmp_path) as cluster:
-        how = {"server": cluster.address, "base": tmp_path, "run": tmp_path / "run"}
-        client = threading.Thread(target=lambda: found.append(ps.train(ps.Job.from_dict(walk), **how)))
-        client.start()
-        with ps.Worker(cluster.address, base=tmp_path) as worker:
-            group: list[ShardStep] = []
-            rounds = []
-            for step in worker.steps():
-                step.push({"w": -np.ones(1, np.float32)}, loss=1.0, samples=step.batch.n)
-                group.append(step)
-                if len(group) == 2:
-                    # Wait for both shards of a round. The validation before them does not count as a step.
-                    rounds.append([each.wait(30) for each in group])
-                    group.clear()
-        client.join()
-    # Early stopping ended the job before the last one.
-    assert rounds == [[True, True]] * 10 + [[False, False]]
-    assert found[0].best is not None
-    assert (found[0].best.epoch, found[0].theta["w"]) == (3.0, [6.0])
 
 
 @pytest.mark.long

@@ -1,6 +1,6 @@
 """A worker that was written with only the .proto and docs/wire-format.md.
 
-It imports neither paramserver nor numpy: bytes, batches and sums follow the specification step by step. Usage:
+It imports neither our package nor numpy: bytes, batches and sums follow the specification step by step. Usage:
 foreign_worker.py STUBS ADDRESS NAME TABLE, where STUBS holds the output of protoc for the .proto and TABLE is a csv
 file with a header whose last column is the label. It does one job, and exits when its standard input ends.
 """
@@ -18,8 +18,10 @@ from pathlib import Path
 sys.path.insert(0, sys.argv[1])
 
 import grpc
-import paramserver_pb2 as pb
-import paramserver_pb2_grpc as rpc
+
+from paramserver.v1 import common_pb2 as common
+from paramserver.v1 import training_pb2 as pb
+from paramserver.v1 import training_pb2_grpc as rpc
 
 MASK = 2**64 - 1
 
@@ -218,7 +220,7 @@ class Worker:
         tensors = self._task.tensors(self._shards[assignment.shard].features)
         zeros = [0.0] * sum(math.prod(shape) for _, shape in tensors)
         for offset, chunk in self._chunks(zeros):
-            declared = [pb.Tensor(name=name, shape=shape) for name, shape in tensors] if offset == 0 else []
+            declared = [common.Tensor(name=name, shape=shape) for name, shape in tensors] if offset == 0 else []
             initial = pb.Initial(shard=assignment.shard, term=assignment.term, tensors=declared, offset=offset)
             self._send(initial=initial, payload=chunk)
 
@@ -254,7 +256,7 @@ class Worker:
         print(f"refused: {refusal.reason}", file=sys.stderr)
 
     def on_ended(self, ended, _payload):
-        print(pb.JobState.Name(ended.status), flush=True)
+        print(common.JobState.Name(ended.status), flush=True)
         sys.stdin.read()
         self._send(leave=pb.Leave(reason="one job is enough"))
         self._out.put(None)
@@ -279,4 +281,5 @@ def from_bytes(kind, data):
 if __name__ == "__main__":
     folder = Path(sys.argv[1]) / "pem"
     Worker(*sys.argv[2:], [(folder / name).read_bytes() for name in ("ca.crt", "client.key", "client.crt")]).run()
-    assert not any(name.split(".")[0] in ("paramserver", "numpy") for name in sys.modules)
+    assert Path(sys.modules["paramserver"].__file__).is_relative_to(sys.argv[1])
+    assert "numpy" not in sys.modules

@@ -20,10 +20,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.security.keys import KEY_VARIABLE
 from paramserver.wire.transport.grpc_channels import open_channel
+from tests.support.protocol import FILES, PROTOS
 
 ROOT = Path(__file__).parents[2]
 DOCUMENT = ROOT / "docs/wire-format.md"
-PROTO = ROOT / "protos/paramserver/v1/paramserver.proto"
 DEADLINE_S = 60.0
 
 
@@ -32,8 +32,10 @@ def stubs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     pytest.importorskip("grpc_tools", reason="grpcio-tools compiles the .proto")
     out = tmp_path_factory.mktemp("stubs")
     # Run in a separate process, because its descriptors would clash with ours and protoc writes to stderr.
-    command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO.parent}", f"--python_out={out}"]
-    subprocess.run([*command, f"--grpc_python_out={out}", PROTO.name], check=True, timeout=DEADLINE_S)
+    command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTOS}", f"--python_out={out}"]
+    subprocess.run([*command, f"--grpc_python_out={out}", *map(str, FILES)], check=True, timeout=DEADLINE_S)
+    # Without this file, Python would prefer the installed package to these stubs.
+    (out / "paramserver/__init__.py").touch()
     subprocess.run([sys.executable, "-m", "paramserver.cli", "key", "--pem", str(out / "pem")], check=True)
     return out
 

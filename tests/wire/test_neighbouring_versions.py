@@ -11,10 +11,12 @@ from pathlib import Path
 import pytest
 
 import paramserver as ps
-from tests.support.processes.accountants import Accountants, tables
+from tests.support.processes.accountants import Accountants
 from tests.support.processes.accounting_worker import SHARDS, STEPS
 from tests.support.processes.cluster import Cluster, until
 from tests.support.processes.servers import kill, start
+from tests.support.protocol import FILES, PROTOS
+from tests.support.workloads.regression import data, job
 
 ROOT = Path(__file__).parents[2]
 
@@ -38,14 +40,15 @@ def next_version(folder: Path) -> list[str]:
         assert before is not None
         text = text.replace(before[0], f"{before[0]}    keep_something: int = 5\n")
     job.write_text(text, encoding="utf-8")
-    proto = folder / "paramserver/v1/paramserver.proto"
-    text = (ROOT / "protos/paramserver/v1/paramserver.proto").read_text(encoding="utf-8")
-    for message in ("Join", "Welcome", "JobStarted", "SubmitRequest", "StatusResponse", "Push"):
-        assert f"\nmessage {message} {{\n" in text
-        text = text.replace(f"\nmessage {message} {{\n", f"\nmessage {message} {{\n  string something_new = 1000;\n")
-    proto.write_text(text, encoding="utf-8")
+    protos = {folder / file.relative_to(PROTOS): file.read_text(encoding="utf-8") for file in FILES}
+    for message in ("Join", "Welcome", "JobStarted", "SubmitRequest", "OpenProgramRequest", "StatusResponse", "Push"):
+        opening = f"\nmessage {message} {{\n"
+        (proto,) = (file for file, text in protos.items() if opening in text)
+        protos[proto] = protos[proto].replace(opening, f"{opening}  string something_new = 1000;\n")
+    for proto, text in protos.items():
+        proto.write_text(text, encoding="utf-8")
     root = str(folder)
-    command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{root}", f"--python_out={root}", str(proto)]
+    command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{root}", f"--python_out={root}", *map(str, protos)]
     subprocess.run(command, check=True)
     return [root]
 
@@ -55,17 +58,23 @@ def test_nothing_is_lost_whichever_process_is_upgraded_first(cluster: Cluster, t
     newer = next_version(tmp_path / "newer")
     # An old server with an old worker gets a job from a new client.
     control = start(cluster)
-    workers = Accountants(cluster, control.address, "accounting_loop.py")
-    job = tables("log")
-    job["task"]["use"], job["data"]["source"] = "accounting_loop.py:Sums", "accounting_loop.py:rows"
+    data(cluster.folder)
+    cluster.workers(control, "old")
     cluster.version = newer
-    submitted = cluster.popen("-c", SUBMIT, control.address, ps.Job.from_dict(job).to_json())
+    submitted = cluster.popen("-c", SUBMIT, control.address, ps.Job.from_dict(job(train__steps=2)).to_json())
     until(lambda: submitted.poll() is not None, "the new client")
     assert submitted.returncode == 0, cluster.logs()
-    # A worker is upgraded, then the server.
+    assert control.finish().state == "done"
+    # An old program starts. One of its workers is upgraded, then the server.
+    cluster.version = []
+    cluster.gate.hold(STEPS // 3)
+    workers = Accountants(cluster, control.address, "accounting_loop.py", SHARDS)
+    until(control.running, "the program's job")
+    cluster.version = newer
     control.when(lambda s: s.version > 30)
     workers.replace("w0")
-    control.when(lambda s: s.version > 60)
+    cluster.gate.hold(STEPS // 2)
+    control.when(lambda s: min(s.clock) > STEPS // 3)
     kill(control.process)
     control = start(cluster, control.address)
     # An old client returns, and an old worker joins the new server.
@@ -75,9 +84,11 @@ def test_nothing_is_lost_whichever_process_is_upgraded_first(cluster: Cluster, t
         assert ps.Job.from_json(client.status().job_json).server.durability == "log"
         assert next(iter(client.watch())).total_steps == STEPS
     # The upgrade is rolled back.
-    control.when(lambda s: s.version > 120)
+    cluster.gate.hold(STEPS - 1)
+    control.when(lambda s: min(s.clock) > STEPS // 2)
     kill(control.process)
     control = start(cluster, control.address)
+    cluster.gate.open()
     last = control.finish()
     assert (last.state, last.version) == ("done", SHARDS * STEPS), last.reason
     workers.end()

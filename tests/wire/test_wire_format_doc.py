@@ -12,6 +12,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import DataSection
 from paramserver.wire.transport.framing import encode
 from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, dealt_rows, epoch_order
+from tests.support.protocol import FILES
 
 DOCS = Path(__file__).parents[2] / "docs"
 DOCUMENT = (DOCS / "wire-format.md").read_text(encoding="utf-8")
@@ -59,6 +60,10 @@ def test_golden_bytes(message: pb.TrainRequest | pb.TrainResponse, payload: np.n
     assert read.payload == (b"" if payload is None else payload.tobytes())
     read.ClearField("payload")
     assert read == message
+
+
+def test_the_table_lists_every_file_of_the_protocol() -> None:
+    assert sorted(re.findall(r"^\| \[`(\w+\.proto)`", DOCUMENT, re.MULTILINE)) == [file.name for file in FILES]
 
 
 def test_the_shards_of_the_example() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -11,11 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver import Table, Worker
+from paramserver import Table
 from paramserver.models.batches import Batch
 from paramserver.models.loading.access import Access
 from paramserver.wire.job.schema import Job
-from paramserver.worker.compute import Gradient
 from paramserver.worker.data.job_data import JobData
 from tests.support.server.in_process import Training
 from tests.worker.script import followed, work
@@ -100,24 +98,3 @@ def test_heartbeats_continue_while_data_is_read_or_user_code_runs(monkeypatch: p
         "keys": 4,
         "a step": 4,
     }
-
-
-def test_data_for_a_custom_loop_is_read_outside_the_event_loop() -> None:
-    loops: list[object] = []
-
-    class Reader:
-        def batch(self, _shard: int, _step: int) -> Batch:
-            loops.append(asyncio._get_running_loop())
-            return Batch(np.ones((1, 1)), np.ones(1))
-
-    worker = Worker("127.0.0.1:1")
-
-    async def hand_out() -> Gradient:
-        reader: Any = Reader()
-        handing_out = asyncio.create_task(worker._compute(reader, {"w": np.zeros(1)}, 0, 0, {}))
-        step = await asyncio.to_thread(worker._events.get, timeout=5.0)
-        step.push({"w": np.ones(1)}, loss=1.0, samples=1)  # type: ignore[union-attr]
-        return await handing_out
-
-    assert asyncio.run(hand_out()).samples == 1
-    assert loops == [None]

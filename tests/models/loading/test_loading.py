@@ -2,7 +2,6 @@ import pytest
 
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
-from paramserver.models.model import loss_and_gradient
 from paramserver.wire.errors import ModelError
 
 CUSTOM_MODELS = """
@@ -69,7 +68,6 @@ def test_a_task_that_cannot_be_used_is_explained(model_folder, use, options, mes
         load_model(use, options, Access.unrestricted(model_folder))
 
 
-def test_a_model_without_a_loss_needs_a_custom_loop(model_folder):
-    model = load_model("own.py:Start", {}, Access.unrestricted(model_folder))
-    with pytest.raises(ModelError, match=r"Start has no method 'loss'.* your own loop with ps\.Worker"):
-        loss_and_gradient(model, {}, None)
+def test_a_model_without_a_loss_is_refused(model_folder):
+    with pytest.raises(ModelError, match=r"Start' has no method 'loss'.* your own gradients, use ps\.connect"):
+        load_model("own.py:Start", {}, Access.unrestricted(model_folder))

@@ -20,6 +20,7 @@ from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.tcp import connect
+from tests.support.protocol import SERVICES
 
 LEAD = pb.FollowRequest(lead=pb.Lead(protocol=PROTOCOL, cluster=b"c"))
 OVER, SAVE = pb.FollowRequest(over=pb.Over()), pb.FollowRequest(save=pb.Save())
@@ -187,7 +188,10 @@ def test_the_data_channel_is_closed_if_the_server_does_not_wait_for_the_last_rep
     asyncio.run(talk())
 
 
-@pytest.mark.parametrize("method", [m.name for m in pb.DESCRIPTOR.services_by_name["ControlService"].methods])
+@pytest.mark.parametrize(
+    "method",
+    [m.name for name in ("ControlService", "ProgramService") for m in SERVICES[name].methods],
+)
 def test_a_follower_refers_every_client_call_to_the_coordinator(method: str) -> None:
     told: list[str] = []
 

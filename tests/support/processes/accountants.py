@@ -27,9 +27,11 @@ def tables(durability: str) -> dict[str, Any]:
 class Accountants:
     """The worker processes and their journals."""
 
-    def __init__(self, cluster: Cluster, addresses: str, script: str = "accounting_worker.py") -> None:
+    def __init__(
+        self, cluster: Cluster, addresses: str, script: str = "accounting_worker.py", count: int = WORKERS
+    ) -> None:
         self._cluster, self._addresses, self._script = cluster, addresses, script
-        self.processes = {f"w{n}": self._start(f"w{n}") for n in range(WORKERS)}
+        self.processes = {f"w{n}": self._start(f"w{n}") for n in range(count)}
 
     def _start(self, name: str) -> subprocess.Popen[bytes]:
         script = Path(__file__).with_name(self._script)

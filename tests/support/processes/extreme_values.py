@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor as Field
@@ -63,6 +63,8 @@ def _encodings(usual: Any, field: Any, name: str) -> Iterator[tuple[str, bytes]]
             yield name, type(usual)(**{field.name: [each] if is_list else each}).SerializeToString()
         entry = type(usual)(**{field.name: _values(field)[:1]}).SerializeToString() if is_list else b""
     else:
+        if isinstance(value, Mapping):
+            value = [GetMessageClass(field.message_type)(key=key, value=each) for key, each in value.items()]
         first = next((each for each in value if isinstance(each, Message)), None) if is_list else value
         for inner, data in variants(first or GetMessageClass(field.message_type)(), (), name):
             yield inner, tag + _varint(len(data)) + data

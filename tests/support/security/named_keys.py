@@ -40,9 +40,9 @@ def revoke(control: Control, name: str) -> None:
     key_service(control).RevokeKey(pb.RevokeKeyRequest(name=name), timeout=DEADLINE_S)
 
 
-def call(channel: grpc.Channel, method: str) -> tuple[grpc.StatusCode, str]:
-    """Send an empty message, which is valid for every RPC; return how the call begins or ends."""
-    replies: Any = channel.stream_stream(method)(iter([b""]), timeout=DEADLINE_S)
+def call(channel: grpc.Channel, method: str, request: bytes = b"") -> tuple[grpc.StatusCode, str]:
+    """Send a request, and return how the call begins or ends. An empty request is valid for every RPC."""
+    replies: Any = channel.stream_stream(method)(iter([request]), timeout=DEADLINE_S)
     try:
         next(replies, None)
     except grpc.RpcError as error:

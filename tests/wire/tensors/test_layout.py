@@ -36,11 +36,14 @@ def test_tensors_are_packed_back_to_back_and_read_through_views(shapes: dict[str
     assert (received.tensors, received.dtype) == (layout.tensors, layout.dtype)
 
 
+def test_a_layout_may_be_empty_because_theta_may_have_only_tables() -> None:
+    layout = Layout.from_proto([], "float32")
+    assert (layout.size, layout.views(np.empty(0, np.float32))) == (0, {})
+
+
 BIG = 2**64 - 1
 
 INVALID_LAYOUTS: list[tuple[list[tuple[str, list[int]]], str]] = [
-    ([], "the parameters have no elements"),
-    ([("w", [0])], "the parameters have no elements"),
     ([("", [1])], "tensor name '' has 0 characters, allowed are 1 to 256"),
     ([("n" * 257, [1])], "has 257 characters, allowed are 1 to 256"),
     ([("w", [1]), ("w", [1])], "tensor 'w' is declared twice"),
@@ -69,7 +72,7 @@ def test_any_layout_from_a_peer_is_either_refused_or_usable(shapes: list[list[in
         layout = Layout.from_proto([pb.Tensor(name=str(i), shape=s) for i, s in enumerate(shapes)], "float64")
     except TensorError:
         return
-    assert 1 <= layout.size <= MAX_ELEMENTS
+    assert 0 <= layout.size <= MAX_ELEMENTS
     # No memory is allocated, so only the shape is tested.
     nothing = np.broadcast_to(np.float64(0), (layout.size,))
     if layout.size < 1000:

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver import Client, Worker
+from paramserver import Client, connect
 from paramserver.wire.errors import RequestError, Unreachable
 from paramserver.wire.transport.address import (
     address_for_clients,
@@ -42,7 +42,7 @@ def test_malformed_addresses_are_refused_by_name(address: str) -> None:
     ],
 )
 def test_common_mistakes_are_reported_with_a_remedy(address: str, hint: str) -> None:
-    for refuse in (check_address, Client, Worker):
+    for refuse in (check_address, Client, lambda address: connect(address, "job", rank=0, timeout_s=0)):
         with pytest.raises(RequestError) as caught:
             refuse(address)
         assert hint in str(caught.value)
