@@ -354,7 +354,9 @@ class Engine:
         leases, sites, outlook = self.leases, self.sites, self._outlook(now)
         chosen = longest_waits(leases, sites, self.late_shards())
         if self._is_program:
-            return [ranks.explain_wait(self._job, leases, shard, what, now) for shard in chosen]
+            waits = [ranks.explain_wait(self._job, leases, shard, what, now) for shard in chosen]
+            # Without ranks, several shards can wait for the same worker.
+            return list({wait.reason: wait for wait in waits}.values())
         return [explain_wait(leases, sites, self._deadlines, shard, what, outlook, now) for shard in chosen]
 
     def why_hanging(self, name: str, now: float) -> str:
