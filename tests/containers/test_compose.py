@@ -18,6 +18,7 @@ import pytest
 import paramserver as ps
 from tests.containers.commands import ROOT, SLOW_MODEL, Shell, hashing_script, wait_until
 from tests.package import copy_sources
+from tests.support.processes.gate import Gate
 
 # The first test builds the image.
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(1200)]
@@ -227,3 +228,78 @@ def test_each_site_sees_only_its_own_rows(clone: Shell) -> None:
         assert found.split() == ([f"/job/folder/rows.csv:{lines[service][0]}"] if service in lines else [])
     for site in lines:
         assert "Read-only" in clone.run(f"docker compose run --rm --no-deps {site} touch folder/rows.csv", status=1)
+
+
+def fit_line(slope: int) -> list[str]:
+    """Return the lines that the example of pull and push must print. Equal digits mean equal bits."""
+    theta = np.zeros(2)
+    for step in range(300):
+        parts = []
+        for rank in range(4):
+            rng = np.random.default_rng([rank, step])
+            x = rng.normal(size=32)
+            error = theta[0] * x + theta[1] - (slope * x + 1 + rng.normal(scale=0.1, size=32))
+            parts.append(np.array([np.sum(error * x), np.sum(error)]))
+        theta -= ((parts[0] + parts[1]) + (parts[2] + parts[3])) / 128 * 0.1
+    assert theta == pytest.approx([slope, 1], abs=0.01)
+    return [f"b = {theta[1]}", f"w = {theta[0]}"]
+
+
+def printed_line(output: str) -> list[str]:
+    return sorted(re.findall(r"\b[wb] = \S+", output))
+
+
+def test_pull_and_push_has_the_bits_of_numpy_after_kills_and_after_an_edit(clone: Shell) -> None:
+    file = "examples/pull_push/compose/compose.yml"
+    page = (ROOT / "docs/containers.md").read_text(encoding="utf-8")
+    (up,) = re.findall(rf"docker compose --file {file} up .*", page)
+    clone.environment["COMPOSE_FILE"] = file
+    folder, log = (clone.folder / file).parent, clone.folder / "up.log"
+    source, loop = (folder / "worker.py").read_text(encoding="utf-8"), "for step in server.steps():\n"
+    gated = source.replace(loop, loop + "            print(f'at {step}.'); Gate(Path('folder')).wait(step)\n")
+    # Only the test asks for snapshots.
+    gated = gated.replace("steps=300,", "steps=300, snapshot_every_s=3600,")
+    (folder / "worker.py").write_text("from gate import Gate\n" + gated, encoding="utf-8")
+    shutil.copy(ROOT / "tests/support/processes/gate.py", folder)
+    gate, logs = Gate(folder), "docker compose logs worker"
+
+    def wait_for(text: str) -> None:
+        wait_until(lambda: running.poll() is not None or text in clone.run(logs), f"a worker prints {text!r}")
+        assert running.poll() is None, log.read_text(encoding="utf-8")
+
+    def crash(service: str) -> None:
+        # Docker would not restart the container after `docker kill`.
+        clone.run(f"docker compose exec -T {service} sh -c 'kill -KILL -1'", status=None)
+
+    gate.hold(100)
+    with clone.start(f"exec {up} > up.log 2>&1") as running:
+        try:
+            wait_for("at 100.")
+            assert wait_for_snapshot(clone) == 100
+            gate.hold(150)
+            wait_for("at 150.")
+            crash("server")
+            gate.hold(200)
+            wait_for("at 200.")
+            # The job can now finish only if Docker restarts a worker.
+            clone.run("docker kill $COMPOSE_PROJECT_NAME-worker-1 $COMPOSE_PROJECT_NAME-worker-2")
+            crash("--index 3 worker")
+            wait_for("continuing at step 200")
+            gate.open()
+            assert running.wait() == 0, log.read_text(encoding="utf-8")
+        finally:
+            running.kill()
+    assert printed_line(log.read_text(encoding="utf-8")) == fit_line(slope=2)
+    assert "the steps are repeated from step 100" in clone.run(logs)
+
+    again = clone.run(up)
+    assert "has already ended" in again
+    assert printed_line(again) == fit_line(slope=2)
+    # A late worker must exit with status 0, or Docker would restart it forever.
+    clone.run("docker compose run --rm -T worker")
+
+    # One of five workers has no batch.
+    (folder / "worker.py").write_text(source.replace("2 * x", "3 * x"), encoding="utf-8")
+    edited = clone.run(up.replace("worker=3", "worker=5"))
+    assert "has already ended" not in edited
+    assert printed_line(edited) == fit_line(slope=3)
