@@ -43,6 +43,9 @@ DEADLINE_S = 60.0
 #: Called before the gradient of a shard and step is computed.
 Before = Callable[["OneLoop", int, int], Awaitable[None]]
 
+#: Creates the job. It is called in a thread.
+Submit = Callable[[Client], object]
+
 
 class Killed(BaseException):
     """Ends a worker. For any other exception of a model, the worker reports it and keeps running."""
@@ -160,12 +163,15 @@ class OneLoop:
 
     async def train(self, job: Job, workers: list[Identity]) -> Outcome:
         """Run a job to its end."""
+        return await self._run(lambda client: client.submit(job, "job"), workers)
+
+    async def _run(self, submit: Submit, workers: list[Identity]) -> Outcome:
         with contextlib.ExitStack() as reserved:
             for server in self.servers:
                 server.port = reserved.enter_context(reserve_port()).getsockname()[1]
-            return await self._train(job, workers)
+            return await self._train(submit, workers)
 
-    async def _train(self, job: Job, workers: list[Identity]) -> Outcome:
+    async def _train(self, submit: Submit, workers: list[Identity]) -> Outcome:
         for server in reversed(self.servers):
             await server.start([peer.address for peer in self.servers[1:]] if server is self.servers[0] else [])
         try:
@@ -174,7 +180,7 @@ class OneLoop:
                     await asyncio.sleep(0.002)
                 for identity in workers:
                     self._start(identity)
-                return await asyncio.to_thread(self._submit_and_watch, job)
+                return await asyncio.to_thread(self._submit_and_watch, submit)
         finally:
             for worker in self._workers.values():
                 worker.cancel()
@@ -182,11 +188,11 @@ class OneLoop:
             for server in self.servers:
                 await server.end()
 
-    def _submit_and_watch(self, job: Job) -> Outcome:
+    def _submit_and_watch(self, submit: Submit) -> Outcome:
         with Client(self.servers[0].address) as client:
             # This thread cannot be cancelled, so it must not wait for longer than the test.
             client.absent_s = DEADLINE_S
-            client.submit(job, "job")
+            submit(client)
             validations = tuple((v.step, v.version, v.scores) for update in client.watch() for v in update.validations)
             status = client.status()
             (last, _), (best, best_version) = (client.pull(b) if status.version else ({}, 0) for b in (False, True))

@@ -11,6 +11,9 @@ one cell of each feature, and `make test-all` all of them.
 The reference is the same job on one worker and one server, without sockets, files or partitions. Each cell must match
 it in the hashes of the last and the best θ, the scores of all validations, and the version, clocks, samples, loss and
 staleness histogram of the status.
+
+Every feature that needs no model on the server also runs as a program, through `ps.connect`, with the same reference.
+It runs once with each transport, and once with each number of servers.
 """
 
 from __future__ import annotations
@@ -23,9 +26,11 @@ from contextlib import closing
 from itertools import cycle, product
 from pathlib import Path
 
+import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
+from paramserver.pull_push.connection import Connection
 from paramserver.server.controller import followers
 from paramserver.server.engine.engine import Engine
 from paramserver.server.storage.repartition import repartition
@@ -34,6 +39,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.training.in_process.client import LocalStream
 from paramserver.wire.errors import JobError
 from paramserver.wire.tensors.codecs import codec_named
+from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 from paramserver.wire.tensors.partitions import divide
 from paramserver.worker import reconnect
@@ -42,6 +48,7 @@ from paramserver.worker.exchange import servers
 from paramserver.worker.identity import Identity
 from paramserver.worker.session import WorkerSession
 from tests.conformance.one_loop import Killed, OneLoop, Outcome
+from tests.conformance.programs import ModelProgram, ProgramLoop, suits_a_program
 from tests.conformance.table import FEATURES, REFUSED, SHARDS, STEPS, Feature, make_job
 from tests.support.server.in_process import Training, at_once, read_snapshots
 from tests.support.workloads.models import ACCESS, SITES, Odd
@@ -196,18 +203,90 @@ def test_every_cell_gives_the_bits_of_the_reference(
         return
     if feature.turns:
         faults.turns = Turns(feature.turns, lambda: loop.engine)
-    job = make_job(feature, partitions)
-    outcome, expected = asyncio.run(loop.train(job, workers_of(feature))), reference(number)
-    if feature.delays_vary:
+    outcome = asyncio.run(loop.train(make_job(feature, partitions), workers_of(feature)))
+    assert_matches_reference(outcome, number)
+    assert_setup_was_used(loop, faults, transport)
+
+
+def assert_matches_reference(outcome: Outcome, number: int) -> None:
+    expected = reference(number)
+    if FEATURES[number].delays_vary:
         assert sum(count for _, count in outcome.staleness) == SHARDS * STEPS
         outcome = outcome._replace(staleness=expected.staleness)
     assert outcome == expected
     assert outcome.state == "done", outcome.reason
+
+
+def assert_setup_was_used(loop: OneLoop, faults: Faults, transport: str) -> None:
     assert not faults.switches
-    if recovery != "undisturbed":
+    if faults.recovery != "undisturbed":
         assert faults.done == {SAVED_AT, KILLED_AT}
-        assert loop.deaths == (recovery == "worker")
+        assert loop.deaths == (faults.recovery == "worker")
     assert {each[0] for each in loop.sharing} == {transport == "shm"}
+
+
+def program_cells() -> Iterator[pytest.param]:
+    usual = {"sync", "async-log", "tally-ssp", "adam", "lbfgs", "int8", "tables"}
+    for number, feature in enumerate(FEATURES):
+        if not suits_a_program(feature):
+            continue
+        for place, transport in enumerate(("grpc", "stream", "shm")):
+            partitions = 1 if feature.name in REFUSED else 1 + (number + place) % 3
+            recovery = RECOVERIES[(number // 3 + place) % 3] if feature.recovers else "undisturbed"
+            # A single worker computes all shards, so it cannot have a rank.
+            has_ranks = bool(feature.turns) or (feature.workers > 1 and (number + place) % 2 == 0)
+            name = f"{feature.name}-{transport}-{partitions}-{recovery}-{'ranks' if has_ranks else 'no-ranks'}"
+            marks = () if feature.name in usual and place == number // 3 % 3 else pytest.mark.long
+            yield pytest.param(number, transport, partitions, recovery, has_ranks, id=name, marks=marks)
+
+
+@pytest.mark.parametrize(("number", "transport", "partitions", "recovery", "has_ranks"), list(program_cells()))
+@pytest.mark.ci
+def test_a_program_gives_the_bits_of_the_reference(
+    tmp_path: Path, number: int, transport: str, partitions: int, recovery: str, has_ranks: bool
+) -> None:
+    feature = FEATURES[number]
+    job, faults = make_job(feature, 1), Faults(feature, recovery, number % partitions)
+    program, loop = ModelProgram(job), ProgramLoop(tmp_path, transport, partitions, faults)
+    if feature.turns:
+        faults.turns = Turns(feature.turns, lambda: loop.engine)
+    ranks = range(job.data.shards) if has_ranks else [None] * feature.workers
+    outcome = asyncio.run(loop.run(program.take_step, ranks, workers=job.data.shards, **program.arguments))
+    assert theta_sha256(loop.theta) == outcome.theta_sha256 == outcome.best[1]
+    digest = theta_sha256(program.with_model_names(loop.theta))
+    assert_matches_reference(outcome._replace(theta_sha256=digest, best=(outcome.best[0], digest)), number)
+    assert_setup_was_used(loop, faults, transport)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["sync", "ssp", "async"])
+@pytest.mark.parametrize(
+    ("transport", "partitions", "recovery"), [("grpc", 2, "worker"), ("stream", 1, "server"), ("shm", 2, "server")]
+)
+def test_a_program_with_only_a_table_counts_every_push_once(
+    tmp_path: Path, mode: str, transport: str, partitions: int, recovery: str
+) -> None:
+    def has_data(rank: int, step: int) -> bool:
+        # No rank has data for step 3.
+        return mode != "sync" or step not in (rank, 3)
+
+    def double_own_row(server: Connection, rank: int, step: int, meet_faults: Callable[[], None]) -> None:
+        meet_faults()
+        row = server.pull(rows={"t": [rank]})["t"]
+        server.push({"t": ([rank], -row - step - 1)} if has_data(rank, step) else None)
+
+    expected = np.zeros((SHARDS, 1))
+    for rank, step in product(range(SHARDS), range(STEPS)):
+        if has_data(rank, step):
+            expected[rank] = 2 * expected[rank] + step + 1
+
+    faults = Faults(Feature("only a table", {}), recovery, partitions - 1)
+    loop = ProgramLoop(tmp_path, transport, partitions, faults)
+    settings = {"mode": mode, "workers": SHARDS, "steps": STEPS, "reduce": "sum", "learning_rate": 1.0}
+    asyncio.run(loop.run(double_own_row, range(SHARDS), tables={"t": Table(1)}, **settings))
+    assert loop.theta["t.keys"].tolist() == list(range(SHARDS))
+    assert loop.theta["t.rows"].tolist() == expected.tolist()
+    assert_setup_was_used(loop, faults, transport)
 
 
 @pytest.mark.long

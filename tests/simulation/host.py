@@ -11,9 +11,11 @@ from typing import Any, Protocol
 
 from paramserver.server.app import make_job_manager
 from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.controller.program_jobs import ProgramJobs
 from paramserver.server.follower.follower import Follower
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
+from paramserver.server.rpc.program_service import ProgramService
 from paramserver.server.rpc.training_service import TrainingService
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import StateError
@@ -118,7 +120,7 @@ class Host:
     def _listener(self, process: Process, jobs: JobManager | Follower) -> Listener:
         training = TrainingService(jobs)
         services: list[Any] = (
-            [ControlService(jobs)]
+            [ControlService(jobs), ProgramService(jobs, ProgramJobs(jobs))]
             if isinstance(jobs, JobManager)
             else [
                 FollowerControl(jobs),

@@ -14,7 +14,7 @@ so the servers' records of a gradient can be compared.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -34,11 +34,18 @@ CHAIN = 4
 _CHAIN = np.linspace(-1.0, 1.0, CHAIN)
 
 
+def options_of(job: Job) -> Mapping[str, Any]:
+    """Return the options of a job's ledger. A program's job has no options, so its seed holds the job's number."""
+    if job.program is None:
+        return job.task.options
+    return {"number": job.train.seed, "steps": job.train.steps, "in_one": True, "rows": bool(job.program.tables)}
+
+
 class Shape:
     """The sizes of a job's ledger. With several servers, θ has one ledger for each."""
 
     def __init__(self, job: Job) -> None:
-        options = job.task.options
+        options = options_of(job)
         self.number = int(options["number"])
         self.shards = job.data.shards
         self.steps = int(options["steps"])
@@ -56,6 +63,12 @@ class Shape:
             else [(f"{part} {t.name}", t.shape) for part in range(self.parts) for t in self._ledger.tensors]
         )
         self.layout = Layout(whole, "float64")
+        # Only rounds allow steps without data, and a job with momentum is never switched to another mode.
+        self._has_gaps = job.program is not None and self.momentum > 0 and self.shards > 1
+
+    def has_data(self, shard: int, step: int) -> bool:
+        """Return whether a step has a gradient. Otherwise its program pushes None."""
+        return not self._has_gaps or (shard + step) % 3 != 1
 
     def views(self, part: Array) -> dict[str, Array]:
         """Return the tensors of one ledger as views of it."""
@@ -93,6 +106,8 @@ def rows(shard: int, site: int) -> int:
 def header(shape: Shape, theta: Array, version: int, shard: int, step: int, by: int) -> Array:
     """Return the summed gradient of (shard, step) at a part of θ. The update subtracts it."""
     part = np.zeros(shape.size)
+    if not shape.has_data(shard, step):
+        return part
     views = shape.views(part)
     views["at"][shard, step] = -(version + 1)
     views["by"][shard, step] = -by
@@ -149,6 +164,8 @@ def reference(shape: Shape) -> tuple[list[list[Array]], list[float]]:
     for step in range(shape.steps):
         total, summed = 0, 0.0
         for shard in range(shape.shards):
+            if not shape.has_data(shard, step):
+                continue
             total += samples(shard, step)
             # Avoid `sum`, which rounds floats differently since Python 3.12.
             summed += samples(shard, step) * loss(shape, thetas[0][step], shard, step)
@@ -166,7 +183,7 @@ class GradientComputation:
         self.shape = Shape(job)
         self.methods = BUILT_IN
         self.platform = pb.Platform(arithmetic="simulated")
-        self.tables = {"rows": Table(1)} if job.task.options.get("rows") else {}
+        self.tables = {"rows": Table(1)} if options_of(job).get("rows") else {}
         self.own: dict[int, dict[str, Array]] = {}
         self._prepared = False
         #: This object also stands in for the job's data.

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from tests.simulation.scenario import ALL, SITES, SUMS, Focus
+from tests.simulation.scenario import ALL, PROGRAMS, SITES, SUMS, Focus
 
 _CRASHES = ("kill server", *("kill server while it writes",) * 4)
 _POWER_CUTS = ("cut power", "cut power while it writes", "cut power while it writes")
@@ -825,6 +825,36 @@ MUTATIONS = (
         "self.held[node] = next((v for n, v in self.held.items() if n[0] == node[0] and n != node), values)",
         SUMS_WITH_WORKER_FAULTS,
         seed=1,
+    ),
+    Mutation(
+        "let a program leave its loop before the result is saved",
+        "server.controller.program_jobs:ProgramJobs.progress",
+        "await jobs.until_idle()",
+        "pass",
+        replace(POWER_CUTS_AFTER_ACK, ranks=(True,), steps=(2,)),
+        seed=8,
+    ),
+    Mutation(
+        "keep the name of a program whose creation a crash interrupted",
+        "server.controller.program_jobs:ProgramJobs._exists",
+        "record.end is not None",
+        "True",
+        PROGRAMS,
+        seed=152,
+    ),
+    Mutation(
+        "hide a refusal from a program",
+        "worker.program_session:ProgramSession._handle",
+        "self._program.tell(message.refusal)",
+        "pass",
+        replace(UNEVEN_SPEEDS, ranks=(True, False)),
+    ),
+    Mutation(
+        "refuse the push of a rank without data",
+        "server.engine.admission:check_numbers",
+        "0 if policy.rounds else 1",
+        "1",
+        replace(PROGRAMS, modes=("sync",), momenta=(0.5,)),
     ),
 )
 

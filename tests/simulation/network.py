@@ -486,6 +486,9 @@ class Stream:
         await asyncio.wait((self._reading, done), return_when=asyncio.FIRST_COMPLETED)
         return self._reading.done()
 
+    def stop_polling(self) -> None:
+        """Do nothing, because this stream never polls."""
+
     def _note_end(self) -> None:
         if not self.ended.done():
             self.ended.set_result(None)

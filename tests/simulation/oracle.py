@@ -188,6 +188,14 @@ class Oracle:
             self.promised_end = status, version
         self.promise_version(version)
 
+    def program_ended(self, status: str, clocks: tuple[int, ...]) -> None:
+        """Record that a program was told that its result, which has these clocks, is saved."""
+        if not self.survives or self.corrupted:
+            return
+        if clocks not in self.parts[0].clocks:
+            raise self._broken(f"a program was told of a result with the clocks {clocks}, which the server lacks")
+        self.promise_end(status, self.parts[0].clocks.index(clocks))
+
     def disk_corrupted(self) -> None:
         """Weaken the guarantees: the restored θ must only be correct, and no older than necessary."""
         self.promised_version, self.promised_end = 0, None
@@ -304,6 +312,8 @@ class Oracle:
         gradients: list[Array | None] = [None] * shape.shards
         found = Provenance([], [])
         for shard, step in sorted(named):
+            if not shape.has_data(shard, step):
+                continue
             at, by = -int(told["at"][shard, step]) - 1, -int(told["by"][shard, step])
             if not 0 <= at < version:
                 raise self._broken(f"(shard {shard}, step {step}) in version {version} was computed at version {at}")

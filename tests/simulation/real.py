@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from paramserver.server.controller import checkpointer, controller, followers
+from paramserver.server.controller import checkpointer, controller, followers, program_jobs
 from paramserver.server.controller import job_manager as jobs
 from paramserver.server.controller import remote_partition as links
 from paramserver.server.engine.engine import Engine
@@ -99,6 +99,7 @@ def surroundings(
     chunk_bytes: int,
     store_class: type[store.Store],
     engine_class: type[Engine],
+    new_job_id: Callable[[], str],
 ) -> Iterator[None]:
     """Let the real code run on a simulated clock, network and disk."""
     now = SimpleNamespace(monotonic=lambda: clock.now, perf_counter=lambda: clock.now, time=lambda: clock.now)
@@ -122,6 +123,7 @@ def surroundings(
         for module in (followers, partition):
             put(module, "os", SimpleNamespace(urandom=rng.randbytes))
         put(followers, "random", rng)
+        put(program_jobs, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex=new_job_id())))
         put(links, "open_async_channel", lambda address, _options: Channel(network, address))
         put(links, "PartitionServiceStub", PartitionServiceStub)
         put(following, "ThreadPoolExecutor", _Thread)

@@ -6,7 +6,10 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import NamedTuple
 
+from paramserver.wire.job.program import program_job, settings_of
 from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.embeddings import Table
+from tests.simulation.ledger import Shape
 
 MODES = ("sync", "sync", "sync", "backup_workers", "ssp", "async", "async")
 
@@ -78,6 +81,8 @@ class Focus:
     together: float = 0.0
     #: The possible numbers of sites, if workers have their own data. `shards` and `workers` are then those of a site.
     sites: tuple[int, ...] = ()
+    #: If not empty, the jobs are those of programs, and one of these values says whether their workers have ranks.
+    ranks: tuple[bool, ...] = ()
 
 
 #: All scenarios.
@@ -117,10 +122,18 @@ SPEEDS = replace(
 #: Sites of unequal size, some with several workers.
 SITES = Focus(sites=(2, 3, 3), shards=(1, 2, 3), workers=(1, 1, 2), validates=0.7)
 
+#: Programs that pull and push. They report no failures: after an exception, a program leaves.
+PROGRAMS = Focus(
+    ranks=(True, True, False),
+    modes=(*MODES, "ssp", "async"),
+    faults=tuple("leave" if fault == "sicken worker" else fault for fault in FAULTS),
+    partitions=(1, 1, 2, 3),
+)
+
 
 def focus_of(seed: int) -> Focus:
     """Return the default focus of a seed."""
-    return {1: SUMS, 4: SUMS, 5: SPEEDS, 7: SITES}.get(seed % 8, ALL)
+    return {0: PROGRAMS, 1: SUMS, 4: SUMS, 5: SPEEDS, 7: SITES}.get(seed % 8, ALL)
 
 
 class Fault(NamedTuple):
@@ -155,9 +168,9 @@ class Scenario:
     def describe(self) -> str:
         """Describe the scenario in one line."""
         jobs = ", ".join(
-            f"{j.train.mode} (backup_workers {j.train.backup_workers}, staleness {j.train.staleness}, "
+            f"{_kind_of(j)}, {j.train.mode} (backup_workers {j.train.backup_workers}, staleness {j.train.staleness}, "
             f"max_delay {j.train.max_delay}), "
-            f"{j.data.sites} sites, {j.data.shards} shards, {j.task.options['steps']} steps, "
+            f"{j.data.sites} sites, {j.data.shards} shards, {j.train.steps} steps, "
             f"momentum {j.optimizer.momentum}, "
             f"durability {j.server.durability}, lease {j.server.lease_s} s, snapshots every "
             f"{j.server.snapshot_every_s} s"
@@ -171,6 +184,12 @@ class Scenario:
         )
 
 
+def _kind_of(job: Job) -> str:
+    if job.program is None:
+        return "model"
+    return "program with ranks" if job.program.has_ranks else "program without ranks"
+
+
 def draw(rng: Random, focus: Focus = ALL) -> Scenario:
     """Return the scenario of a seed."""
     unreliable = rng.random() < focus.unreliable
@@ -182,6 +201,10 @@ def draw(rng: Random, focus: Focus = ALL) -> Scenario:
         for number in range(1, 2 + (rng.random() < 0.2))
     )
     workers = sum(rng.choice(focus.workers) for _ in range(sites or 1))
+    if focus.ranks:
+        has_ranks = rng.choice(focus.ranks)
+        jobs = tuple(_as_program(job, has_ranks) for job in jobs)
+        workers = jobs[0].data.shards if has_ranks else workers
     latency_s, compute_s = rng.choice((0.0005, 0.01, 0.1)), rng.choice(focus.compute_s)
     # Between one and a few times the duration of the jobs without faults.
     busy_s = sum((j.train.steps or 0) * (compute_s * j.data.shards / max(workers, 1) + 3 * latency_s) for j in jobs)
@@ -208,6 +231,17 @@ def draw(rng: Random, focus: Focus = ALL) -> Scenario:
         keeps_names=rng.random() < 0.7,
         partitions=partitions,
     )
+
+
+def _as_program(job: Job, has_ranks: bool) -> Job:
+    """Return the job of a program with the same ledger, and with those settings that a program can have."""
+    shape = Shape(job)
+    settings = settings_of(job) | {"seed": shape.number}
+    del settings["absent_s"]
+    if job.train.mode == "sync" and job.server.durability == "log":
+        settings["durability"] = "snapshot"
+    tables = {"rows": Table(1)} if job.task.options["rows"] else {}
+    return program_job({"ledger": (shape.layout.size,)}, tables, shape.shards, has_ranks, settings)
 
 
 def draw_job(

@@ -26,8 +26,8 @@ from tests.simulation.world import World
 SEEDS = 40
 
 #: These seeds cover several workers with crashes, a log with switches, an unreliable network, several servers,
-#: sums, and sites.
-TRACED_SEEDS = (6, 46, 43, 26, 70, 1, 7)
+#: sums, sites, and a program.
+TRACED_SEEDS = (6, 46, 43, 26, 70, 1, 7, 152)
 
 
 @pytest.mark.long

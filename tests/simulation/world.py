@@ -13,6 +13,7 @@ import numpy as np
 
 from paramserver.client.connection.status import Status
 from paramserver.models.loading.access import Access
+from paramserver.pull_push.session_thread import RANK_S
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine.events import GradientHeader
@@ -21,21 +22,24 @@ from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import MAX_WAITING
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import ModelError, ParamserverError
+from paramserver.wire.errors import Busy, ModelError, ParamserverError
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.states import to_word
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.wire.transport.shared_memory import SharedVectorWriter
 from paramserver.worker.compute import Gradient
 from paramserver.worker.identity import Identity
+from paramserver.worker.program_session import ProgramSession
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 from tests.simulation.host import Host
-from tests.simulation.ledger import GradientComputation, check_rows, header, loss, samples
+from tests.simulation.ledger import GradientComputation, check_rows, header, loss, options_of, samples
 from tests.simulation.loop import Clock, Process
 from tests.simulation.network import Context, Network
 from tests.simulation.oracle import Oracle, Undecided, Violation
+from tests.simulation.program import LedgerProgram
 from tests.simulation.real import AHEAD_VERSIONS, surroundings
 from tests.simulation.scenario import Fault, Focus, Scenario, draw, focus_of
 from tests.simulation.situations import Situations
@@ -87,9 +91,10 @@ class World:
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._slow: dict[int, float] = {}
         self._worker_count = 0
-        #: The site of each worker. Without sites, all workers have site 0.
+        #: The site or the rank of each worker; 0 if the job has neither.
         self._site_of: dict[int, int] = {}
-        self._sites = range(s.jobs[0].data.sites or 1)
+        #: The job that the client is submitting or watching. The workers of a program take part only in that job.
+        self._job_id, self._job = "job 1", s.jobs[0]
         self._client = Process("client", self.clock, lambda: 0.0)
         self._dead_processes: list[Process] = []
         #: If not 0, switch the policy as soon as a round is open.
@@ -118,7 +123,8 @@ class World:
         s = self.scenario
         store = type("ObservedStore", (_ObservedStore,), {"world": self})
         engine = self.situations.engine_class()
-        with surroundings(self.clock, self.network, Random(self.seed + 2), s.chunk_bytes, store, engine):
+        rng = Random(self.seed + 2)
+        with surroundings(self.clock, self.network, rng, s.chunk_bytes, store, engine, lambda: self._job_id):
             # Garbage collection finalizes coroutines at times that the seed does not determine.
             collects = gc.isenabled()
             gc.disable()
@@ -393,13 +399,23 @@ class World:
 
     # The workers.
 
+    @property
+    def _has_ranks(self) -> bool:
+        return self._job.program is not None and self._job.program.has_ranks
+
+    @property
+    def _sites(self) -> range:
+        """The sites or the ranks. Each needs its own worker."""
+        return range(self._job.data.shards if self._has_ranks else self._job.data.sites or 1)
+
     def _start_worker(self, site: int | None = None) -> None:
         """Start a worker, by default at one of the sites with the fewest workers."""
         self._worker_count += 1
         number = self._worker_count
         taken = {self._names[other] for other in self._workers}
         seat = next(seat for seat in range(len(taken) + 1) if f"w{seat}" not in taken)
-        name = f"w{seat}" if self.scenario.keeps_names else f"w{number}"
+        is_program = self._job.program is not None
+        name = f"w{seat}" if self.scenario.keeps_names and not is_program else f"w{number}"
         if site is None:
             # The last site comes first, so that the order of arrival is not the order of the shards.
             site = min(reversed(self._sites), key=[self._site_of[other] for other in self._workers].count)
@@ -408,7 +424,25 @@ class World:
         process = Process(f"worker {number}", self.clock, lambda: self._rng.expovariate(1 / self.scenario.compute_s))
         self._workers[number], self._names[number] = process, name
         self._slow[number] = 1.0
-        worker_session = WorkerSession(
+        session = self._program_session(number) if is_program else self._worker_session(number, site_name)
+        self.tell(f"worker {number} starts as {name} {site_name}")
+
+        async def main() -> None:
+            try:
+                await work(lambda: self._addresses, session, 1e9, RANK_S if is_program else None)
+            except ParamserverError as error:
+                self.tell(f"worker {number} gives up: {error}")
+                is_rank_taken = self._has_ranks and isinstance(error, Busy)
+                if not self.scenario.unreliable and not is_rank_taken:
+                    process.errors.append(f"gives up: {error!r}")
+            self.clock.at(self.clock.now, None, lambda: self._worker_exits(number))
+
+        self._tasks[number] = process.start(main())
+        self._tasks[number].add_done_callback(_retrieve(process))
+
+    def _worker_session(self, number: int, site_name: str) -> WorkerSession:
+        name, site = self._names[number], self._site_of[number]
+        worker_session = _AcknowledgedSession(
             Identity(name, site=site_name, instance=number, acknowledge=True),
             compute=self._compute_of(number),
             access=Access.unrestricted(objects={"site": site}),
@@ -416,19 +450,42 @@ class World:
         worker_session.runner.processes = self._rng.choice((1, 1, 2, 3))
         if self._focus.together and self._rng.random() < self._focus.together:
             worker_session.runner.last_step_s = 0.0
-        self.tell(f"worker {number} starts as {name} {site_name}")
+        return worker_session
 
-        async def main() -> None:
-            try:
-                await work(lambda: self._addresses, worker_session, 1e9)
-            except ParamserverError as error:
-                self.tell(f"worker {number} gives up: {error}")
-                if not self.scenario.unreliable:
-                    process.errors.append(f"gives up: {error!r}")
-            self.clock.at(self.clock.now, None, lambda: self._worker_exits(number))
+    def _program_session(self, number: int) -> ProgramSession:
+        job_id, job, process = self._job_id, self._job, self._workers[number]
+        rank = self._site_of[number] if self._has_ranks else None
 
-        self._tasks[number] = process.start(main())
-        self._tasks[number].add_done_callback(_retrieve(process))
+        def on_give_back(given: pb.Assignment) -> None:
+            self._asked = {asked for asked in self._asked if asked[1:4] != (given.shard, given.term, given.step)}
+
+        def on_end() -> None:
+            process.start(self._poll(process, job_id)).add_done_callback(_retrieve(process))
+
+        computation = GradientComputation(job, Access.unrestricted(objects={"site": 0}))
+        program = LedgerProgram(computation, self._compute_of(number), rank, self._rng, on_give_back, on_end)
+        accepts, acknowledge = () if rank is None else (rank,), job.train.mode != "sync"
+        identity = Identity(self._names[number], accepts, acknowledge=acknowledge, program=job_id, instance=number)
+        return ProgramSession(identity, program.init(), program)
+
+    async def _poll(self, process: Process, job_id: str) -> None:
+        """Ask whether a program may leave its loop. If it may, the result must be durable."""
+        request = pb.PollProgramRequest(job_id=job_id)
+        try:
+            async for reply in self.network.call(process, self._first.name, "PollProgram", request):
+                if reply.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED) and reply.clock:
+                    self.tell(f"{process.name}: the result of {job_id} is saved")
+                    self.oracles[job_id].program_ended(to_word(pb.JobState, reply.state), tuple(reply.clock))
+                    self._cut_pending_power()
+        except grpc.aio.AioRpcError as error:
+            self.tell(f"{process.name}: poll: {error.code().name}: {error.details()}")
+
+    def _replace_programs(self) -> None:
+        """Replace the workers of the previous job with those of the current one."""
+        for number in sorted(self._workers):
+            self._kill_worker(number)
+        for _ in self._sites if self._has_ranks else range(self.scenario.workers or 1):
+            self._start_worker()
 
     def _worker_exits(self, number: int) -> None:
         if number in self._workers:
@@ -506,9 +563,11 @@ class World:
         for number, job in enumerate(self.scenario.jobs, start=1):
             job_id = f"job {number}"
             oracle = self.oracles[job_id] = Oracle(job, self.broken)
-            request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json())
+            self._job_id, self._job = job_id, job
+            if job.program is not None and number > 1:
+                self.clock.at(self.clock.now, None, self._replace_programs)
             while True:
-                await self._ask("Submit", request)
+                await self._submit(number)
                 oracle.submitted = True
                 self._promised(f"{job_id} is accepted")
                 if await self._watch(job_id, oracle):
@@ -516,6 +575,13 @@ class World:
                 # The job was not durable, and the server died.
                 oracle.submitted = False
         self._finished = True
+
+    async def _submit(self, number: int) -> None:
+        text = self._job.to_json()
+        if self._job.program is None:
+            await self._ask("Submit", pb.SubmitRequest(job_id=self._job_id, job_json=text))
+        else:
+            await self._ask("OpenProgram", pb.OpenProgramRequest(name=f"run-{number}", job_json=text, finished_ok=True))
 
     def _call(self, method: str, request: Any) -> AsyncIterator[Any]:
         return self.network.call(self._client, self._first.name, method, request)
@@ -754,6 +820,14 @@ class World:
         self._start_missing_workers()
 
 
+class _AcknowledgedSession(WorkerSession):
+    """Ignores acknowledgements. A simulated worker asks for them only to show the oracle what must be durable."""
+
+    async def take_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
+        if not message.HasField("acknowledged"):
+            await super().take_message(message, payload)
+
+
 class _ObservedStore(Store):
     """The real store, with checks."""
 
@@ -763,7 +837,7 @@ class _ObservedStore(Store):
         self, job: Job, methods: Methods, layout: Layout, theta: Any, total_steps: int, tables: Any = None
     ) -> None:
         super().__init__(job, methods, layout, theta, total_steps, tables)
-        self._oracle = self.world.oracles[f"job {job.task.options['number']}"]
+        self._oracle = self.world.oracles[f"job {options_of(job)['number']}"]
         self._train = job.train
         self._host = self.world.hosts[layout.start // self._oracle.shape.size]
         jobs = self._host.jobs
