@@ -59,7 +59,7 @@ class ProgramJobs:
             self._check(job)
         async with self._deciding:
             self._jobs.followers.check()
-            if self._jobs.job_list.get(self._jobs.job_list.id_of(name)) is None:
+            if not self._exists(name):
                 return await self._create(name, job, caller)
             record = self.record_of(name, caller.key)
             saved = await self._settings_of(record)
@@ -69,6 +69,14 @@ class ProgramJobs:
             await self._resume_if_abandoned(record.job_id)
             self._check_not_ended(record, finished_ok)
             return record.job_id, saved
+
+    def _exists(self, name: str) -> bool:
+        """Return whether the server has a job. A crash before its first snapshot leaves only a record of it."""
+        job_list = self._jobs.job_list
+        record = job_list.get(job_list.id_of(name))
+        if record is None:
+            return False
+        return record.job_id == job_list.current_id or bool(record.waiting) or record.end is not None
 
     def _check(self, job: Job) -> None:
         if job.program is None:
