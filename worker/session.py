@@ -163,8 +163,8 @@ class WorkerSession:
                 await self._take_refusal(message.refusal)
             case "ended":
                 self._take_end(message.ended)
-            case "rows":
-                # These rows belong to abandoned work.
+            case "rows" | "acknowledged":
+                # These rows belong to abandoned work, and nothing here waits for an acknowledgement.
                 pass
             case other:
                 raise ProtocolError(f"the server sent {other or 'an empty message'}, which this worker does not know")
