@@ -19,7 +19,7 @@ from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message, whole
 from tests.support.server.serving import ended, job, serving, until
 
-DONE = End("done", "all 3 steps are complete")
+DONE = End("done", "all 3 steps are complete", cause="steps")
 
 
 async def broken(jobs: JobManager, job_id: str) -> End:
@@ -67,7 +67,7 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             controller = await jobs.find("first")
             assert controller is not None
             assert b"".join([bytes(piece) async for piece in (await controller.capture()).theta]) == theta.tobytes()
-            assert End(controller.engine.phase, controller.engine.reason) == DONE
+            assert End(controller.engine.phase, controller.engine.reason, cause=controller.engine.cause) == DONE
 
     asyncio.run(scenario())
 
