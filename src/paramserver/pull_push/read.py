@@ -19,7 +19,14 @@ def read(
 ) -> dict[str, Array]:
     """Return the parameters of a job that `connect` has created, during training or after it.
 
-    All values belong to one version of θ. For an example, see `connect`.
+    All values belong to one version of θ.
+
+    Example:
+        >>> import paramserver as ps
+        >>> with ps.LocalCluster(workers=0) as cluster:
+        ...     ps.connect(cluster.address, "line", init={"w": [1.0, 2.0]}, workers=1, rank=0).close()
+        ...     ps.read(cluster.address, "line")
+        {'w': array([1., 2.])}
 
     Args:
         address: as in `connect`. With several servers, the coordinator is enough.
