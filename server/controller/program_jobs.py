@@ -160,7 +160,9 @@ class ProgramJobs:
                 f"the server has no job {job!r}{hint} Either nobody has created it, or the server was restarted "
                 "without its state directory (--state)"
             )
-        if record.model != PROGRAM:
+        running = self.running(record.job_id)
+        # The record alone cannot tell a program from a script with that name.
+        if record.model != PROGRAM or (running is not None and running.job.program is None):
             error = NotAllowed if key.role == "worker" else RequestError
             raise error(
                 f"job {record.name} trains {record.model}, and does not use pull and push. Choose another name, or "
