@@ -117,7 +117,8 @@ def _headline(view: View) -> Text:
     status, text = view.status, Text(no_wrap=True, overflow="ellipsis")
     if status.job_id:
         text.append(view.model, style="bold")
-        text.append(f" · {view.mode} · {view.shards} shards · job {status.name or status.job_id} · ")
+        parts = "ranks" if view.is_program else "shards"
+        text.append(f" · {view.mode} · {view.shards} {parts} · job {status.name or status.job_id} · ")
     text.append(status.state, style=_COLOURS.get(status.state, "cyan"))
     if status.reason and status.state not in ENDED:
         text.append(f": {status.reason}")

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.job_list import Caller
 from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.program_workers import ABANDONED_S
 from paramserver.server.engine import ranks
 from paramserver.server.storage.job_records import End, JobRecord
 from paramserver.wire.errors import JobFailed, JobLost, NotAllowed, NotReady, RequestError, did_you_mean
@@ -108,10 +107,11 @@ class ProgramJobs:
         has_ended = self._end_of(record.job_id) is not None
         is_longer = len(differing) == 1 and (job.train.steps or 0) > (saved.train.steps or 0)
         # If workers are training with fewer steps, one of the two numbers is a mistake.
-        if not is_longer or (not has_ended and self._jobs.programs.has_streams(record.job_id)):
+        if not is_longer or (not has_ended and self._jobs.programs.has_active_workers(record.job_id)):
             state = "has already ended, and had" if has_ended else "exists with"
             way_on = _NEW_NAME if has_ended else f"To join it, use its settings. {_NEW_NAME}"
-            raise RequestError(f"job {record.name} {state} other settings: here, {'; '.join(differing)}. {way_on}")
+            listed = "; ".join(differing)
+            raise RequestError(f"job {record.name} {state} other settings. In your call, {listed}. {way_on}")
         if caller.key.role == "worker":
             raise NotReady(f"job {record.name} has {saved.train.steps} steps, and only its owner can extend it")
         await self._jobs.until_free()
@@ -137,7 +137,7 @@ class ProgramJobs:
         end, name = self._end_of(record.job_id), shlex.quote(record.name)
         if end is None or (finished_ok and end.status != "failed"):
             return
-        to_continue = "give more steps" if end.status == "done" else f"run `paramserver resume {name}` first"
+        to_continue = "increase steps" if end.status == "done" else f"run `paramserver resume {name}` first"
         to_accept = "" if end.status == "failed" else ". To get its result without training, pass finished_ok=True"
         raise RequestError(
             f"job {record.name} has already ended ({end.status}: {end.reason}). {_NEW_NAME}. To continue this one, "
@@ -158,7 +158,7 @@ class ProgramJobs:
             hint = did_you_mean(job[:40], names[-100:]) or "."
             raise JobLost(
                 f"the server has no job {job!r}{hint} Either nobody has created it, or the server was restarted "
-                "without its state directory (--state)"
+                "without its state directory (--state). `paramserver jobs` lists all jobs"
             )
         running = self.running(record.job_id)
         # The record alone cannot tell a program from a script with that name.
@@ -227,7 +227,7 @@ class ProgramJobs:
             return f"its turn: {self._jobs.queue.obstacle or 'the previous job is ending'}"
         text = f"job {record.name}, because the server runs one job at a time."
         if controller.job.program is not None and not self._jobs.programs.has_streams(record.job_id):
-            text += f" That job makes room after {ABANDONED_S:g} s without a worker."
+            text += f" That job is paused after {self._jobs.programs.patience_s(controller):g} s without a worker."
         return f"{text} To end it now: paramserver stop {shlex.quote(record.name)}"
 
     async def stop(self, record: JobRecord, reason: str, caller: Caller, only_if_needed: bool) -> bool:

@@ -15,8 +15,11 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, Unreachable
 
-#: A program's job makes room for a waiting job after this many seconds without a worker.
+#: A program's job is paused for a waiting job after this many seconds without a worker.
 ABANDONED_S = 60.0
+
+#: The same before the first update, which is where most new programs crash.
+UNUSED_S = 10.0
 
 #: After the end of a job, its workers have this many seconds to read the result before the next job may start.
 RESULT_S = 10.0
@@ -59,6 +62,10 @@ class ProgramWorkers:
         """Return whether a worker of a job is connected."""
         return any(not session.is_unary for session in self.sessions_of(job_id))
 
+    def has_active_workers(self, job_id: str) -> bool:
+        """Return whether a worker of a job is connected, or has just made a call."""
+        return any(not (each.is_unary and self._is_silent(each)) for each in self.sessions_of(job_id))
+
     def holder_of(self, job_id: str, rank: int) -> Session | None:
         """Return the session that has a rank."""
         return next((each for each in self.sessions_of(job_id) if rank in each.join.accepts), None)
@@ -86,12 +93,16 @@ class ProgramWorkers:
         worker = None if controller is None else controller.engine.workers.get(session.name)
         return worker is not None and time.monotonic() > worker.last_seen + SILENT_S
 
+    def patience_s(self, controller: Controller) -> float:
+        """Return how long a job may have no worker while another job is waiting."""
+        return ABANDONED_S if controller.engine.version or self.sessions_of(controller.job_id) else UNUSED_S
+
     def stop_if_abandoned(self, controller: Controller) -> None:
         """Stop a program's job that has no workers and holds up another job. Call this about once a second."""
         if controller.job.program is None or self.has_streams(controller.job_id):
             self.note_presence()
-        elif self._host.job_list.waiting and time.monotonic() > self._present_at + ABANDONED_S:
-            reason = f"it had no worker for {ABANDONED_S:g} s, and another job was waiting"
+        elif self._host.job_list.waiting and time.monotonic() > self._present_at + self.patience_s(controller):
+            reason = f"it had no worker for {self.patience_s(controller):g} s, and another job was waiting"
             controller.feed(ev.StopRequested(reason, "abandoned"))
 
     async def until_gone(self, controller: Controller) -> None:

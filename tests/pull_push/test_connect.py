@@ -97,6 +97,15 @@ def test_an_interrupted_job_continues_and_says_so(address: str, caplog: pytest.L
     assert "continuing at step 2. To start a new run instead, choose another name" in caplog.text
 
 
+def test_an_edited_init_is_not_ignored_in_silence(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    for value in (1.0, 1.0, 7.0):
+        assert not caplog.text
+        with pytest.raises(ps.ModelError), connect(address, "edited", init={"w": value}) as server:  # noqa: PT012
+            for _ in server.steps():
+                server.push({})
+    assert "init is ignored" in caplog.text
+
+
 def test_a_job_can_be_created_first_and_joined_by_name(address: str) -> None:
     with connect(address, "created", init={"w": np.full(2, 10.0)}):
         pass

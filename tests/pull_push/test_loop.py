@@ -80,6 +80,14 @@ def test_a_wrong_push_raises_and_changes_nothing(address: str) -> None:
     assert total(address, "wrong") == 1
 
 
+def test_a_second_loop_says_why_it_is_empty(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    with connect(address, "epochs") as server:
+        for _epoch in range(2):
+            for _ in server.steps():
+                server.push(ONE)
+    assert caplog.text.count("For several epochs, use one longer loop") == 1
+
+
 def test_a_step_without_a_push_is_an_error(address: str) -> None:
     with pytest.raises(ps.RequestError, match="step 0 was not pushed"), connect(address, "skips") as server:
         list(server.steps())

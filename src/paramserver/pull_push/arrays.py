@@ -170,7 +170,8 @@ def _gradient_of(name: str, value: Any, shape: tuple[int, ...], dtype: np.dtype[
         raise ModelError(f"gradient {name!r} has the shape {array.shape}, but needs {shape}")
     if array.dtype != dtype:
         raise ModelError(
-            f"gradient {name!r} has the type {array.dtype}, but θ has {dtype}: convert it with .astype('{dtype}')"
+            f"gradient {name!r} has the type {array.dtype}, but θ has {dtype}: convert it with .astype('{dtype}'), or "
+            "create the job with another dtype"
         )
     return array
 

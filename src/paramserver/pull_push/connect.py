@@ -60,7 +60,7 @@ def connect(
     Args:
         address: `host:port`, or `@FILE` for a file that holds it. If several servers share θ, all of them, with the
             coordinator first: `"a:50051,b:50051"`.
-        name: stands for one run. A job that was interrupted continues; one that has ended is an error.
+        name: identifies one run. A job that was interrupted continues; one that has ended is an error.
         rank: from 0 to `workers` − 1, if each worker has its own data. None if workers are interchangeable.
         workers: the number of ranks. With `rank=None`, the most workers that compute at the same time.
         init: the first θ, as arrays by name, all float32 or all float64. In mode sync, the values of rank 0 count;
@@ -89,8 +89,7 @@ def connect(
         settings.setdefault("partitions", len(calls.addresses))
         if init is None and tables is None:
             job_id, job = _join_by_name(calls, name, rank, workers, settings, finished_ok)
-            assert job.program is not None
-            first, order = None, list(job.program.tensors)
+            first = dense = None
         else:
             init, tables = {} if init is None else init, {} if tables is None else tables
             _check_parameters(init, tables)
@@ -99,10 +98,10 @@ def connect(
             shapes = {tensor: values.shape for tensor, values in dense.items()}
             job = program_job(shapes, tables, _checked_workers(workers, rank), rank is not None, settings)
             job_id, _ = calls.open(name, job, finished_ok)
-            first, order = dict(sorted(dense.items())) | rows, list(dense)
+            first = dict(sorted(dense.items())) | rows
         session = SessionThread(address, _identity(job_id, job, rank), first, timeout_s)
         on_error.callback(session.close)
-        connection = Connection(calls, session, name, job_id, job, rank, order)
+        connection = Connection(calls, session, name, job_id, job, rank, dense)
         on_error.pop_all()
     return connection
 

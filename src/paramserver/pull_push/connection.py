@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Self
 
@@ -17,7 +17,7 @@ from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError
-from paramserver.wire.job.program import tables_of, why_invalid_push
+from paramserver.wire.job.program import layout_of, tables_of, why_invalid_push
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.exchange.embedding_rows import Wanted
@@ -45,13 +45,14 @@ class Connection:
         job_id: str,
         job: Job,
         rank: int | None,
-        order: Sequence[str],
+        init: Mapping[str, Array] | None,
     ) -> None:
         self.rank = rank
         self._calls, self._job_id, self._job, self._has_rank = calls, job_id, job, rank is not None
         self._tables = tables_of(job)
         #: The names of the dense tensors, in the order in which the program has given them.
-        self._order = order
+        self._order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
+        self._init = init
         label = f"job {name}" if rank is None else f"job {name}, rank {rank}"
         self._source = StepSource(calls, session, job_id, label, self._number_of)
         #: The step that has arrived and is not pushed yet.
@@ -60,7 +61,7 @@ class Connection:
         self._yielded_at: float | None = None
         #: That step was lost during a pull of rows. The loop's body still finishes, but its push is dropped.
         self._is_obsolete = False
-        self._has_looped = self._is_closed = False
+        self._has_looped = self._has_finished = self._is_closed = False
         self._source.until_joined()
         atexit.register(self._abort)
 
@@ -79,6 +80,8 @@ class Connection:
             JobFailed: if the job fails, or the server has lost it.
             RequestError: if the previous step was not pushed.
         """
+        if self._has_finished:
+            self._source.warn("steps() yields nothing after the job's end. For several epochs, use one longer loop")
         if not self._has_looped:
             self._begin_loop()
         while (step := self._current_step()) is not None:
@@ -87,6 +90,7 @@ class Connection:
                 raise RequestError(f"step {number} was not pushed. If this rank has no data for it, call push(None)")
             self.rank, self._yielded_at = step.assignment.shard, time.perf_counter()
             yield number
+        self._has_finished = True
 
     def _begin_loop(self) -> None:
         step, self._has_looped = self._current_step(), True
@@ -95,10 +99,18 @@ class Connection:
         if step.assignment.step or (step.version and not self._has_rank):
             number = self._number_of(step.assignment)
             self._source.warn(f"continuing at step {number}. To start a new run instead, choose another name")
+        elif self._has_other_init(step):
+            self._source.warn("init is ignored, because the job already has other values. To use it, choose a new name")
         if not step.is_in_round:
             # Its θ has aged since `connect`, for example while the program loaded its data.
             self._source.give_back(step)
             self._step = None
+
+    def _has_other_init(self, step: Step) -> bool:
+        """Return whether rank 0 finds another first θ than its own, as after an edit of a program that had crashed."""
+        if self.rank != 0 or self._init is None or step.version or self._job.wire.pull != "full":
+            return False
+        return not all(np.array_equal(values, step.theta[name]) for name, values in self._init.items())
 
     def pull(self, rows: Mapping[str, ArrayLike] | None = None) -> dict[str, Array]:
         """Return a copy of θ as it was at the beginning of the step.
@@ -218,21 +230,22 @@ class Connection:
         if kind is None:
             self.close()
         else:
-            self._abort()
+            # The exception's text may quote private data.
+            self._abort(f"its program has raised {kind.__name__}")
 
-    def _abort(self) -> None:
+    def _abort(self, reason: str = "") -> None:
         if self._is_closed:
             return
         try:
             with suppress(ParamserverError):
                 self._source.until_confirmed(LAST_PUSH_S)
         finally:
-            self._release()
+            self._release(reason)
 
-    def _release(self) -> None:
+    def _release(self, reason: str = "") -> None:
         self._is_closed, self._step = True, None
         atexit.unregister(self._abort)
-        self._source.close()
+        self._source.close(reason)
         self._calls.close()
 
     def _check_open(self) -> None:

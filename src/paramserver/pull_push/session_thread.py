@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from paramserver.system.sockets import new_event_loop
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, RequestError
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of
@@ -96,8 +97,10 @@ class SessionThread:
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(wake.set)
 
-    def close(self) -> None:
-        """Leave the servers, and wait for the thread."""
+    def close(self, reason: str = "") -> None:
+        """Leave the servers, and wait for the thread. The server logs the reason."""
+        if reason:
+            self._session.leave = pb.Leave(reason=reason)
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._task.cancel)
         self._thread.join()

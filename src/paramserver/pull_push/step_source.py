@@ -111,9 +111,9 @@ class StepSource:
             if self.end is None:
                 time.sleep(POLL_S)
 
-    def close(self) -> None:
+    def close(self, reason: str) -> None:
         """Leave the job."""
-        self._session.close()
+        self._session.close(reason)
         if self._unconfirmed is not None:
             self.warn(f"the server has not confirmed step {self._number_of(self._unconfirmed)}, so it may be repeated")
         if self._refusals > 1:

@@ -28,11 +28,11 @@ from paramserver import (
     train,
 )
 from paramserver.client.connection.client import Point
-from paramserver.wire.job.names import user_and_host
 from paramserver.lab.demo import show
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.states import to_enum
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.command_line import run_cli

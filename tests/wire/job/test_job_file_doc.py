@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 
 from docs.generate import COMMAND, PAGE, generated_files
-from paramserver.wire.job.optimizer_section import RATES
 from paramserver.tabular.solvers import LINEAR_RATES, NETWORK_RATES
-from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS
+from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS, RATES
 
 DOCUMENT = PAGE.read_text(encoding="utf-8")
 

@@ -55,12 +55,20 @@ def test_a_finished_name_is_an_error_and_keeps_its_result(control: Control) -> N
         assert (w_of(result), result.version, result.ended) == ([-1, -2], 1, True)
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("first_steps", [1, 2], ids=["finished", "running"])
-def test_more_steps_extend_a_job_with_the_state_of_its_optimizer(control: Control, first_steps: int) -> None:
-    job = UnaryJob(control, workers=1, steps=first_steps, settings={"momentum": 0.5}).create()
+def test_more_steps_are_a_mistake_while_a_rank_is_training(control: Control) -> None:
+    job = UnaryJob(control, steps=2).create()
+    job.step(0, [1, 1])
+    waiting = job.waiting_pull(0)
+    with refused("INVALID_ARGUMENT", "steps is 3, not 2"):
+        job.create(rank=1, steps=3)
+    job.step(1, [1, 1])
+    assert waiting.result().step == 1
+
+
+def test_more_steps_extend_a_job_with_the_state_of_its_optimizer(control: Control) -> None:
+    job = UnaryJob(control, workers=1, steps=1, settings={"momentum": 0.5}).create()
     job.step(0, [4, 8])
-    assert job.pull(0).ended == (first_steps == 1)
+    assert job.pull(0).ended
     job.create(steps=3)
     assert [job.step(0, [0, 0]).step for _ in range(2)] == [1, 2]
     result = job.pull(0)
