@@ -69,7 +69,7 @@ class Step:
     #: Read-only.
     theta: dict[str, Array]
     buffer: Buffer
-    #: Whether the next step follows the push by itself. Otherwise θ would age until the program needs it.
+    #: In rounds, the push also asks for the next step. Otherwise the program asks later, and so gets a newer θ.
     is_in_round: bool
 
 

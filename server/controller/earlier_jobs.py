@@ -156,6 +156,8 @@ class EarlierJobs:
             snapshots = await self.snapshots(job_id)
         if not snapshots:
             lost = ", and the server no longer has its parameters" if record.steps or end.status == "done" else ""
+            if lost and self._directory is None:
+                lost += ", because it runs without --state"
             raise gone(f"job {record.name} {end}{lost}")
         if (state := snapshots[0].engine) is not None and state.phase == "done" != end.status:
             # It was to train further, and has ended while it waited for its turn.

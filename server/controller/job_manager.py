@@ -532,7 +532,7 @@ class JobManager(WorkerHost):
         controller.after_event = self._after_event
         controller.notify = partial(self.outputs.notify, controller.job_id)
         self.quotas.forget_names()
-        self.programs.note_presence()
+        self.programs.begin_job()
         controller.add_to(self.totals)
         controller.confirm_end()
         self.set_timer()

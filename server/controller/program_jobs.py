@@ -35,7 +35,8 @@ class ProgramJobs:
     """The jobs of programs on one server, by name. Belongs to the event loop.
 
     Invariants:
-        - A name stands for one run. No request of a program erases a result, or revives a job that a user has stopped.
+        - A name identifies one run. No request of a program erases a result. Only a request with more steps continues
+          a job that is done, or that a user has stopped.
         - Workers see the end of a job only when its result is saved.
     """
 
@@ -130,7 +131,7 @@ class ProgramJobs:
             return
         if record.steps or not self._jobs.keeps_results:
             raise RequestError(f"job {record.name} cannot continue: the server no longer has its θ. {_NEW_NAME}")
-        # It has ended before it had parameters.
+        # The job never had parameters, so nothing is lost if it starts from the beginning.
         await self._jobs.queue.submit(record.job_id, job, caller)
 
     def _check_not_ended(self, record: JobRecord, finished_ok: bool) -> None:
@@ -211,7 +212,7 @@ class ProgramJobs:
             if jobs.saver is not None and jobs.saver.disk_error and not is_failed:
                 return Progress("train", f"the server to save the result: {jobs.saver.disk_error}")
         if (controller := self.running(job_id)) is not None:
-            return Progress(controller.phase, _awaited_by(controller))
+            return Progress(controller.phase, _awaited_by(controller), tuple(controller.engine.clocks))
         if (end := self._end_of(job_id)) is None:
             return Progress("waiting", self._describe_running_job())
         clocks: tuple[int, ...] = ()
@@ -230,7 +231,7 @@ class ProgramJobs:
             text += f" That job is paused after {self._jobs.programs.patience_s(controller):g} s without a worker."
         return f"{text} To end it now: paramserver stop {shlex.quote(record.name)}"
 
-    async def stop(self, record: JobRecord, reason: str, caller: Caller, only_if_needed: bool) -> bool:
+    async def stop(self, record: JobRecord, reason: str, caller: Caller, leaving_rank: int | None) -> bool:
         """Stop a job for one of its workers, and return whether it has ended; see `StopProgramRequest`.
 
         Raises:
@@ -238,7 +239,7 @@ class ProgramJobs:
         """
         self._jobs.followers.check()
         controller = self.running(record.job_id)
-        if controller is not None and (ranks.needs_every_rank(controller.job) or not only_if_needed):
+        if controller is not None and (leaving_rank is None or self._jobs.programs.depart(controller, leaving_rank)):
             await self._jobs.queue.stop_running(controller, record, reason, caller)
         return self._end_of(record.job_id) is not None
 

@@ -10,7 +10,7 @@ from typing import Protocol
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.job_list import JobList
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.ranks import SILENT_S
+from paramserver.server.engine.ranks import SILENT_S, is_blocked
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, Unreachable
@@ -49,6 +49,19 @@ class ProgramWorkers:
         self._host = host
         #: When a worker of the current job was last present, or else when the job began.
         self._present_at = time.monotonic()
+        #: The ranks that have left the loop of the current job early, and have not returned.
+        self._departed: set[int] = set()
+
+    def begin_job(self) -> None:
+        """Forget the workers of the previous job."""
+        self._departed.clear()
+        self.note_presence()
+
+    def depart(self, controller: Controller, rank: int) -> bool:
+        """Note that a rank leaves the running job early, and return whether the job can no longer finish."""
+        if rank < controller.job.data.shards:
+            self._departed.add(rank)
+        return is_blocked(controller.job, len(self._departed))
 
     def note_presence(self) -> None:
         """Restart the time after which the current job counts as abandoned."""
@@ -77,13 +90,15 @@ class ProgramWorkers:
             Busy: if another process has the rank.
             Unreachable: if that process is silent. Its machine may be gone, so the new worker tries again.
         """
+        if join.program == self._host.job_list.current_id:
+            self._departed.difference_update(join.accepts)
         holder = self.holder_of(join.program, join.accepts[0]) if join.accepts else None
         if holder is None or holder.name == join.worker:
             return
         who = "a worker that calls Pull and Push" if holder.is_unary else f"process {holder.join.pid}"
         taken = f"rank {join.accepts[0]} is already taken by {who} on {holder.join.host}"
         if not self._is_silent(holder):
-            raise Busy(f"{taken}: give each worker its own rank")
+            raise Busy(f"{taken}: give each worker its own rank, or close the earlier connection")
         if not holder.is_unary:
             raise Unreachable(f"{taken}, which is silent. The rank becomes free if that connection breaks")
         self._host.leave(holder, "another worker has taken its rank")

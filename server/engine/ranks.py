@@ -26,22 +26,18 @@ def initialising_shard(job: Job, leases: Leases, worker: WorkerState) -> int | N
     That is shard 0, so that the result does not depend on who comes first. But a program that can train without
     rank 0 should not have to wait for it.
     """
-    if job.program is None or _has_full_rounds(job):
+    if job.program is None or (job.train.mode == "sync" and not job.train.backup_workers):
         return 0 if 0 in worker.shards else None
     if any(shard.busy for shard in leases.shards):
         return None
     return min(worker.shards, default=None)
 
 
-def needs_every_rank(job: Job) -> bool:
-    """Return whether the others would wait forever for a rank that has left."""
+def is_blocked(job: Job, departed: int) -> bool:
+    """Return whether the others would wait forever after this many ranks, one or more, have left."""
     if job.train.mode == "sync":
-        return _has_full_rounds(job)
+        return departed > job.train.backup_workers
     return job.train.mode != "async" or job.train.steps != MAX_STEPS
-
-
-def _has_full_rounds(job: Job) -> bool:
-    return job.train.mode == "sync" and not job.train.backup_workers
 
 
 def explain_wait(job: Job, leases: Leases, shard: int, what: str, now: float) -> Wait:

@@ -47,7 +47,8 @@ class ProgramService(rpc.ProgramServiceServicer):
         async with AbortOnError(context):
             who = Caller(request.user, identity_of(context), caller(context))
             record = self._programs.record_of(request.job_id, who.key)
-            has_ended = await completed(self._programs.stop(record, request.reason, who, request.only_if_needed))
+            leaving_rank = request.leaving_rank if request.HasField("leaving_rank") else None
+            has_ended = await completed(self._programs.stop(record, request.reason, who, leaving_rank))
         return pb.StopProgramResponse(has_ended=has_ended)
 
     async def ReadProgram(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import json
+import subprocess
+import sys
 from itertools import islice
 from pathlib import Path
 
@@ -140,6 +142,42 @@ def test_break_stops_the_others_with_a_word_and_resume_undoes_it(
     assert run_cli("resume", "break", "--server", address) == 0
     other = in_thread(count, address, "break", workers=2, rank=1)
     assert count(address, "break", workers=2) == other.result() == ([2, 3, 4], 5)
+
+
+def test_a_job_stops_when_more_ranks_have_left_than_it_has_backup_workers(address: str) -> None:
+    reasons = []
+    for rank in (1, 1, 2):
+        with connect(address, "backups", workers=3, backup_workers=1, rank=rank) as server:
+            next(server.steps())
+        reasons.append(server.reason)
+    assert reasons == ["", "", "rank 2 left its loop before step 0"]
+
+
+FORKING = """
+import multiprocessing, sys, time
+import paramserver as ps
+
+def child():
+    time.sleep(0.05)
+    try:
+        ps.read(sys.argv[1], "forks")
+    except ps.RequestError as error:
+        sys.exit(7 if "spawn" in str(error) else 1)
+
+with ps.connect(sys.argv[1], "forks", init={"w": 0.0}, workers=1, rank=0, steps=20) as server:
+    for _ in server.steps():
+        process = multiprocessing.get_context("fork").Process(target=child)
+        process.start()
+        process.join()
+        assert process.exitcode == 7, process.exitcode
+        server.push({"w": 1.0})
+"""
+
+
+@pytest.mark.ci
+def test_a_forked_child_lives_and_is_told_why_it_cannot_connect(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
+    subprocess.run([sys.executable, "-c", FORKING, address], check=True, timeout=60)
 
 
 def test_stop_keeps_the_last_push(address: str) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 import numpy as np
 import pytest
 
@@ -85,3 +87,37 @@ def test_the_loop_does_not_end_while_the_result_cannot_be_saved(
     worker.result()
     servers.kill(0)
     assert total(servers.addresses, "full") == 5
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("pushes_first", [True, False])
+def test_a_stop_just_after_a_crash_does_not_make_the_snapshot_the_result(cluster: Cluster, pushes_first: bool) -> None:
+    servers = Servers(cluster, 1, keep=True)
+
+    def stop_at_step_3(server: ps.Connection) -> None:
+        for _ in islice(server.steps(), 3):
+            server.push(ONE)
+        next(server.steps())
+        servers.kill(0)
+        if pushes_first:
+            server.push(ONE)
+        server.stop()
+
+    with pytest.raises(ps.JobFailed, match="lost the pushes of steps 0 to"), connect(servers.addresses, "a") as server:
+        stop_at_step_3(server)
+    assert count(servers.addresses, "a") == ([0, 1, 2, 3, 4], 5)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("rank", [None, 0])
+def test_a_worker_that_leaves_just_after_a_crash_hears_of_its_lost_pushes(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture, rank: int | None
+) -> None:
+    servers = Servers(cluster, 1, keep=True)
+    with connect(servers.addresses, "leaves", mode="async", steps=None, rank=rank) as server:
+        for step in server.steps():
+            if step == 3:
+                servers.kill(0)
+                break
+            server.push(ONE)
+    assert "the server has lost the pushes of steps 0 to 2" in caplog.text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -13,6 +13,7 @@ import grpc
 
 from paramserver.client.connection.pulled import assemble
 from paramserver.client.connection.retry import RetryPolicy, open_channel
+from paramserver.pull_push.forks import check_not_forked
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ProgramServiceStub
 from paramserver.wire.errors import NotReady, RequestError, Unreachable, from_rpc_error
@@ -43,11 +44,12 @@ class Calls:
     """A channel to the coordinator. A call raises `Unreachable` after `timeout_s` seconds without an answer."""
 
     def __init__(self, server: Server, timeout_s: float) -> None:
+        check_not_forked()
         if not timeout_s >= 0:
             raise RequestError(f"timeout_s is {timeout_s!r}, but must be 0 or more")
         self.server, self.timeout_s = server, timeout_s
         self._logged_at: dict[str, float] = {}
-        #: Those of all servers, the coordinator first.
+        #: The addresses of all servers, the coordinator first.
         self.addresses = self.repeat(lambda: addresses_of(server), Unreachable)
         self.repeat(self._check_key_exists, Unreachable)
         self._connect()
@@ -124,9 +126,14 @@ class Calls:
         make_printable(response)
         return response
 
-    def stop(self, job_id: str, reason: str, only_if_needed: bool) -> bool:
-        """Stop a job, and return whether it has ended."""
-        request = pb.StopProgramRequest(job_id=job_id, reason=reason, only_if_needed=only_if_needed)
+    def running_clocks(self, job_id: str) -> Sequence[int]:
+        """Return the next step of each shard, as soon as the server answers; nothing unless the job is running."""
+        response = self._call(lambda: self._stub.PollProgram(pb.PollProgramRequest(job_id=job_id)))
+        return () if response.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED) else list(response.clock)
+
+    def stop(self, job_id: str, reason: str, leaving_rank: int | None) -> bool:
+        """Stop a job, and return whether it has ended; see `StopProgramRequest`."""
+        request = pb.StopProgramRequest(job_id=job_id, reason=reason, leaving_rank=leaving_rank)
         request.user = user_and_host()
         return bool(self._call(lambda: self._stub.StopProgram(request)).has_ended)
 

@@ -15,6 +15,7 @@ from paramserver.models.loading.user_code import check_may_start
 from paramserver.pull_push.arrays import check_mapping, dtype_of, first_parameters
 from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.connection import Connection
+from paramserver.pull_push.forks import allow_forks
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError
@@ -83,6 +84,7 @@ def connect(
     settings = {key: _plain(value) for key, value in (settings | {"steps": steps}).items() if value is not None}
     if "dtype" in settings:
         settings["dtype"] = _dtype_name(settings["dtype"])
+    allow_forks()
     with ExitStack() as on_error:
         calls = Calls(address, timeout_s)
         on_error.callback(calls.close)
@@ -133,7 +135,7 @@ def _identity(job_id: str, job: Job, rank: int | None) -> Identity:
     acknowledge = job.train.mode != "sync"
     if rank is None:
         return Identity(new_name(), acknowledge=acknowledge, program=job_id)
-    # With the same name, a second process with this rank would disconnect the first from the other servers.
+    # The suffix keeps a second process with this rank from replacing the first on the followers, which go by name.
     return Identity(f"rank-{rank}-{secrets.token_hex(3)}", (rank,), acknowledge=acknowledge, program=job_id)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Self
 
@@ -18,7 +18,7 @@ from paramserver.pull_push.step_source import StepSource
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError
 from paramserver.wire.job.program import layout_of, tables_of, why_invalid_push
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.exchange.embedding_rows import Wanted
 from paramserver.worker.program_session import Push, Step
@@ -59,7 +59,7 @@ class Connection:
         self._step: Step | None = None
         #: When `steps` yielded that step; None if it has not.
         self._yielded_at: float | None = None
-        #: That step was lost during a pull of rows. The loop's body still finishes, but its push is dropped.
+        #: That step was lost during a pull of rows, or the job was stopped. Its push is dropped.
         self._is_obsolete = False
         self._has_looped = self._has_finished = self._is_closed = False
         self._source.until_joined()
@@ -122,7 +122,7 @@ class Connection:
                 Outside mode sync, it gets their current values.
 
         Returns:
-            The tensors of `init` by name. With `rows`, only an array of the shape (*keys.shape, dim) for each table.
+            The tensors of `init` by name. With `rows`, only an array of the shape `(*keys.shape, dim)` for each table.
 
         Raises:
             JobFailed: if the job fails, or the server has lost it.
@@ -165,8 +165,8 @@ class Connection:
 
         Args:
             gradient: the mean gradient over the examples, with the names, shapes and dtype of θ. For a table, give
-                `(keys, gradients)`, where the gradients have the shape (*keys.shape, dim); those of a repeated key are
-                added. A table may be left out. In mode sync, None means that this rank has no data for the step.
+                `(keys, gradients)`, where the gradients have the shape `(*keys.shape, dim)`. Those of a repeated key
+                are added. A table may be left out. In mode sync, None means that this rank has no data for the step.
             samples: the number of examples. The gradients of a round are weighted by it.
             loss: the mean loss, for the status and the dashboard.
 
@@ -181,7 +181,8 @@ class Connection:
         if reason := why_invalid_push(step.job, 0 if gradient is None else 1, loss is not None):
             raise RequestError(reason)
         if self._is_obsolete:
-            self._source.warn(f"step {self._number_of(step.assignment)} was interrupted, so its push does not count")
+            why = "the server has withdrawn the step" if self._source.end is None else "the job has ended"
+            self._source.warn(f"the push of step {self._number_of(step.assignment)} does not count, because {why}")
             self._step, self._yielded_at, self._is_obsolete = None, None, False
             return
         version, dtype = step.version, step.buffer.flat.dtype
@@ -198,29 +199,53 @@ class Connection:
         """End the job for all workers, after this worker's last push, and wait until the result is saved.
 
         `paramserver resume NAME` undoes this.
+
+        Raises:
+            JobFailed: if a crash of the server has just undone this worker's last steps. The job is not stopped then.
         """
         self._check_open()
         self._source.until_confirmed()
-        self._stop(reason, only_if_needed=False)
+        self._stop(reason, leaving_rank=None)
 
-    def _stop(self, reason: str, only_if_needed: bool) -> None:
-        self._source.until_stopped(lambda: self._calls.stop(self._job_id, reason, only_if_needed))
+    def _stop(self, reason: str, leaving_rank: int | None) -> None:
+        if self._source.end is None and (lost := self._lost_pushes(self._calls.running_clocks(self._job_id))):
+            raise JobFailed(f"the server has lost {lost} in a crash, so the job is not stopped: run this worker again")
+        self._source.until_stopped(lambda: self._calls.stop(self._job_id, reason, leaving_rank))
         # The rest of the loop's body may still push.
         self._is_obsolete = True
+
+    def _lost_pushes(self, clocks: Sequence[int]) -> str:
+        if not self._has_rank and self._job.train.mode == "sync":
+            # Pushes of the open round may still be on their way, and any worker can repeat them.
+            clocks = [clock + 1 for clock in clocks]
+        return self._source.lost_pushes(clocks)
 
     def close(self) -> None:
         """Leave the job, as the end of the `with` block does."""
         if self._is_closed:
             return
+        train = self._job.train
         try:
             self._source.until_confirmed()
             if not self._has_looped:
                 # The caller may only be creating the job, so the server must have the first θ.
                 self._current_step()
-            elif self._has_rank and (step := self._current_step()) is not None:
-                self._stop(f"rank {self.rank} left its loop before step {step.assignment.step}", only_if_needed=True)
+            elif not self._has_rank or (train.mode == "async" and train.steps == MAX_STEPS):
+                self._warn_of_lost_pushes()
+            elif (step := self._current_step()) is not None:
+                self._stop(f"rank {self.rank} left its loop before step {step.assignment.step}", self.rank)
         finally:
             self._release()
+
+    def _warn_of_lost_pushes(self) -> None:
+        """Look for a crash that the loop has not seen, because no step has followed it."""
+        if self._source.end is not None or self._job.server.durability == "log":
+            return
+        progress = self._calls.poll(self._job_id)
+        if progress is None:
+            self._source.warn("the server does not answer. If it has crashed, the pushes since its snapshot are lost")
+        elif lost := self._lost_pushes(progress.clock):
+            self._source.warn(f"the server has lost {lost} in a crash")
 
     def __enter__(self) -> Self:
         self._check_open()

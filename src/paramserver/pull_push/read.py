@@ -35,7 +35,7 @@ def read(
         timeout_s: how long to wait for the server, and for the job's first θ.
 
     Returns:
-        With `rows`, an array of the shape (*keys.shape, dim) for each of these tables. Otherwise all tensors, and for
+        With `rows`, an array of the shape `(*keys.shape, dim)` for each of these tables. Otherwise all tensors, and for
         each table `t` the rows that it stores: `t.keys`, shape (n,), and `t.rows`, shape (n, dim).
 
     Raises:

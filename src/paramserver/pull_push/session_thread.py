@@ -18,8 +18,7 @@ from paramserver.worker.identity import Identity
 from paramserver.worker.program_session import Event, ProgramSession, Request, Step
 from paramserver.worker.reconnect import work
 
-#: How long a worker waits for a rank that a live process has. If that process has just died, the server needs almost
-#: this long to see that it is silent.
+#: A rank that stays taken for this many seconds is an error. By then, the server would know if its holder were silent.
 RANK_S = 2.0
 
 #: The session blocks its event loop this long for a request. Waking it through the loop would slow short steps down.
@@ -74,7 +73,7 @@ class SessionThread:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the session has joined and has no event ready. Otherwise the job may be waiting for this worker."""
+        """Whether the session waits for the server: it has joined, and has no event for the program."""
         return self._session.joined and self._events.empty()
 
     def next_event(self, timeout_s: float) -> Event | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.session_thread import SessionThread
@@ -49,6 +49,8 @@ class StepSource:
         self._unconfirmed: pb.Assignment | None = None
         #: The last push of each shard, unless it was refused.
         self._pushed: dict[int, pb.Assignment] = {}
+        #: The server has returned to a snapshot, and the program has yet to begin repeating its steps.
+        self._has_gone_back = False
         #: The version of the last step.
         self._version = 0
         self._rows: Rows | None = None
@@ -87,6 +89,8 @@ class StepSource:
 
     def push(self, step: Step, push: Push) -> None:
         """Send a gradient, without waiting."""
+        if self._has_gone_back:
+            self._pushed, self._has_gone_back = {}, False
         self._unconfirmed = self._pushed[step.assignment.shard] = step.assignment
         self._paused, self._outcome = None if step.is_in_round else step, None
         self._session.request(step, push)
@@ -103,8 +107,17 @@ class StepSource:
             return None
         return self.next_step() if _is_same_step(self._offered.assignment, pushed.assignment) else None
 
+    def lost_pushes(self, clocks: Sequence[int]) -> str:
+        """Name this worker's pushes that a server with these clocks lacks, as in "the push of step 3"; else nothing."""
+        lost = [each for shard, each in self._pushed.items() if clocks and each.step >= clocks[shard]]
+        if not lost:
+            return ""
+        first = min(self._number_of(pb.Assignment(shard=each.shard, step=clocks[each.shard])) for each in lost)
+        last = max(self._number_of(each) for each in lost)
+        return f"the push of step {last}" if first == last else f"the pushes of steps {first} to {last}"
+
     def until_stopped(self, stop: Callable[[], bool]) -> None:
-        """Wait for the end of the job if `stop` ends it. It is called again, because a crash can undo a stop."""
+        """Call `stop` until the job's end is saved, since a crash can undo it. Give up if it returns False."""
         began = time.monotonic()
         while self.end is None and stop():
             self._poll(began)
@@ -158,7 +171,7 @@ class StepSource:
         number, last = self._number_of(step.assignment), self._pushed.get(step.assignment.shard)
         if step.version < self._version or (last is not None and step.assignment.step < last.step):
             self.warn(f"the server has gone back to its last snapshot, so the steps are repeated from step {number}")
-            self._pushed.clear()
+            self._has_gone_back = True
         elif last is not None and step.assignment.step == last.step:
             self.warn(f"the push of step {number} was lost with the connection, so it is repeated")
         elif self._unconfirmed is not None and self._unconfirmed.shard != step.assignment.shard:
@@ -194,9 +207,8 @@ class StepSource:
             self.result = error
         self._session.close()
         self.end, self._offered, self._unconfirmed = end, None, None
-        lost = [each for shard, each in self._pushed.items() if end.clock and each.step >= end.clock[shard]]
-        if lost:
-            self.warn(f"the job has ended without the push of step {self._number_of(lost[0])}: {end.reason}")
+        if lost := self.lost_pushes(end.clock):
+            self.warn(f"the job has ended without {lost}: {end.reason}")
         elif end.state == pb.JOB_STATE_STOPPED:
             self.warn(f"the job is stopped: {end.reason}")
 

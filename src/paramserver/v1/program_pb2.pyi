@@ -44,16 +44,16 @@ class PollProgramResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., clock: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StopProgramRequest(_message.Message):
-    __slots__ = ("job_id", "reason", "user", "only_if_needed")
+    __slots__ = ("job_id", "reason", "user", "leaving_rank")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
-    ONLY_IF_NEEDED_FIELD_NUMBER: _ClassVar[int]
+    LEAVING_RANK_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     reason: str
     user: str
-    only_if_needed: bool
-    def __init__(self, job_id: _Optional[str] = ..., reason: _Optional[str] = ..., user: _Optional[str] = ..., only_if_needed: bool = ...) -> None: ...
+    leaving_rank: int
+    def __init__(self, job_id: _Optional[str] = ..., reason: _Optional[str] = ..., user: _Optional[str] = ..., leaving_rank: _Optional[int] = ...) -> None: ...
 
 class StopProgramResponse(_message.Message):
     __slots__ = ("has_ended",)
