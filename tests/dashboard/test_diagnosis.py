@@ -47,6 +47,7 @@ SCENES = {
     "no workers": (status(state=pb.JOB_STATE_STATISTICS), "No workers: the job cannot train"),
     "all have died": (status(left=died(1)), "No workers: the job cannot train"),
     "a shard without a worker": (status(*BUSY, **unheld(5)), "No worker takes shard 3"),
+    "a missing rank": (status(*BUSY, **unheld(5), job_json='{"program": {}}'), "Ranks without a worker: 3"),
     "a shard that moves": (status(*BUSY, **unheld(0.1)), NORMAL),
     "a recent death": (status(*BUSY, left=died(5)), "Worker d has died"),
     "an old death": (status(*BUSY, left=died(500)), NORMAL),

@@ -59,7 +59,7 @@ def diagnose(view: Overview) -> list[Finding]:
     findings = [*_failure(view), *_disk(view), *_servers(view)]
     if view.status.job_id and view.status.state not in ENDED:
         findings += [
-            *_no_workers(view),
+            *(_missing_ranks(view) if view.is_program else _no_workers(view)),
             *_divergence(view),
             *_absent_workers(view),
             *_slow_workers(view),
@@ -126,6 +126,19 @@ def _no_workers(view: Overview) -> Iterator[Finding]:
             remedy = f"Start a worker that can read its data: {start_command(view)}"
             yield Finding("fault", headline, _sentence(wait.reason), remedy)
             return
+
+
+def _missing_ranks(view: Overview) -> Iterator[Finding]:
+    """Find the missing workers of a program, which `paramserver work` cannot replace."""
+    unheld = [str(each.shard) for each in view.status.shards if not each.worker]
+    is_overdue = any(not wait.worker and wait.since_s >= WITHOUT_WORKER_S for wait in view.status.waiting_for)
+    if not view.status.workers:
+        yield Finding("fault", "No workers: the job cannot train", remedy="Start the program that pulls and pushes.")
+    elif unheld and is_overdue:
+        headline = f"Ranks without a worker: {listed(unheld)}"
+        evidence = "The job's step is that of its slowest rank."
+        level: Level = "warning" if view.mode == "async" else "fault"
+        yield Finding(level, headline, evidence, "Start your program with each missing rank.")
 
 
 def _divergence(view: Overview) -> Iterator[Finding]:

@@ -98,7 +98,8 @@ class Connection:
             return
         if step.assignment.step or (step.version and not self._has_rank):
             number = self._number_of(step.assignment)
-            self._source.warn(f"continuing at step {number}. To start a new run instead, choose another name")
+            verb = "continuing" if self._has_rank else "joining the run"
+            self._source.warn(f"{verb} at step {number}. To start a new run instead, choose another name")
         elif self._has_other_init(step):
             self._source.warn("init is ignored, because the job already has other values. To use it, choose a new name")
         if not step.is_in_round:
@@ -109,6 +110,9 @@ class Connection:
     def _has_other_init(self, step: Step) -> bool:
         """Return whether rank 0 finds another first θ than its own, as after an edit of a program that had crashed."""
         if self.rank != 0 or self._init is None or step.version or self._job.wire.pull != "full":
+            return False
+        if self._job.data.shards > 1 and (step.job.train.mode != "sync" or step.job.train.backup_workers):
+            # Another rank may have come first.
             return False
         return not all(np.array_equal(values, step.theta[name]) for name, values in self._init.items())
 
