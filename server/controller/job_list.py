@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.storage.job_records import End, JobRecord, JobRecords
+from paramserver.server.storage.job_records import JobOutcome, JobRecord, JobRecords
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.errors import NotAllowed, RequestError, StateError
@@ -20,7 +20,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import LISTED_TEXT, MOST_COUNT, NAME
 from paramserver.wire.logs import event
 from paramserver.wire.security.named_keys import ROOT
-from paramserver.wire.security.ownership import ADMIN, Identity
+from paramserver.wire.security.ownership import ADMIN, KeyIdentity
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class Caller(NamedTuple):
 
     #: Login name and host, as the client states them; may be empty.
     user: str = ""
-    key: Identity = ADMIN
+    key: KeyIdentity = ADMIN
     address: str = ""
     #: False if the job's settings are those that the server has saved.
     sends_job: bool = True
@@ -81,7 +81,11 @@ class JobList:
             if about["job_id"] not in self._records and (engine := about["engine"]):
                 # No snapshot is taken when a job fails, so its last snapshot is still in phase train.
                 is_failed = engine["phase"] == "train"
-                end = End("failed", "the reason was not saved") if is_failed else End(engine["phase"], engine["reason"])
+                end = (
+                    JobOutcome("failed", "the reason was not saved")
+                    if is_failed
+                    else JobOutcome(engine["phase"], engine["reason"])
+                )
                 name = unique_name("job", self._taken())
                 self._put(JobRecord(job_id=about["job_id"], name=name, key=ROOT, end=end))
         if current is not None:
@@ -94,7 +98,7 @@ class JobList:
         """Return the record of a job."""
         return self._records.get(job_id)
 
-    def owned(self, job_id: str, key: Identity, computes: bool = False) -> JobRecord | None:
+    def owned(self, job_id: str, key: KeyIdentity, computes: bool = False) -> JobRecord | None:
         """Return a job's record, or None. The key must control the job or, with `computes`, be allowed to run it.
 
         Raises:
@@ -107,7 +111,7 @@ class JobList:
             "its owner or an admin"
         )
 
-    def writable(self, job_id: str, key: Identity) -> JobRecord | None:
+    def writable(self, job_id: str, key: KeyIdentity) -> JobRecord | None:
         """Return a job's record, or None, after checking that the key may send its settings, files and snapshots.
 
         Even an admin cannot do so for another named key's job. If the server has lost an admin's job, a member could
@@ -127,7 +131,7 @@ class JobList:
         """Return the id of the job with this name; anything else is returned as it is."""
         return next((record.job_id for record in self._records.values() if record.name == job), job)
 
-    def end_of(self, job_id: str) -> End | None:
+    def end_of(self, job_id: str) -> JobOutcome | None:
         """Return how an earlier job has ended; None for any other job."""
         record = self.get(job_id)
         return None if record is None else record.end
@@ -227,7 +231,7 @@ class JobList:
         """Log the end of the current job, and note its time."""
         record, engine = _changed(self._records[controller.job_id], ended_at=time.time()), controller.engine
         self._put(record)
-        log_end(record, End(engine.phase, engine.reason))
+        log_end(record, JobOutcome(engine.phase, engine.reason))
 
     def prepare_start(self, record: JobRecord, before: Controller | None) -> None:
         """Write the owner of the next job and the end of the last one, before the next job's first snapshot.
@@ -264,7 +268,7 @@ class JobList:
     def _with_start(self, record: JobRecord, before: Controller | None) -> dict[str, JobRecord]:
         records = self._records
         if before is not None and before.job_id != record.job_id:
-            end = End(before.engine.phase, before.engine.reason, before.engine.failure, before.engine.cause)
+            end = JobOutcome(before.engine.phase, before.engine.reason, before.engine.failure, before.engine.cause)
             last = _changed(with_progress(records[before.job_id], before), end=end)
             keeps_job = not last.steps or before.job.is_script or before.job.program is not None
             records = _with(records, last if keeps_job else _changed(last, job_json=""))

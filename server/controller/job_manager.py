@@ -31,7 +31,7 @@ from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_files import JobFiles
 from paramserver.server.storage.job_output import KEPT_POINTS, Outputs
-from paramserver.server.storage.job_records import End, JobRecord
+from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import KEPT, KEPT_JOBS, Reach, Saved, StateDirectory
@@ -57,7 +57,7 @@ from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import FOREIGN_STATE_S, LAST_STATE_S, QUOTA_GB
 from paramserver.wire.security.named_keys import ROOT
-from paramserver.wire.security.ownership import Identity
+from paramserver.wire.security.ownership import KeyIdentity
 from paramserver.wire.tensors.partitions import Place
 
 log = logging.getLogger(__name__)
@@ -638,7 +638,7 @@ class JobManager(WorkerHost):
         )
         return self.followers.describe(self.controller, own)
 
-    def check(self, join: pb.Join, key: Identity) -> None:
+    def check(self, join: pb.Join, key: KeyIdentity) -> None:
         """Refuse a worker that is meant for another server, or that joins while no job can train."""
         super().check(join, key)
         self.followers.check()
@@ -675,7 +675,7 @@ class JobManager(WorkerHost):
         controller, before = self.controller, session.join.job_id
         if before and (controller is None or controller.job_id != before):
             why = "was restarted without its state" if controller is None else "has another job now"
-            unknown = End("failed", f"it is unknown how job {before} ended: the server {why}")
+            unknown = JobOutcome("failed", f"it is unknown how job {before} ended: the server {why}")
             end = self.job_list.end_of(before) or unknown
             send_end(session, before, end.status, end.reason)
         if controller is None:

@@ -16,7 +16,7 @@ from paramserver.server.controller.followers import Followers
 from paramserver.server.controller.job_list import Caller, JobList, log_end, log_event, with_progress
 from paramserver.server.controller.quotas import Quotas
 from paramserver.server.engine import events as ev
-from paramserver.server.storage.job_records import End, JobRecord
+from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.wire.errors import Busy, JobError, NotReady, ParamserverError, RequestError, StateError, Unreachable
 from paramserver.wire.job.identity import differences, identity_of
@@ -312,7 +312,9 @@ class JobQueue:
                 raise
             if not (is_expected := isinstance(error, ParamserverError)):
                 log.exception("job %s cannot start", record.job_id)
-            end = End("failed", f"the job could not start: {error if is_expected else repr(error)}"[:TEXT], "job")
+            end = JobOutcome(
+                "failed", f"the job could not start: {error if is_expected else repr(error)}"[:TEXT], "job"
+            )
             if (begun := self._current(record.job_id)) is not None:
                 begun.feed(ev.Broken(end.reason, end.failure))
             else:
@@ -321,7 +323,7 @@ class JobQueue:
         self.obstacle = ""
         _log_start(record, snapshots[0])
 
-    async def _end_waiting(self, record: JobRecord, end: End, stopped_by: Caller | None = None) -> None:
+    async def _end_waiting(self, record: JobRecord, end: JobOutcome, stopped_by: Caller | None = None) -> None:
         await self._list.end_waiting(record.job_id, end)
         if stopped_by is not None:
             log_event("job_stopped", record, "was stopped", stopped_by)
@@ -354,7 +356,7 @@ class JobQueue:
         if self._list.is_waiting(job_id):
             async with self._lock:
                 if (record := self._list.owned(job_id, caller.key)) is not None and record.waiting:
-                    await self._end_waiting(record, End("stopped", _why_stopped(reason, caller, record)), caller)
+                    await self._end_waiting(record, JobOutcome("stopped", _why_stopped(reason, caller, record)), caller)
                     return 0
         controller = self._current(job_id) if job_id else self._host.controller
         if (

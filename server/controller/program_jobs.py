@@ -13,12 +13,12 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.job_list import Caller
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import ranks
-from paramserver.server.storage.job_records import End, JobRecord
+from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.wire.errors import JobFailed, JobLost, NotAllowed, NotReady, RequestError, did_you_mean
 from paramserver.wire.job.program import check_parameters, differing_arguments
 from paramserver.wire.job.program_section import PROGRAM
 from paramserver.wire.job.schema import Job
-from paramserver.wire.security.ownership import Identity
+from paramserver.wire.security.ownership import KeyIdentity
 
 _NEW_NAME = "To start a new run, choose another name"
 
@@ -123,7 +123,7 @@ class ProgramJobs:
     async def _resume_if_abandoned(self, job_id: str) -> None:
         record = self._jobs.job_list.get(job_id)
         if record is not None and self._is_abandoned(job_id):
-            owner = Caller(record.submitted_by, Identity(record.key, "member"), sends_job=False)
+            owner = Caller(record.submitted_by, KeyIdentity(record.key, "member"), sends_job=False)
             await self._resume(record, await self._settings_of(record), owner)
 
     async def _resume(self, record: JobRecord, job: Job, caller: Caller) -> None:
@@ -145,7 +145,7 @@ class ProgramJobs:
             f"{to_continue}{to_accept}"
         )
 
-    def record_of(self, job: str, key: Identity) -> JobRecord:
+    def record_of(self, job: str, key: KeyIdentity) -> JobRecord:
         """Return the record of a program's job, by its name or its id.
 
         Raises:
@@ -183,13 +183,13 @@ class ProgramJobs:
         is_running = controller is not None and controller.job_id == job_id and not controller.engine.ended
         return controller if is_running else None
 
-    def _end_of(self, job_id: str) -> End | None:
+    def _end_of(self, job_id: str) -> JobOutcome | None:
         controller = self._jobs.controller
         if self.running(job_id) or self._jobs.job_list.is_waiting(job_id):
             return None
         if controller is not None and controller.job_id == job_id:
-            return End(controller.engine.phase, controller.engine.reason, cause=controller.engine.cause)
-        return self._jobs.job_list.end_of(job_id) or End("failed", "the server has no snapshot of it")
+            return JobOutcome(controller.engine.phase, controller.engine.reason, cause=controller.engine.cause)
+        return self._jobs.job_list.end_of(job_id) or JobOutcome("failed", "the server has no snapshot of it")
 
     def _is_abandoned(self, job_id: str) -> bool:
         end = self._end_of(job_id)

@@ -21,7 +21,7 @@ from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ParamserverError, ProtocolError, StateError, Unreachable
 from paramserver.wire.job.schema import Job, TrainSection
-from paramserver.wire.security.ownership import Identity
+from paramserver.wire.security.ownership import KeyIdentity
 from paramserver.wire.tensors.partitions import Place
 
 log = logging.getLogger(__name__)
@@ -242,7 +242,7 @@ class Follower(WorkerHost):
             beat.removed_rows = runner.store.tables.removed
         self._send(pb.FollowResponse(beat=beat))
 
-    def check(self, join: pb.Join, key: Identity) -> None:
+    def check(self, join: pb.Join, key: KeyIdentity) -> None:
         """Refuse a worker that expects another partition here.
 
         Raises:

@@ -10,7 +10,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, ProtocolError, Unreachable
 from paramserver.wire.security.named_keys import ROOT
-from paramserver.wire.security.ownership import Identity
+from paramserver.wire.security.ownership import KeyIdentity
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.features import PROTOCOL
 
@@ -59,7 +59,7 @@ class WorkerHost(ABC):
             log.warning("%s", reason)
         raise ProtocolError(reason)
 
-    def check(self, join: pb.Join, key: Identity) -> None:
+    def check(self, join: pb.Join, key: KeyIdentity) -> None:
         """Raise an error if the worker cannot join, for example because it expects another server."""
         self.place.check(join)
         older = self.sessions.get(join.worker)

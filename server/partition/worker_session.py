@@ -17,7 +17,7 @@ from paramserver.server.partition.totals import Totals
 from paramserver.system.linux.progress import Meter
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
-from paramserver.wire.security.ownership import ADMIN, Identity
+from paramserver.wire.security.ownership import ADMIN, KeyIdentity
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import DataChannel
@@ -102,7 +102,7 @@ class Session:
     join: pb.Join
     #: The worker's name.
     name: str = field(init=False)
-    key: Identity = field(default=ADMIN, kw_only=True)
+    key: KeyIdentity = field(default=ADMIN, kw_only=True)
     #: None between two pushes.
     push: PushInProgress | None = None
     #: (shard, term, step) of a push that was refused at its first chunk. Its other chunks are discarded.

@@ -19,7 +19,7 @@ from paramserver.wire.errors import NotAllowed, ParamserverError, RequestError, 
 from paramserver.wire.logs import event
 from paramserver.wire.security.certificates import TLS_NAME
 from paramserver.wire.security.named_keys import Holder, holder_of
-from paramserver.wire.security.ownership import ADMIN, Identity
+from paramserver.wire.security.ownership import ADMIN, KeyIdentity
 from paramserver.wire.transport.address import split_address
 
 log = logging.getLogger(__name__)
@@ -60,10 +60,10 @@ def named_key_of(context: Context) -> Holder | None:
     return holder
 
 
-def identity_of(context: Context) -> Identity:
+def identity_of(context: Context) -> KeyIdentity:
     """Return the key of the caller."""
     holder = named_key_of(context)
-    return ADMIN if holder is None else Identity(holder.name, holder.role)
+    return ADMIN if holder is None else KeyIdentity(holder.name, holder.role)
 
 
 def caller(context: Context) -> str:

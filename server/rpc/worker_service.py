@@ -11,7 +11,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.states import to_word
-from paramserver.wire.security.ownership import Identity
+from paramserver.wire.security.ownership import KeyIdentity
 
 #: Seconds between two reports of a worker.
 PAUSE_S = 0.2
@@ -84,7 +84,7 @@ class WorkerService(rpc.WorkerServiceServicer):
         self._note_awareness(request, response)
         return response
 
-    def _may_print(self, job_id: str, key: Identity) -> bool:
+    def _may_print(self, job_id: str, key: KeyIdentity) -> bool:
         jobs = self._jobs.job_list
         recent = sorted((each for each in jobs.records if each.started_at), key=lambda each: each.started_at)
         records = *recent[-LATE_JOBS:], jobs.get(jobs.current_id)

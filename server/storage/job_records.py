@@ -22,7 +22,7 @@ from paramserver.wire.errors import Busy, StateError
 RECORDS = "jobs.json"
 
 
-class End(NamedTuple):
+class JobOutcome(NamedTuple):
     """How a job has ended."""
 
     #: `done`, `stopped` or `failed`.
@@ -53,7 +53,7 @@ class JobRecord(BaseModel, frozen=True):
     #: The checksums of the snapshots that the job will begin from; empty unless it is waiting.
     waiting: tuple[str, ...] = ()
     #: This and the following fields are set when the next job begins. Until then, the job's controller has them.
-    end: End | None = None
+    end: JobOutcome | None = None
     steps: int = 0
     total_steps: int = 0
     loss: float | None = None

@@ -12,7 +12,7 @@ from paramserver.server.partition.intake import Received, header_of, receive_pus
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
-from paramserver.wire.security.ownership import Identity
+from paramserver.wire.security.ownership import KeyIdentity
 from paramserver.wire.tensors.layout import Array, Layout
 
 
@@ -34,7 +34,7 @@ class UnaryRank:
         jobs: JobManager,
         controller: Controller,
         rank: int,
-        key: Identity,
+        key: KeyIdentity,
         host: str,
         on_grant: Callable[[ev.Grant], bool],
     ) -> None:

@@ -10,7 +10,7 @@ import pytest
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.job_records import End
+from paramserver.server.storage.job_records import JobOutcome
 from paramserver.server.storage.state_directory import FINISHED
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed
@@ -19,10 +19,10 @@ from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message, whole
 from tests.support.server.serving import ended, job, serving, until
 
-DONE = End("done", "all 3 steps are complete", cause="steps")
+DONE = JobOutcome("done", "all 3 steps are complete", cause="steps")
 
 
-async def broken(jobs: JobManager, job_id: str) -> End:
+async def broken(jobs: JobManager, job_id: str) -> JobOutcome:
     """Make a job fail after it has a snapshot."""
     await jobs.queue.submit(job_id, job(steps=10**9))
     controller = jobs.controller
@@ -30,7 +30,7 @@ async def broken(jobs: JobManager, job_id: str) -> End:
     await until(lambda: controller.engine.version > 3)
     await jobs.save()
     controller.feed(ev.Broken("a file is gone", "data"))
-    return End("failed", "a file is gone", "data")
+    return JobOutcome("failed", "a file is gone", "data")
 
 
 async def told(jobs: JobManager, job_id: str) -> tuple[str, str]:
@@ -56,7 +56,7 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             assert (status, reason.split(":")[0]) == ("failed", "it is unknown how job unknown ended")
             controller = await jobs.find("broken")
             assert controller is not None
-            assert End(controller.engine.phase, controller.engine.reason, controller.engine.failure) == failed
+            assert JobOutcome(controller.engine.phase, controller.engine.reason, controller.engine.failure) == failed
             # If the job were started again, it would have a new store.
             await jobs.queue.submit("first", job())
             assert jobs.controller is not None
@@ -67,7 +67,7 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             controller = await jobs.find("first")
             assert controller is not None
             assert b"".join([bytes(piece) async for piece in (await controller.capture()).theta]) == theta.tobytes()
-            assert End(controller.engine.phase, controller.engine.reason, cause=controller.engine.cause) == DONE
+            assert JobOutcome(controller.engine.phase, controller.engine.reason, cause=controller.engine.cause) == DONE
 
     asyncio.run(scenario())
 

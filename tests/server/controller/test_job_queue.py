@@ -20,7 +20,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import limits
 from paramserver.wire.errors import Busy, JobError, JobFailed, JobLost, NotAllowed, RequestError, StateError
 from paramserver.wire.job.states import to_word
-from paramserver.wire.security.ownership import Identity
+from paramserver.wire.security.ownership import KeyIdentity
 from tests.support.jobs import make_job
 from tests.support.server.serving import ended, job, serving, until
 from tests.support.storage.disk_faults import Disk
@@ -65,7 +65,7 @@ def test_a_name_leads_to_the_newest_job_of_its_owner(tmp_path: Path) -> None:
             with pytest.raises(RequestError, match="'wider' is taken by a job of yours that has not ended"):
                 await jobs.queue.submit("second", job(), alice, "wider")
             await jobs.queue.stop("")
-            for other in (bob, alice._replace(key=Identity("another", "member"))):
+            for other in (bob, alice._replace(key=KeyIdentity("another", "member"))):
                 with pytest.raises(RequestError, match="'wider' is taken by a job of alice@laptop"):
                     await jobs.queue.submit("second", job(), other, "wider")
             await jobs.queue.submit("second", job(), alice, "wider")
@@ -154,7 +154,7 @@ def test_a_crash_after_any_write_neither_loses_a_job_nor_runs_it_twice(
         async with serving(state) as jobs:
             await jobs.queue.submit("a", ENDLESS)
             for job_id in "bc":
-                await jobs.queue.submit(job_id, job(), Caller(key=Identity(f"key of {job_id}", "admin")))
+                await jobs.queue.submit(job_id, job(), Caller(key=KeyIdentity(f"key of {job_id}", "admin")))
             await until(lambda: describe(jobs).version > 0)
             await jobs.until_idle()
             with monkeypatch.context() as patch:
@@ -200,7 +200,7 @@ def test_an_extended_job_that_is_stopped_in_the_queue_is_not_reported_as_done(tm
             await jobs.queue.submit("b", ENDLESS)
             assert (await jobs.find("a")).engine.phase == "done"
             for steps in (5, 7):
-                assert await jobs.queue.resume("a", job(steps), Caller("bob@laptop", Identity("bob", "admin")))
+                assert await jobs.queue.resume("a", job(steps), Caller("bob@laptop", KeyIdentity("bob", "admin")))
             assert (states(jobs), describe_waiting(jobs, "a").key) == ({"b": "running", "a": "waiting"}, "admin")
             await jobs.queue.stop("", job_id="a")
             assert (await jobs.find("a")).engine.phase == "stopped"
@@ -304,10 +304,10 @@ def test_a_new_job_never_gets_the_result_of_an_earlier_one_with_its_id(
 def test_the_queue_checks_the_owner_of_an_id_that_was_free_when_the_request_arrived() -> None:
     async def scenario() -> None:
         async with serving(None) as jobs:
-            await jobs.queue.submit("nightly", ENDLESS, Caller(key=Identity("alice", "member")))
+            await jobs.queue.submit("nightly", ENDLESS, Caller(key=KeyIdentity("alice", "member")))
             for request in (jobs.queue.submit, jobs.queue.resume):
                 with pytest.raises(NotAllowed, match="belongs to the key alice"):
-                    await request("nightly", ENDLESS, Caller(key=Identity("bob", "member")))
+                    await request("nightly", ENDLESS, Caller(key=KeyIdentity("bob", "member")))
 
     asyncio.run(scenario())
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from paramserver.wire.security.named_keys import ROOT, Role
 
 
-class Identity(NamedTuple):
+class KeyIdentity(NamedTuple):
     """The key with which a peer has connected."""
 
     name: str
@@ -27,4 +27,4 @@ class Identity(NamedTuple):
 
 
 #: The server's own key.
-ADMIN = Identity(ROOT, "admin")
+ADMIN = KeyIdentity(ROOT, "admin")
