@@ -51,7 +51,7 @@ def log_event(name: str, record: JobRecord, what: str, caller: Caller | None = N
     log.log(level, "job %s (%s) %s%s", record.name, record.job_id, what, by, extra=event(name, **fields))
 
 
-def log_end(record: JobRecord, end: End) -> None:
+def log_end(record: JobRecord, end: JobOutcome) -> None:
     """Write the line that says how a job has ended."""
     log_event("job_ended", record, f"is {end.status}: {end.reason}", state=end.status, reason=end.reason)
 
@@ -190,7 +190,7 @@ class JobList:
         checksums = await loop.run_in_executor(None, self._files.write_snapshots, snapshots)
         await self._save_change(_changed(record, waiting=checksums, started_at=0.0), not self.is_waiting(record.job_id))
 
-    async def end_waiting(self, job_id: str, end: End) -> None:
+    async def end_waiting(self, job_id: str, end: JobOutcome) -> None:
         """End a job before its turn, durably.
 
         Raises:
