@@ -160,7 +160,7 @@ class ScriptController(Controller):
         waits = kind == "progress" and self._take_progress(session, message.progress)
         super().feed(ev.Pulled(name) if waits else ev.Heartbeat(name))
         if kind == "connections":
-            self.loops.rounds.take_connections(name, message.connections)
+            self.loops.rounds.on_connections(name, message.connections)
         if kind != "peer":
             self._advance()
         elif (receiver := self._in_loop(message.peer.process)) is not None:
@@ -193,7 +193,7 @@ class ScriptController(Controller):
         if progress.parts and progress.plan == rounds.plan.number:
             for first, count in sum_tree(self.job.data.shards).cover(rounds.deal.get(name, ())):
                 self.timeline.ended(name, first, progress.round, now, count=count)
-        return rounds.take(name, progress, now)
+        return rounds.on_progress(name, progress, now)
 
     def _advance(self) -> None:
         """Carry out the decisions about the rounds of the open loop."""

@@ -142,7 +142,7 @@ class Follower(WorkerHost):
 
     async def _begin(self, begin: pb.Begin) -> int:
         """Begin a job, and return the version of its best θ that is kept here."""
-        given = self._take_given(begin)
+        given = self._pop_received_snapshot(begin)
         # Free θ of the previous job first.
         self.runner, self.owner = None, begin.owner
         self.most_state_bytes = begin.most_state_bytes
@@ -182,7 +182,7 @@ class Follower(WorkerHost):
         log.info("job %s begins at version %d", begin.job_id, runner.engine.version)
         return 0 if runner.store is None or runner.store.best is None else runner.store.best.version
 
-    def _take_given(self, begin: pb.Begin) -> Snapshot | None:
+    def _pop_received_snapshot(self, begin: pb.Begin) -> Snapshot | None:
         """Return the snapshot at which a job begins, unless it is on disk or there is none."""
         receiver, self._receiver = self._receiver, SnapshotReceiver(1, self.place.partition)
         if begin.source == pb.Begin.SOURCE_SENT:

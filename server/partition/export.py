@@ -93,11 +93,11 @@ async def merge_pieces(parts: Sequence[AsyncIterator[Piece]]) -> AsyncIterator[P
         # Stop at the lowest last key of the unfinished parts: their next keys may sort before anything beyond it.
         limits = [piece.keys[-1] for piece, more in zip(held, left, strict=True) if more]
         counts = [p.keys.size if not limits else int(np.searchsorted(p.keys, min(limits), "right")) for p in held]
-        rows = concatenate_table_rows([p.part.take(slice(n)) for p, n in zip(held, counts, strict=True)])
+        rows = concatenate_table_rows([p.part.select(slice(n)) for p, n in zip(held, counts, strict=True)])
         for piece in _cut(total, rows.in_order()):
             yield piece
         given += rows.keys.size
-        held = [Piece(p.total, *p.part.take(slice(n, None))) for p, n in zip(held, counts, strict=True)]
+        held = [Piece(p.total, *p.part.select(slice(n, None))) for p, n in zip(held, counts, strict=True)]
     if not total:
         yield held[0]
 
@@ -112,4 +112,4 @@ async def _next(part: AsyncIterator[Piece]) -> Piece:
 def _cut(total: int, rows: TableRows) -> Iterator[Piece]:
     step = max(1, BLOCK_BYTES // rows.row_bytes)
     for start in range(0, max(1, rows.keys.size), step):
-        yield Piece(total, *rows.take(slice(start, start + step)))
+        yield Piece(total, *rows.select(slice(start, start + step)))

@@ -103,11 +103,11 @@ class PartitionService(rpc.PartitionServiceServicer):
         if connection is None:
             return None
 
-        def take(data: Data) -> None:
+        def on_data(data: Data) -> None:
             assert not isinstance(data, tuple)
             commands.put_nowait(pb.FollowRequest.FromString(bytes(data)))
 
-        channel = DataChannel(connection, take, lambda: None, lambda _: commands.put_nowait(None))
+        channel = DataChannel(connection, on_data, lambda: None, lambda _: commands.put_nowait(None))
         reports.use(channel)
         return channel
 

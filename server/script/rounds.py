@@ -134,7 +134,7 @@ class RoundScheduler:
             if each.source and (each.source == name if other is None else {key, each.source} == {name, other}):
                 each.is_answered = False
 
-    def take_connections(self, name: str, connections: pb.Connections) -> None:
+    def on_connections(self, name: str, connections: pb.Connections) -> None:
         """Take what a process says about its connections."""
         if name in self._processes:
             self._processes[name].traits.unreachable = frozenset(self._processes.keys() & connections.unreachable)
@@ -146,7 +146,7 @@ class RoundScheduler:
         if (process := self._processes.get(name)) is not None and process.round < round <= self.round:
             process.round, process.waits, process.is_answered, process.source = round, False, False, ""
 
-    def take(self, name: str, progress: pb.Progress, now: float) -> bool:
+    def on_progress(self, name: str, progress: pb.Progress, now: float) -> bool:
         """Take a report, and return whether the process now waits for others."""
         self.reach(name, progress.round)
         if (process := self._processes.get(name)) is None or progress.round != process.round:

@@ -19,7 +19,7 @@ MUTATIONS = (
         "admit a process with an old state", _LOOPS + "_admit", "saved_round, loop.saved)", "loop.round, loop.saved)"
     ),
     Mutation("close a round before all have the sum", _ROUNDS + "_is_complete", "all(each.has_sum", "any(each.has_sum"),
-    Mutation("ignore a broken connection", _ROUNDS + "take_connections", "if connections.broken", "if False"),
+    Mutation("ignore a broken connection", _ROUNDS + "on_connections", "if connections.broken", "if False"),
     Mutation("give a new plan the old number", _ROUNDS + "_open", "self.plan.number + 1", "self.plan.number"),
     Mutation(
         "add in the order of arrival",

@@ -104,7 +104,7 @@ class OwnSum:
     def begin(self, shard: int) -> None:
         """Begin a shard, whose vector the loop then writes to `values`."""
         self._node, self._lefts, self._vector = (shard, 1), [], self._pool.take(self._encoding.nbytes)
-        while (left := self._partial.take_left_of(self._node)) is not None:
+        while (left := self._partial.pop_left_of(self._node)) is not None:
             self._node = self._tree.parent[self._node]
             self._lefts.append((self._node, left))
         self._unwritten = {*range(0, self._encoding.nbytes, self.piece_bytes)}

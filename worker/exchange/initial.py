@@ -59,7 +59,7 @@ async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows) -> 
         for owner in np.unique(owners).tolist():
             places = block.start + np.flatnonzero(owners == owner)
             header.count, header.offset = places.size, sent[owner]
-            payload = np.frombuffer(table.take(places).payload(), np.uint8)
+            payload = np.frombuffer(table.select(places).payload(), np.uint8)
             await streams[owner].send(pb.TrainRequest(initial=header), payload)
             sent[owner] += places.size
 

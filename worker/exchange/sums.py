@@ -68,7 +68,7 @@ class Summation:
 
     def take_left_of(self, shard: int) -> Sum | None:
         """Return the sum that waits for a shard's gradient, if any. The caller adds both, and passes that to `take`."""
-        return self._partial.take_left_of((shard, 1))
+        return self._partial.pop_left_of((shard, 1))
 
     async def take(self, total: Sum) -> Sum | None:
         """Add a gradient as far as possible. Return the sum that it completes, if that is ready to be pushed."""

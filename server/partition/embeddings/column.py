@@ -44,7 +44,7 @@ class Column:
             prefer_huge_pages(self._memory)
         self._map()
 
-    def take(self, places: Array) -> Array:
+    def gather(self, places: Array) -> Array:
         """Return a copy of the rows at these places; an arbitrary row for a negative place."""
         return self.values.take(places, axis=0, mode="clip")
 

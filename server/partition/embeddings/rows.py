@@ -103,7 +103,7 @@ class Rows:
     def read(self, keys: Keys) -> Array:
         """Return the current rows of these keys, shape (n, dim)."""
         places = self._index.find(self._keys.values, keys)
-        rows = self._rows.take(places)
+        rows = self._rows.gather(places)
         absent = np.flatnonzero(places < 0)
         if absent.size:
             rows[absent] = self._initial(keys[absent])
@@ -129,8 +129,8 @@ class Rows:
         dim = self.table.dim
         for start in range(0, keys.size, self._block):
             chosen = places[start : start + self._block]
-            block = self._rows.take(chosen)
-            state = [column.take(chosen) for column in self._state]
+            block = self._rows.gather(chosen)
+            state = [column.gather(chosen) for column in self._state]
             theta, flat = block.reshape(-1), self._state_type(*(values.reshape(-1) for values in state))
             gradients = gradient[start : start + chosen.size].reshape(-1)
             self._optimizer.update(theta, gradients, flat, info, self._scratch[:, : chosen.size * dim])
@@ -228,6 +228,6 @@ class Rows:
         changes = np.empty(places.size)
         for start in range(0, places.size, self._block):
             chosen = places[start : start + self._block]
-            difference = self._rows.take(chosen).astype(np.float64) - self._initial(self._keys.values[chosen])
+            difference = self._rows.gather(chosen).astype(np.float64) - self._initial(self._keys.values[chosen])
             changes[start : start + chosen.size] = np.abs(difference).sum(axis=1)
         return changes

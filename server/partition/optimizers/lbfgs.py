@@ -134,7 +134,7 @@ def _update(
         slope = _dot(state.direction, slopes)
         if has_curvature and now.rounds == 1:
             state.point[:] = reached
-            _take_scale(state, slopes)
+            _set_scale(state, slopes)
             # The next round is at the same θ.
             now = now._replace(length=1.0)
         elif not now.first_norm:
@@ -157,7 +157,7 @@ def trial(state: LbfgsState) -> Array:
     return point
 
 
-def _take_scale(state: LbfgsState, curvature: Array) -> None:
+def _set_scale(state: LbfgsState, curvature: Array) -> None:
     """Scale each parameter by its inverse curvature. An all-zero feature may have none; its weight stays as it is."""
     is_curved = curvature > 0
     if is_curved.any() and curvature.max() > ALIKE * curvature[is_curved].min():

@@ -16,7 +16,7 @@ class Run:
         for name in "ab":
             self.rounds.join(name, Traits(name), 0, self.now)
         for name in ready:
-            self.rounds.take(name, pb.Progress(), self.now)
+            self.rounds.on_progress(name, pb.Progress(), self.now)
         self.closes()
 
     def closes(self) -> bool:
@@ -28,7 +28,7 @@ class Run:
         progress = pb.Progress(round=rounds.round, plan=plan or rounds.plan.number, vector_bytes=size, has_sum=has_sum)
         progress.spare_bytes = self.spare_bytes
         progress.parts.extend(pb.Part() for _ in rounds.deal[name])
-        rounds.take(name, progress, self.now)
+        rounds.on_progress(name, progress, self.now)
         return self.closes()
 
 
@@ -46,7 +46,7 @@ def test_vectors_of_different_lengths_do_not_block_the_round() -> None:
 def test_the_others_wait_when_their_memory_for_sums_is_full() -> None:
     run = Run("a", spare_bytes=25)
     assert [run.report("a") for _ in range(4)] == [True, True, True, False]
-    run.rounds.take("b", pb.Progress(round=1, spare_bytes=1000), run.now)
+    run.rounds.on_progress("b", pb.Progress(round=1, spare_bytes=1000), run.now)
     assert run.closes()
 
 
@@ -55,6 +55,6 @@ def test_the_others_wait_for_a_process_that_comes_no_closer() -> None:
     assert all(run.report("a") for _ in range(5))
     for round in range(GAIN_ROUNDS + 1):
         assert "b" not in run.rounds.deal
-        run.rounds.take("b", pb.Progress(round=round, spare_bytes=1000), run.now)
+        run.rounds.on_progress("b", pb.Progress(round=round, spare_bytes=1000), run.now)
         run.report("a")
     assert "b" in run.rounds.deal

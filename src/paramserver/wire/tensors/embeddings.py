@@ -67,13 +67,13 @@ class TableRows(NamedTuple):
     #: The version of each row's last update, int64, shape (n,); None unless the job can remove rows.
     versions: Array | None = None
 
-    def take(self, places: slice | Array) -> TableRows:
+    def select(self, places: slice | Array) -> TableRows:
         """Return some of the rows."""
         return TableRows(self.keys[places], self.rows[places], None if self.versions is None else self.versions[places])
 
     def in_order(self) -> TableRows:
         """Return the rows sorted by key; the same arrays if they are sorted already."""
-        return self if ascending(self.keys) else self.take(np.argsort(self.keys))
+        return self if ascending(self.keys) else self.select(np.argsort(self.keys))
 
     def tensors(self, table: str) -> dict[str, Array]:
         """Return the rows as tensors of θ."""

@@ -102,7 +102,7 @@ class PartialSums(Generic[T]):
         self.complete = frozenset(tree.cover(shards))
         self._waiting: dict[Node, T] = {}
 
-    def take_left_of(self, node: Node) -> T | None:
+    def pop_left_of(self, node: Node) -> T | None:
         """Return the left half that waits for a node, for the caller to add it; None if there is none."""
         return None if node in self.complete else self._waiting.pop(self._tree.halves[self._tree.parent[node]][0], None)
 

@@ -291,7 +291,7 @@ class DataChannel:
             total += count
             self._filled += count
             if self._large is None:
-                self._take_small_messages()
+                self._deliver_small_messages()
             elif self._filled == len(target):
                 self._end_large()
             if count < room and not self._connection.is_encrypted:
@@ -346,7 +346,7 @@ class DataChannel:
             self._low_water_mark = mark
             wake_after(self._connection.socket, mark)
 
-    def _take_small_messages(self) -> None:
+    def _deliver_small_messages(self) -> None:
         """Take the complete messages out of the buffer, and move the beginning of the next one to its front."""
         buffer, start = self._buffer, 0
         while self._filled - start >= _LENGTH_BYTES:
