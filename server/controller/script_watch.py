@@ -71,7 +71,7 @@ class ScriptWatch:
                 self._name_failure(each.name, each.error)
         for worker_name, refusal in self._processes.refusals.items() if running else ():
             self._say(worker_name, f"worker {worker_name} takes no part: {refusal}")
-        for name, reason in self._loops.rounds.without_pieces.items():
+        for name, reason in self._loops.rounds.without_chunks.items():
             machine = f"the machine of worker {self._processes.worker_of(name)}"
             text = f"{machine} computes gradients, but leaves the adding to others: {reason}"
             self._say(text, text)

@@ -1,4 +1,4 @@
-"""Which process of a script computes which shards, and which machines add a share of the pieces."""
+"""Which process of a script computes which shards, and which machines add a share of the chunks."""
 
 from __future__ import annotations
 
@@ -51,21 +51,21 @@ def deal_of(plan: pb.Plan) -> dict[str, list[int]]:
 
 
 def make_plan(processes: Mapping[str, Traits], shards: int, before: pb.Plan) -> tuple[pb.Plan, dict[str, str]]:
-    """Return a plan without a number, and why adders own no pieces. There are at most as many processes as shards."""
+    """Return a plan without a number, and why reducers own no chunks. There are at most as many processes as shards."""
     tree, counts = sum_tree(shards), _counts(processes, shards, deal_of(before))
     owned = {each.processes[0].name: each.owns for each in before.machines}
     machines: dict[str, list[str]] = {}
-    # An adder keeps its role, because it has the sums of the earlier rounds.
+    # A reducer keeps its role, because it has the sums of the earlier rounds.
     for name in sorted(processes, key=lambda name: name not in owned):
         machines.setdefault(processes[name].machine, []).append(name)
     groups = {names[0]: names for names in machines.values()}
-    reasons = _why_no_pieces({name: processes[name] for name in groups}, owned)
+    reasons = _why_no_chunks({name: processes[name] for name in groups}, owned)
     owners = groups.keys() - reasons.keys() or {max(groups, key=lambda name: processes[name].is_near)}
     plan = pb.Plan()
-    totals = {adder: sum(counts[name] for name in names) for adder, names in groups.items()}
-    for adder, held in _in_subtrees(tree, range(shards), totals).items():
-        machine = plan.machines.add(owns=adder in owners)
-        for name, own in _in_subtrees(tree, held, {name: counts[name] for name in groups[adder]}).items():
+    totals = {reducer: sum(counts[name] for name in names) for reducer, names in groups.items()}
+    for reducer, held in _in_subtrees(tree, range(shards), totals).items():
+        machine = plan.machines.add(owns=reducer in owners)
+        for name, own in _in_subtrees(tree, held, {name: counts[name] for name in groups[reducer]}).items():
             machine.processes.add(name=name, shards=own)
     return plan, {name: reason for name, reason in reasons.items() if name not in owners}
 
@@ -98,19 +98,19 @@ def _in_subtrees(tree: SumTree, shards: Iterable[int], counts: Mapping[str, int]
     return {name: sorted(own) for name, own in deal.items()}
 
 
-def _why_no_pieces(adders: Mapping[str, Traits], owned: Mapping[str, bool]) -> dict[str, str]:
-    """Return the adders that should own nothing, with the reasons.
+def _why_no_chunks(reducers: Mapping[str, Traits], owned: Mapping[str, bool]) -> dict[str, str]:
+    """Return the reducers that should own nothing, with the reasons.
 
     Among m machines, one that owns the share f sends 1 + (m - 2) f vectors. So a slow link gets no share at all,
     and with two machines the shares do not matter.
     """
     reasons = {}
-    rates = {name: each.rates for name, each in adders.items() if len(each.rates) == TURNS}
+    rates = {name: each.rates for name, each in reducers.items() if len(each.rates) == TURNS}
     usual = median_high(map(min, rates.values())) if len(rates) > 2 else 0.0
-    for name in adders:
-        failed = {other for other, each in adders.items() if name in each.unreachable}
+    for name in reducers:
+        failed = {other for other, each in reducers.items() if name in each.unreachable}
         # A single failure may be the fault of the other machine, and does no harm if the opposite direction works.
-        if 2 * len(failed) > len(adders) - 1 or failed & adders[name].unreachable:
+        if 2 * len(failed) > len(reducers) - 1 or failed & reducers[name].unreachable:
             reasons[name] = "other machines cannot connect to it; allow incoming TCP connections from them"
         elif max(rates.get(name, [usual])) < (SLOW if owned.get(name, True) else RECOVERED) * usual:
             reasons[name] = "its link is slower than the others"

@@ -85,7 +85,7 @@ class RoundScheduler:
 
     - A round closes when every process of the plan has the sum. No process uses a sum before that.
     - If a process of the plan is lost, or a connection between two of them, the round is repeated with a new plan.
-    - A process that has missed rounds gets their results one by one, and fetches the sums from an adder. The others
+    - A process that has missed rounds gets their results one by one, and fetches the sums from a reducer. The others
       continue meanwhile, as long as their memory for sums lasts.
 
     Args:
@@ -99,8 +99,8 @@ class RoundScheduler:
         #: The shards of each process in the open round; empty if the round needs a new plan.
         self.deal: dict[str, list[int]] = {}
         self._reports: dict[str, pb.Progress] = {}
-        #: Why adders of the plan own no pieces.
-        self.without_pieces: dict[str, str] = {}
+        #: Why reducers of the plan own no chunks.
+        self.without_chunks: dict[str, str] = {}
         #: The rounds that a process may still need, the oldest first.
         self._closed: dict[int, _Closed] = {}
         self._bytes = 0, 0
@@ -265,7 +265,7 @@ class RoundScheduler:
         self._reports, is_new = {}, self.deal.keys() != {*names}
         if is_new or now >= self._planned_at + PLAN_EVERY_S:
             traits, self._planned_at = {name: self._processes[name].traits for name in names}, now
-            plan, self.without_pieces = make_plan(traits, self._shards, self.plan)
+            plan, self.without_chunks = make_plan(traits, self._shards, self.plan)
             if is_new := is_new or plan.machines != self.plan.machines:
                 plan.number = self.plan.number + 1
                 self.plan, self.deal = plan, deal_of(plan)
@@ -279,11 +279,11 @@ class RoundScheduler:
         result, plan, _ = self._closed[process.round]
         process.is_answered, process.source = True, ""
         if result.vector_bytes and not any(p.name == name for each in plan.machines for p in each.processes):
-            adders = [each.processes[0].name for each in sorted(plan.machines, key=lambda each: not each.owns)]
-            if not (adders := [each for each in adders if each in answering and each in self._processes]):
+            reducers = [each.processes[0].name for each in sorted(plan.machines, key=lambda each: not each.owns)]
+            if not (reducers := [each for each in reducers if each in answering and each in self._processes]):
                 return None
             process.source = max(
-                adders, key=lambda each: self._processes[each].traits.machine == process.traits.machine
+                reducers, key=lambda each: self._processes[each].traits.machine == process.traits.machine
             )
         result.source = process.source
         return result

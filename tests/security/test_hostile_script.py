@@ -17,7 +17,7 @@ from paramserver.wire.transport.features import FEATURES, PROTOCOL
 from paramserver.wire.transport.framing import encode
 from paramserver.wire.transport.grpc_channels import open_channel
 from paramserver.wire.transport.tcp import TOKEN_BYTES, open_connection
-from paramserver.worker.adding.network import machine_id
+from paramserver.worker.all_reduce.network import machine_id
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control
 from tests.support.processes.raw_worker import RawWorker
 from tests.support.processes.servers import start_servers

@@ -1,8 +1,8 @@
-"""A script under faults, in virtual time: the real `ScriptController` and adders, with models of workers and loops.
+"""A script under faults, in virtual time: the real `ScriptController` and reducers, with models of workers and loops.
 
 The models follow `worker.supervision` and `torch.loop.replica`. A state is a chain of hashes over the sums of the
 rounds, and each gradient depends on it, so one missed or repeated sum shows. Some rounds have only attachments.
-Pieces arrive in any order, and their bytes are read only then, so memory that is used again too early shows too.
+Chunks arrive in any order, and their bytes are read only then, so memory that is used again too early shows too.
 `ScriptWorld(seed).run()` repeats a run.
 """
 
@@ -34,8 +34,8 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.sum_tree import Node, sum_tree
 from paramserver.wire.transport.features import FEATURES
 from paramserver.wire.transport.framing import decode_server_message, whole
-from paramserver.worker.adding.participant import Assigned, Closed, Participant
-from paramserver.worker.adding.vectors import OwnSum, Vector
+from paramserver.worker.all_reduce.participant import Participant, RoundAssigned, RoundClosed
+from paramserver.worker.all_reduce.vectors import LocalSum, Vector
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ KEEPALIVE_S = 30.0
 JOB_ID, JOB = "job", job_of("train.py")
 FAULTS: tuple[str, ...] = ("kill", "kill", "stall", "freeze", "cut", "lose", "join", "reset", "break")
 FAULTS += ("restart worker", "restart", "wipe")
-PLACES = ("start", "load", "step", "piece", "piece", "sum", "validation", "save", "after", "block", "exit")
+PLACES = ("start", "load", "step", "chunk", "chunk", "sum", "validation", "save", "after", "block", "exit")
 
 
 class FellBehind(Exception):
@@ -59,7 +59,7 @@ class FellBehind(Exception):
 
 
 class Floats:
-    """Three pieces between machines. The order of additions changes the bits."""
+    """Three chunks between machines. The order of additions changes the bits."""
 
     values = np.random.default_rng(0).standard_normal(17_000, np.float32)
     nbytes, unit = values.nbytes, 4
@@ -140,8 +140,8 @@ class Process:
         self.round: int | None = None
         self.is_main = self.is_after_loop = self.is_in_loop = False
         self.stream: Session | None = None
-        self.events: deque[pb.Admission | Assigned | Closed] = deque()
-        self.assigned: Assigned | None = None
+        self.events: deque[pb.Admission | RoundAssigned | RoundClosed] = deque()
+        self.assigned: RoundAssigned | None = None
         self.participant, self.unsent = Participant(self.name, self), list[Unsent]()
         self.is_admitted, self.stalled_until = False, 0.0
         self.upload: Code[None] | None = None
@@ -194,9 +194,9 @@ class Process:
                 if message.HasField("job"):
                     self.events.append(message.job.admission)
                     self.is_admitted = True
-                    self.participant.admitted(message.job.admission.round)
+                    self.participant.on_admission(message.job.admission.round)
                 elif message.HasField("round"):
-                    self.participant.take_round(message.round)
+                    self.participant.on_round(message.round)
         if stream.closed:
             self.hang_up()
 
@@ -205,8 +205,8 @@ class Process:
             self.machine.unsent.append((self.stream, message))
             self.machine.flush()
 
-    def to_loop(self, event: Assigned | Closed) -> None:
-        if isinstance(event, Closed) and event.message.result.vector_bytes and not event.message.result.source:
+    def to_loop(self, event: RoundAssigned | RoundClosed) -> None:
+        if isinstance(event, RoundClosed) and event.message.result.vector_bytes and not event.message.result.source:
             assert event.total is not None, f"a round has closed before {self.name} had its sum"
         self.events.append(event)
 
@@ -222,7 +222,7 @@ class Process:
         world, unsent = self.world, [*self.unsent]
         world.random.shuffle(unsent)
         for each in unsent:
-            world.reach("piece", self)
+            world.reach("chunk", self)
             receiver = world.process(each.receiver)
             if self.exit_status is not None or not any(other is each for other in self.unsent):
                 continue
@@ -233,11 +233,11 @@ class Process:
                 continue
             if each.data is None:
                 world.fetched += 1
-                receiver.participant.take_request(self.name, each.message)
+                receiver.participant.on_fetch(self.name, each.message)
             elif receiver.machine is self.machine and world.shares_memory and each.whole and each.whole.memory:
-                receiver.participant.take_piece(self.name, each.message.piece, each.data, Vector(*each.whole))
+                receiver.participant.on_chunk(self.name, each.message.piece, each.data, Vector(*each.whole))
             else:
-                receiver.participant.take_piece(self.name, each.message.piece, each.data.copy(), None)
+                receiver.participant.on_chunk(self.name, each.message.piece, each.data.copy(), None)
 
     def reaches(self, other: Process) -> bool:
         ends, is_remote = (self, other), self.machine is not other.machine
@@ -329,13 +329,13 @@ class Process:
             self.hang_up()
         return event
 
-    def next_event(self) -> Code[pb.Admission | Assigned | Closed]:
+    def next_event(self) -> Code[pb.Admission | RoundAssigned | RoundClosed]:
         while not self.events:
             yield
         event = self.events.popleft()
         if isinstance(event, pb.Admission) and event.is_behind:
             raise FellBehind("says the admission")
-        self.is_main = event.message.is_main if isinstance(event, Closed) else event.is_main
+        self.is_main = event.message.is_main if isinstance(event, RoundClosed) else event.is_main
         return event
 
     def step(self) -> Code[None]:
@@ -348,9 +348,9 @@ class Process:
             elif not self.events and self.assigned is not None and not is_computed:
                 is_computed = True
                 yield from self.compute(self.assigned)
-            if isinstance(event := (yield from self.next_event()), Closed):
+            if isinstance(event := (yield from self.next_event()), RoundClosed):
                 break
-            if isinstance(event, Assigned):
+            if isinstance(event, RoundAssigned):
                 self.assigned, is_computed = event, False
             elif event.is_finished:
                 raise FellBehind("the loop has ended")
@@ -364,18 +364,18 @@ class Process:
             with suppress(NotReady):
                 yield from self.offer(is_last=False)
 
-    def compute(self, assigned: Assigned) -> Code[None]:
+    def compute(self, assigned: RoundAssigned) -> Code[None]:
         role, post = assigned.role, partial(self.participant.post, assigned.attempt, Floats())
-        own = OwnSum(role.tree, role.shards, Floats(), len(role.adders), self.participant.pool, post)
+        local_sum = LocalSum(role.tree, role.shards, Floats(), len(role.reducers), self.participant.pool, post)
         for shard in role.shards if has_vectors(self.state) else ():
-            own.begin(shard)
+            local_sum.begin(shard)
             values = gradient(self.state, shard).view(np.uint8)
-            starts = range(0, Floats.nbytes, own.piece_bytes)
+            starts = range(0, Floats.nbytes, local_sum.chunk_bytes)
             for start in self.world.random.sample(starts, len(starts)):
                 yield from self.busy("step", 0.3)
-                own.values[start : start + own.piece_bytes] = values[start : start + own.piece_bytes]
-                own.written([start])
-            own.end()
+                local_sum.values[start : start + local_sum.chunk_bytes] = values[start : start + local_sum.chunk_bytes]
+                local_sum.mark_written([start])
+            local_sum.end()
         parts = [pb.Part(attachment=attachment(self.state, shard), rows=1) for shard in role.shards]
         self.participant.finish(assigned.attempt, parts, self.machine.shard_s * len(parts))
 

@@ -11,8 +11,8 @@ SEEDS = 200
 
 _LOOPS, _PROCESSES = "server.script.loops:Loops.", "server.script.processes:Processes."
 _CONTROLLER = "server.controller.script_controller:ScriptController."
-_ROUNDS, _ADDER = "server.script.rounds:RoundScheduler.", "worker.adding.adder:Adder."
-_PARTICIPANT = "worker.adding.participant:Participant."
+_ROUNDS, _REDUCTION = "server.script.rounds:RoundScheduler.", "worker.all_reduce.reduction:Reduction."
+_PARTICIPANT = "worker.all_reduce.participant:Participant."
 
 MUTATIONS = (
     Mutation(
@@ -23,14 +23,14 @@ MUTATIONS = (
     Mutation("give a new plan the old number", _ROUNDS + "_open", "self.plan.number + 1", "self.plan.number"),
     Mutation(
         "add in the order of arrival",
-        _ADDER + "_add",
+        _REDUCTION + "_reduce_scatter",
         "(start, right if node == left else left)",
         "next((k for k in self._waiting if k[0] == start), None)",
     ),
-    Mutation("send a sum before it is complete", _ADDER + "_put", "self.total.is_complete and", ""),
-    Mutation("add a piece of an earlier plan", _PARTICIPANT + "_take", "attempt != self._attempt or", ""),
-    Mutation("drop a piece that comes early", _PARTICIPANT + "post", "self._take(attempt, each)", "pass"),
-    Mutation("use the memory of a kept sum again", _PARTICIPANT + "_take_result", "if each is not total", ""),
+    Mutation("send a sum before it is complete", _REDUCTION + "_store_sum", "self.total.is_complete and", ""),
+    Mutation("add a chunk of an earlier plan", _PARTICIPANT + "_accept_chunk", "attempt != self._attempt or", ""),
+    Mutation("drop a chunk that comes early", _PARTICIPANT + "post", "self._accept_chunk(attempt, each)", "pass"),
+    Mutation("use the memory of a kept sum again", _PARTICIPANT + "_on_result", "if each is not total", ""),
     Mutation("admit more processes than shards", _CONTROLLER + "_begin_loop", "].shards)", "].shards // 2 + 1)"),
     Mutation("forget the number of shards", _CONTROLLER + "save", '"shards": loop.shards', '"shards": 1'),
     Mutation("let any process run a block first", "server.script.blocks:Blocks.enter", "process == first and", ""),

@@ -1,4 +1,4 @@
-"""A plan gives fast processes more shards, in few sums, and leaves the pieces to machines with good links."""
+"""A plan gives fast processes more shards, in few sums, and leaves the chunks to machines with good links."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def test_a_slow_process_gets_fewer_shards() -> None:
     assert sum(len(sum_tree(8).cover(own)) for own in deal.values()) == 5
 
 
-def test_a_slow_or_closed_machine_owns_no_pieces() -> None:
+def test_a_slow_or_closed_machine_owns_no_chunks() -> None:
     assert owners(*map(traits, "abc")) == "abc"
     assert owners(traits("a", unreachable="bc"), *map(traits, "bc")) == "abc"
     assert owners(traits("a", rate=1e5), *map(traits, "bc")) == "bc"
     assert owners(*(traits(each, unreachable="c") for each in "ab"), traits("c")) == "ab"
 
 
-def test_the_servers_machine_owns_all_pieces_if_none_can_be_called() -> None:
+def test_the_servers_machine_owns_all_chunks_if_none_can_be_called() -> None:
     assert owners(*(traits(each, unreachable="abc".replace(each, "")) for each in "abc")) == "b"

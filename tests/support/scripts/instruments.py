@@ -16,11 +16,11 @@ from torch.utils.data import BatchSampler
 
 from paramserver.torch.loop.parts.step import Step
 from paramserver.torch.loop.replica import session
-from paramserver.worker.adding import network
+from paramserver.worker.all_reduce import network
 
 
 def pretend() -> None:
-    """Act on MACHINE, a name; CLOSED, if it cannot be called; FULL, if it has no memory; and DIE_AT_PIECE, a count."""
+    """Act on MACHINE, a name; CLOSED, if it cannot be called; FULL, if it has no memory; and DIE_AT_CHUNK, a count."""
     if machine := os.environ.get("MACHINE"):
         listens_on = "127.0.0.2" if os.environ.get("CLOSED") else "127.0.0.1"
         vars(network).update(machine_id=lambda: machine, any_host=lambda: listens_on, own_hosts=list)
@@ -30,7 +30,7 @@ def pretend() -> None:
 
     def dying(own: network.Network, name: str, message: Any, *arguments: Any) -> None:
         send(own, name, message, *arguments)
-        if message.piece.round >= 4 and str(next(counter)) == os.environ.get("DIE_AT_PIECE"):
+        if message.piece.round >= 4 and str(next(counter)) == os.environ.get("DIE_AT_CHUNK"):
             os.kill(os.getpid(), signal.SIGKILL)
 
     network.Network.send = dying  # type: ignore[method-assign, assignment]

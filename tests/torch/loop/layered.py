@@ -1,4 +1,4 @@
-"""A script whose vector has several pieces. RECIPE names what its parts do with their gradients."""
+"""A script whose vector has several chunks. RECIPE names what its parts do with their gradients."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from paramserver.torch.loop.state.loop_state import LoopState, Position
 from paramserver.torch.loop.state.objects import Objects
 from paramserver.torch.loop.state.state_file import dumps, loads
 from paramserver.wire.errors import RequestError
-from paramserver.worker.adding.vectors import OwnSum
+from paramserver.worker.all_reduce.vectors import LocalSum
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class LocalLoop(Loop):
         encoding = Quantized(layout.size, "full" if self.is_alone else outer.settings.codec, step=first[1])
         outer.begin_round()
 
-        def compute(shard: int, out: OwnSum | None) -> Generator[Step, None, Values]:
+        def compute(shard: int, out: LocalSum | None) -> Generator[Step, None, Values]:
             if self._begun:
                 state.objects.restore(loads(start, state.objects.device))
             (state.position.index, state.position.number), state.parts = first, dict(parts)

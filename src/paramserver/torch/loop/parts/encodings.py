@@ -1,4 +1,4 @@
-"""What the bytes of a round's vector mean, and how two vectors are added. Both classes implement `Encoding`.
+"""What the bytes of a round's vector mean, and how two vectors are added. Both classes implement `VectorEncoding`.
 
 Every sum is rounded to the type on the wire, whether it is sent or not. So the bits do not depend on who adds it.
 """
@@ -47,7 +47,7 @@ class Floats:
 
     @np.errstate(all="ignore")
     def add(self, left: Array, right: Array, out: Array, start: int, _node: Node) -> None:
-        """See `Encoding`."""
+        """See `VectorEncoding`."""
         for dtype, first, end in self._ranges:
             if (place := slice(max(first - start, 0), min(end - start, out.size))).start >= place.stop:
                 continue
@@ -87,7 +87,7 @@ class Quantized:
                 self._codec.decode(data.data, block)
 
     def add(self, left: Array, right: Array, out: Array, start: int, node: Node) -> None:
-        """See `Encoding`."""
+        """See `VectorEncoding`."""
         count = min(-(-out.size // self.unit) * _BLOCK, self._size - start // self.unit * _BLOCK)
         first, second = np.empty((2, count), np.float32)
         self.decode(left, first)

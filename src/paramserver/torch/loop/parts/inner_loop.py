@@ -22,7 +22,7 @@ from paramserver.torch.loop.state.loop_state import LoopState
 from paramserver.torch.loop.state.variables import Variables, copied
 from paramserver.wire.errors import RequestError
 from paramserver.wire.logs import warn_once
-from paramserver.worker.adding.vectors import OwnSum
+from paramserver.worker.all_reduce.vectors import LocalSum
 
 log = logging.getLogger(__name__)
 
@@ -108,9 +108,9 @@ class InnerLoop:
         self.running, self._index = "`for batch in step:`", step.index
         if self._state.shards > 1:
             self.guard.begin(step.index, batch.sizes, self._state.shards)
-        return f"inner loop {self._passes + 1} of step {step.number} in epoch {position.epoch}{self._take_seed()}"
+        return f"inner loop {self._passes + 1} of step {step.number} in epoch {position.epoch}{self._adopt_seed()}"
 
-    def _take_seed(self) -> str:
+    def _adopt_seed(self) -> str:
         """Let a loop follow a seed of the script, as for the same dropout in two passes. Return words for its place."""
         self._seed = torch.initial_seed() if self._place or is_seeded() else self._state.position.seed
         return f" after torch.manual_seed({self._seed})" * (self._seed != self._state.last_seed)
@@ -139,7 +139,7 @@ class InnerLoop:
         """Return the results of all parts; none if they have to be computed again."""
         vector, has_computed = GradientVector(self._state.objects, self._wire), False
 
-        def compute(part: int, out: OwnSum | None) -> Generator[Any, None, Values]:
+        def compute(part: int, out: LocalSum | None) -> Generator[Any, None, Values]:
             nonlocal has_computed
             if out is not None and part < len(batch.sizes):
                 vector.begin_part(out)
@@ -205,10 +205,10 @@ class InnerLoop:
                 "process has to read it again: pass a DataLoader, a list or a number"
             )
         self.running = DIVIDE
-        place = f"run.divide before step {position.number}{self._take_seed()}"
+        place = f"run.divide before step {position.number}{self._adopt_seed()}"
         seed = seed_of("divide", self._seed)
 
-        def compute(shard: int, _out: OwnSum | None = None) -> Generator[Any, None, Values]:
+        def compute(shard: int, _out: LocalSum | None = None) -> Generator[Any, None, Values]:
             self._additions, first = [], ""
             with closing(source_of(data, 1, seed)) as source:
                 source.prefetch(lambda index: [0] * (index % shards == shard))

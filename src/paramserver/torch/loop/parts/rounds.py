@@ -16,13 +16,13 @@ from paramserver.torch.loop.state.state_file import dumps, loads
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.adding.vectors import Encoding, OwnSum
+from paramserver.worker.all_reduce.vectors import LocalSum, VectorEncoding
 
 #: What a shard contributes besides its vector. The server's status shows "loss", "weight" and "rows".
 Values = dict[str, Any]
 
 #: Computes a shard and fills its vector, if the round has vectors. What it yields goes to the user's loop.
-Compute = Callable[[int, OwnSum | None], Generator[Any, None, Values]]
+Compute = Callable[[int, LocalSum | None], Generator[Any, None, Values]]
 
 OTHER_DATA = (
     "Every process needs the same data. Set the seed before a random split, and draw from the global generators of "
@@ -45,7 +45,7 @@ class Rounds:
         place: str,
         compute: Compute,
         data: str = "",
-        encoding: Encoding | None = None,
+        encoding: VectorEncoding | None = None,
         use: Callable[[Array, list[Values]], None] | None = None,
     ) -> Generator[Any, None, list[Values]]:
         """Compute this process's shards, and return the values of all shards in order.
@@ -87,13 +87,13 @@ class Rounds:
                 if out is not None or shard not in parts:
                     parts[shard] = self._part(place, data, (yield from compute(shard, out)))
                 self.peers.push(parts[shard])
-            self.peers.take_sum(take)
+            self.peers.finish_round(take)
         return results
 
     def gather(self, place: str, values: Callable[[], Values]) -> list[Values]:
         """Do a round that runs none of the user's code."""
 
-        def compute(_shard: int, _out: OwnSum | None) -> Generator[Any, None, Values]:
+        def compute(_shard: int, _out: LocalSum | None) -> Generator[Any, None, Values]:
             yield from ()
             return values()
 

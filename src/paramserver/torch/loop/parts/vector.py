@@ -25,7 +25,7 @@ from paramserver.torch.loop.state.objects import Objects
 from paramserver.wire.errors import RequestError
 from paramserver.wire.logs import warn_once
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.adding.vectors import OwnSum
+from paramserver.worker.all_reduce.vectors import LocalSum
 
 log = logging.getLogger(__name__)
 
@@ -81,20 +81,20 @@ class GradientVector:
         #: Guards all of the current part. Each GPU of a model calls its hooks in its own thread.
         self._lock = threading.Lock()
 
-    def begin_part(self, out: OwnSum | None = None) -> None:
+    def begin_part(self, out: LocalSum | None = None) -> None:
         """Return to the gradients from before the loop. Without `out`, the part does not count."""
         for parameter, earlier in self._earlier:
             parameter.grad = None if earlier is None else earlier.detach().clone()
         self._out, self._copies = out, ToHost()
-        #: The hash of each gradient that has left, and how many tensors each piece still lacks.
+        #: The hash of each gradient that has left, and how many tensors each chunk still lacks.
         self._sent, self._lacking = dict[int, bytes](), Counter[int]()
         # On the CPUs of one machine, nothing is idle that could add meanwhile.
         if out is not None and out.leaves and (out.machines > 1 or self._objects.device.type != "cpu"):
-            self._lacking.update(start for number in range(len(self._targets)) for start in self._pieces(out, number))
+            self._lacking.update(start for number in range(len(self._targets)) for start in self._chunks(out, number))
 
-    def _pieces(self, out: OwnSum, number: int) -> range:
+    def _chunks(self, out: LocalSum, number: int) -> range:
         place = self.encoding.places[number]
-        return range(place.start - place.start % out.piece_bytes, place.stop, out.piece_bytes)
+        return range(place.start - place.start % out.chunk_bytes, place.stop, out.chunk_bytes)
 
     @contextmanager
     def sending(self, weight: float) -> Iterator[None]:
@@ -133,8 +133,8 @@ class GradientVector:
             values = values if values.dtype == dtype else values.to(_wide(values.dtype))
             torch.mul(values, factor, out=tensor_of(data, dtype).view(values.shape))
         if self._lacking:
-            self._lacking.subtract(pieces := self._pieces(self._out, number))
-            self._out.written(start for start in pieces if not self._lacking[start])
+            self._lacking.subtract(chunks := self._chunks(self._out, number))
+            self._out.mark_written(start for start in chunks if not self._lacking[start])
 
     @torch.no_grad()  # type: ignore[untyped-decorator, unused-ignore]
     @np.errstate(all="ignore")

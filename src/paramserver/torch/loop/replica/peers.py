@@ -13,7 +13,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.sum_tree import Node, sum_tree
-from paramserver.worker.adding.vectors import Encoding, OwnSum, Pool, Vector
+from paramserver.worker.all_reduce.vectors import LocalSum, Vector, VectorEncoding, VectorPool
 
 
 class FellBehind(ParamserverError):
@@ -61,7 +61,7 @@ class Peers(Protocol):
     def enter(self) -> Start:
         """Wait until this process may take part."""
 
-    def next_shard(self, encoding: Encoding | None) -> tuple[int, OwnSum | None] | None:
+    def next_shard(self, encoding: VectorEncoding | None) -> tuple[int, LocalSum | None] | None:
         """Return a shard to compute in this round, with a vector if there is an encoding; None once the round is over.
 
         A shard may come again, if the round is repeated.
@@ -70,7 +70,7 @@ class Peers(Protocol):
     def push(self, part: pb.Part) -> None:
         """Finish the shard that `next_shard` has returned."""
 
-    def take_sum(self, use: UseSum) -> None:
+    def finish_round(self, use: UseSum) -> None:
         """End the round: call `use` with the sum, which is valid only during the call."""
 
     def checkpoint(self, state: State, is_urgent: bool = False) -> None:
@@ -89,20 +89,20 @@ class Alone:
     is_main = True
 
     def __init__(self, shards: int) -> None:
-        self._shards, self._pool, self._attachments = shards, Pool(), list[bytes]()
-        self._sum: OwnSum | None = None
+        self._shards, self._pool, self._attachments = shards, VectorPool(), list[bytes]()
+        self._sum: LocalSum | None = None
         self._total: Vector | None = None
 
     def enter(self) -> Start:
         """See `Peers`."""
         return Start(self._shards)
 
-    def next_shard(self, encoding: Encoding | None) -> tuple[int, OwnSum | None] | None:
+    def next_shard(self, encoding: VectorEncoding | None) -> tuple[int, LocalSum | None] | None:
         """See `Peers`."""
         if (shard := len(self._attachments)) == self._shards:
             return None
         if not shard and encoding is not None:
-            self._sum = OwnSum(sum_tree(self._shards), range(self._shards), encoding, 1, self._pool, self._keep)
+            self._sum = LocalSum(sum_tree(self._shards), range(self._shards), encoding, 1, self._pool, self._keep)
         if self._sum is not None:
             self._sum.begin(shard)
         return shard, self._sum
@@ -116,7 +116,7 @@ class Alone:
         if self._sum is not None:
             self._sum.end()
 
-    def take_sum(self, use: UseSum) -> None:
+    def finish_round(self, use: UseSum) -> None:
         """See `Peers`."""
         use(None if self._total is None else self._total.values, self._attachments)
         self._pool.free += [] if self._total is None else [self._total]

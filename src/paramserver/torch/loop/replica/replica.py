@@ -27,8 +27,8 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_word
 from paramserver.wire.transport.address import Server, addresses_of
 from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
-from paramserver.worker.adding.participant import Assigned, Closed
-from paramserver.worker.adding.vectors import Encoding, OwnSum
+from paramserver.worker.all_reduce.participant import RoundAssigned, RoundClosed
+from paramserver.worker.all_reduce.vectors import LocalSum, VectorEncoding
 from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.identity import Identity
 from paramserver.worker.options import new_name
@@ -100,11 +100,11 @@ class Replica:
         self._caller = pb.Caller(job_id=loop.job_id, process=self._identity.name, loop=loop.number)
         #: The round in which the loop is, its result, and the newest assignment, which may be for a later round.
         self._round = 0
-        self._closed: Closed | None = None
-        self._assigned: Assigned | None = None
+        self._closed: RoundClosed | None = None
+        self._assigned: RoundAssigned | None = None
         #: What the loop has computed of that assignment, and when it began.
         self._parts: list[pb.Part] = []
-        self._sum: OwnSum | None = None
+        self._sum: LocalSum | None = None
         self._began_at = 0.0
         self._upload: threading.Thread | None = None
         #: The names of the values that have differed from those of the main process.
@@ -137,7 +137,7 @@ class Replica:
             self._session.stop()
         return event
 
-    def _next_event(self) -> pb.Admission | Assigned | Closed:
+    def _next_event(self) -> pb.Admission | RoundAssigned | RoundClosed:
         event = self._session.events.get()
         if isinstance(event, BaseException):
             raise event
@@ -150,10 +150,10 @@ class Replica:
             raise error(f"the job was {to_word(pb.JobState, event.status)}: {event.reason}")
         if isinstance(event, pb.Admission) and event.is_behind:
             raise FellBehind("the others have continued without this process")
-        self.is_main = event.message.is_main if isinstance(event, Closed) else event.is_main
+        self.is_main = event.message.is_main if isinstance(event, RoundClosed) else event.is_main
         return event
 
-    def next_shard(self, encoding: Encoding | None) -> tuple[int, OwnSum | None] | None:
+    def next_shard(self, encoding: VectorEncoding | None) -> tuple[int, LocalSum | None] | None:
         """See `Peers`.
 
         Raises:
@@ -166,21 +166,21 @@ class Replica:
                     session.call(session.participant.ask, self._round)
                 elif len(self._parts) < len(self._assigned.role.shards):
                     return self._begin_shard(self._assigned, encoding)
-            if isinstance(event := self._next_event(), Assigned):
+            if isinstance(event := self._next_event(), RoundAssigned):
                 self._assigned, self._parts, self._sum = event, [], None
-            elif isinstance(event, Closed):
+            elif isinstance(event, RoundClosed):
                 self._closed = event
             elif event.is_finished:
                 raise FellBehind(f"the loop has ended at round {event.round}, and this process is in {self._round}")
         return None
 
-    def _begin_shard(self, assigned: Assigned, encoding: Encoding | None) -> tuple[int, OwnSum | None]:
+    def _begin_shard(self, assigned: RoundAssigned, encoding: VectorEncoding | None) -> tuple[int, LocalSum | None]:
         role, participant = assigned.role, self._session.participant
         if not self._parts:
             self._began_at = time.perf_counter()
         if not self._parts and encoding is not None:
             post = partial(self._session.call, participant.post, assigned.attempt, encoding)
-            self._sum = OwnSum(role.tree, role.shards, encoding, len(role.adders), participant.pool, post)
+            self._sum = LocalSum(role.tree, role.shards, encoding, len(role.reducers), participant.pool, post)
         shard = role.shards[len(self._parts)]
         if self._sum is not None:
             self._sum.begin(shard)
@@ -206,7 +206,7 @@ class Replica:
                 took_s = time.perf_counter() - self._began_at
                 self._session.call(self._session.participant.finish, self._assigned.attempt, self._parts, took_s)
 
-    def take_sum(self, use: UseSum) -> None:
+    def finish_round(self, use: UseSum) -> None:
         """See `Peers`."""
         assert self._closed is not None
         (message, total), self._closed, self._sum = self._closed, None, None

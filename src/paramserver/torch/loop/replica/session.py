@@ -17,15 +17,15 @@ from paramserver.system.sockets import new_event_loop
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.shared_memory import MemorySocket
-from paramserver.worker.adding.network import Network
-from paramserver.worker.adding.participant import Assigned, Closed, Participant
-from paramserver.worker.adding.vectors import Vector
+from paramserver.worker.all_reduce.network import Network
+from paramserver.worker.all_reduce.participant import Participant, RoundAssigned, RoundClosed
+from paramserver.worker.all_reduce.vectors import Vector
 from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 
 #: What the loop hears from the session. An error is the last event.
-Event = pb.Admission | Assigned | Closed | pb.JobEnded | BaseException
+Event = pb.Admission | RoundAssigned | RoundClosed | pb.JobEnded | BaseException
 
 _HEARTBEAT_S = 0.25
 
@@ -34,7 +34,7 @@ _SPARE, _MEASURE_EVERY_S = 0.25, 2.0
 
 
 class ReplicaSession:
-    """Takes part in one loop, over any number of connections. It implements `Conversation` and `Outputs`.
+    """Takes part in one loop, over any number of connections. It implements `Conversation` and `ParticipantOutputs`.
 
     Args:
         platform: how the loop computes.
@@ -98,7 +98,7 @@ class ReplicaSession:
                 await task
 
         def on_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-            # A piece may be lost, and the loop would wait for ever. gRPC's poller fails harmlessly beside another loop.
+            # A chunk may be lost, and the loop would wait for ever. gRPC's poller fails harmlessly beside another loop.
             if "handle" not in context or "exception" not in context:
                 loop.default_exception_handler(context)
             elif not isinstance(context["exception"], BlockingIOError | asyncio.InvalidStateError):
@@ -141,12 +141,12 @@ class ReplicaSession:
     async def _take(self, stream: Stream, message: pb.TrainResponse, payload: memoryview) -> None:
         match message.WhichOneof("kind"):
             case "round":
-                self.participant.take_round(message.round)
+                self.participant.on_round(message.round)
                 if message.round.HasField("plan") and self.participant.role is not None:
                     for name in self.participant.role.peers:
                         self._network.call(name)
             case "peer":
-                self._network.take(message.peer.process, message.peer, payload)
+                self._network.on_message(message.peer.process, message.peer, payload)
             case "welcome":
                 self.joined = True
                 # A connection within the server's machine then needs no encryption.
@@ -155,7 +155,7 @@ class ReplicaSession:
                     await stream.connect(message.welcome.port, message.welcome.token)
             case "job":
                 self._stream = stream
-                self.participant.admitted(message.job.admission.round)
+                self.participant.on_admission(message.job.admission.round)
                 self._network.report()
                 self.events.put(message.job.admission)
             case "ended":
@@ -181,7 +181,7 @@ class ReplicaSession:
             self._outbox.put_nowait((message, payload))
 
     def to_server(self, progress: pb.Progress) -> None:
-        """See `Outputs`."""
+        """See `ParticipantOutputs`."""
         network = self._network
         if time.monotonic() >= self._measured_at + _MEASURE_EVERY_S:
             self._spare_bytes = int(_SPARE * (available_bytes() + self.participant.kept_bytes))
@@ -192,9 +192,9 @@ class ReplicaSession:
         self._send(pb.TrainRequest(progress=progress), None)
 
     def to_peer(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None:
-        """See `Outputs`."""
+        """See `ParticipantOutputs`."""
         self._network.send(name, message, data, whole)
 
-    def to_loop(self, event: Assigned | Closed) -> None:
-        """See `Outputs`."""
+    def to_loop(self, event: RoundAssigned | RoundClosed) -> None:
+        """See `ParticipantOutputs`."""
         self.events.put(event)

@@ -35,31 +35,31 @@ from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_port import DataPort, is_safe_token
 from paramserver.wire.transport.interfaces import any_host, host_towards, own_hosts
-from paramserver.worker.adding.channel import PeerChannel, split
-from paramserver.worker.adding.participant import Participant
-from paramserver.worker.adding.vectors import Vector
+from paramserver.worker.all_reduce.channel import PeerChannel, split
+from paramserver.worker.all_reduce.participant import Participant
+from paramserver.worker.all_reduce.vectors import Vector
 
 log = logging.getLogger(__name__)
 
 #: The longest wait for an answer of another process, and the time until a call that has failed is repeated.
 ANSWER_S, RETRY_S = 10.0, 60.0
 
-_LOOPBACK, _MOST_HOSTS = "127.0.0.1", 4
+_LOOPBACK, _MAX_HOSTS = "127.0.0.1", 4
 
 #: Lower ports are reserved for system services.
 _PORTS = range(1024, 1 << 16)
 
 #: Maximum number of connections and open invitations for one process.
-_MOST_CONNECTIONS = 8
+_MAX_CONNECTIONS = 8
 
 #: Maximum number of connections without a token on each port. A script may be allowed only 256 open files.
-_MOST_STRANGERS = 32
+_MAX_STRANGERS = 32
 
 #: A process gets no answers while this many messages wait for it.
-_MOST_UNSENT = 1 << 15
+_MAX_UNSENT = 1 << 15
 
-#: Early pieces may take a quarter of the free memory, or this many bytes if that is more.
-_LEAST_EARLY_BYTES = 64 << 20
+#: Early chunks may take a quarter of the free memory, or this many bytes if that is more.
+_MIN_EARLY_BYTES = 64 << 20
 
 
 def machine_id() -> str:
@@ -101,7 +101,7 @@ class Network:
         self._peers = defaultdict[str, _Peer](_Peer)
         #: By the address on which they listen. A run on one machine opens no port to the network.
         self._ports: dict[str, DataPort] = {}
-        self._early_bytes = max(_LEAST_EARLY_BYTES, available_bytes() // 4)
+        self._early_bytes = max(_MIN_EARLY_BYTES, available_bytes() // 4)
 
     def call(self, name: str) -> None:
         """Connect to a process in the background, unless that was done or has failed recently."""
@@ -112,7 +112,7 @@ class Network:
             _start(peer, self._call(name, peer, peer.invitation))
 
     def send(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None:
-        """See `Outputs.to_peer`."""
+        """See `ParticipantOutputs.to_peer`."""
         peer = self._peers[name]
         self.call(name)
         for channel in peer.channels:
@@ -130,19 +130,19 @@ class Network:
             part.process = name
             self._to_server(pb.TrainRequest(peer=part), payload)
 
-    def take(self, name: str, message: pb.Peer, payload: memoryview, whole: Vector | None = None) -> None:
+    def on_message(self, name: str, message: pb.Peer, payload: memoryview, whole: Vector | None = None) -> None:
         """Act on a message of another process, or of the server about it."""
         peer = self._peers[name]
         match message.WhichOneof("kind"):
             case "piece":
-                piece, self.received = message.piece, self.received + payload.nbytes
-                data = np.frombuffer(payload, np.uint8) if whole is None else whole.values[piece.start : piece.stop]
-                self._participant.take_piece(name, piece, data if data.flags.writeable else data.copy(), whole)
+                chunk, self.received = message.piece, self.received + payload.nbytes
+                data = np.frombuffer(payload, np.uint8) if whole is None else whole.values[chunk.start : chunk.stop]
+                self._participant.on_chunk(name, chunk, data if data.flags.writeable else data.copy(), whole)
                 if dropped := self._participant.trim_early(self._early_bytes):
                     self.report(broken=dropped)
-            case "fetch" | "gone" if len(peer.waiting) + sum(each.unsent for each in peer.channels) < _MOST_UNSENT:
-                self._participant.take_request(name, message)
-            case "call" if len(peer.tasks) + len(peer.channels) < _MOST_CONNECTIONS:
+            case "fetch" | "gone" if len(peer.waiting) + sum(each.unsent for each in peer.channels) < _MAX_UNSENT:
+                self._participant.on_fetch(name, message)
+            case "call" if len(peer.tasks) + len(peer.channels) < _MAX_CONNECTIONS:
                 _start(peer, self._invite(name, message.is_local))
             case "invitation" if peer.invitation and not peer.invitation.done():
                 peer.invitation.set_result(message)
@@ -155,14 +155,14 @@ class Network:
         hosts = [_LOOPBACK] if is_local else await self._own_hosts()
         host = _LOOPBACK if is_local else any_host()
         try:
-            port = self._ports[host] = self._ports.get(host) or DataPort(host, 0, _MOST_STRANGERS)
+            port = self._ports[host] = self._ports.get(host) or DataPort(host, 0, _MAX_STRANGERS)
         except RequestError as error:
             warn_once(log, f"{error}. Gradients may have to pass through the server, which is slower")
             self._relay(name, pb.Peer(invitation=pb.Invitation()))
             return
         token = port.issue(self.server)
         try:
-            self._relay(name, pb.Peer(invitation=pb.Invitation(hosts=hosts[:_MOST_HOSTS], port=port.port, token=token)))
+            self._relay(name, pb.Peer(invitation=pb.Invitation(hosts=hosts[:_MAX_HOSTS], port=port.port, token=token)))
             if (connection := await port.admit(token, RETRY_S)) is not None:
                 await self._open(name, connection, is_local)
         finally:
@@ -196,7 +196,7 @@ class Network:
         invitation = message.invitation
         if invitation.port not in _PORTS or not is_safe_token(invitation.token, self.server):
             return False
-        for host in invitation.hosts[:_MOST_HOSTS]:
+        for host in invitation.hosts[:_MAX_HOSTS]:
             try:
                 if host and _is_own_machine(host) and not message.is_local:
                     continue
@@ -209,7 +209,7 @@ class Network:
         return False
 
     async def _open(self, name: str, connection: Connection, is_local: bool) -> bool:
-        channel = PeerChannel(connection, is_local, partial(self.take, name), partial(self._lose, name))
+        channel = PeerChannel(connection, is_local, partial(self.on_message, name), partial(self._lose, name))
         self._peers[name].channels.append(channel)
         try:
             async with asyncio.timeout(ANSWER_S):

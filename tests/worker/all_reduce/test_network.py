@@ -17,10 +17,10 @@ import pytest
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport import shared_memory, tcp
 from paramserver.wire.transport.data_port import _token_of
-from paramserver.worker.adding import network
-from paramserver.worker.adding.channel import PeerChannel
-from paramserver.worker.adding.participant import Participant
-from paramserver.worker.adding.vectors import Pool
+from paramserver.worker.all_reduce import network
+from paramserver.worker.all_reduce.channel import PeerChannel
+from paramserver.worker.all_reduce.participant import Participant
+from paramserver.worker.all_reduce.vectors import VectorPool
 
 TOKEN = _token_of(bytes(32))
 
@@ -39,7 +39,7 @@ class Process(network.Network):
         super().__init__(participant or Participant("a", Mock()), lambda message, _: self.said.append(message))
 
     def hear(self, **fields: Any) -> None:
-        self.take("b", pb.Peer(**fields), memoryview(b""))
+        self.on_message("b", pb.Peer(**fields), memoryview(b""))
 
     async def invitation(self) -> pb.Invitation:
         self.hear(call=True, is_local=True)
@@ -107,7 +107,7 @@ def test_an_invalid_message_ends_only_its_connection(message: pb.Peer) -> None:
     asyncio.run(main())
 
 
-def test_the_server_hears_of_early_pieces_that_were_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_server_hears_of_early_chunks_that_were_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         with closing(Process()) as process, closing(await process.channel()) as channel:
             channel.send(pb.Peer(piece=pb.Piece(round=2**60)), np.zeros(70 << 20, np.uint8), None)
@@ -119,19 +119,19 @@ def test_the_server_hears_of_early_pieces_that_were_dropped(monkeypatch: pytest.
 
 
 @pytest.mark.skipif(not shared_memory.AVAILABLE, reason="this system has no memory to share")
-@pytest.mark.parametrize("pieces_per_round", [5, 1000])
-def test_a_shared_vector_is_sent_again_once_the_receiver_has_unmapped_it(pieces_per_round: int) -> None:
+@pytest.mark.parametrize("chunks_per_round", [5, 1000])
+def test_a_shared_vector_is_sent_again_once_the_receiver_has_unmapped_it(chunks_per_round: int) -> None:
     async def main() -> None:
-        arrived, pool = asyncio.Queue[int](), Pool()
-        participant = Mock(take_piece=lambda _name, _piece, data, _whole: arrived.put_nowait(data[0]))
+        arrived, pool = asyncio.Queue[int](), VectorPool()
+        participant = Mock(on_chunk=lambda _name, _chunk, data, _whole: arrived.put_nowait(data[0]))
         participant.trim_early.return_value, pool.shares = "", True
-        vectors = [pool.take(1) for _ in range(100)]
+        vectors = [pool.acquire(1) for _ in range(100)]
         with closing(Process(participant)) as process, closing(await process.channel(is_local=True)) as channel:
             before = psutil.Process().num_fds()
             for count, number in enumerate(np.random.default_rng(0).integers(100, size=500)):
-                piece, vector = pb.Piece(round=count // pieces_per_round, vector_bytes=1, stop=1), vectors[number]
+                chunk, vector = pb.Piece(round=count // chunks_per_round, vector_bytes=1, stop=1), vectors[number]
                 vector.values[0] = number
-                assert channel.send(pb.Peer(piece=piece), vector.values, vector) == 0
+                assert channel.send(pb.Peer(piece=chunk), vector.values, vector) == 0
                 assert await arrived.get() == number
             assert psutil.Process().num_fds() <= before + 64
 

@@ -19,7 +19,7 @@ from paramserver.wire.transport.data_channel import MAX_PIECE_BYTES, DataChannel
 from paramserver.wire.transport.framing import Data, decode_server_message, frame
 from paramserver.wire.transport.shared_memory import MemoryOffer, MemorySocket, SharedVector
 from paramserver.wire.transport.tcp import identity_of
-from paramserver.worker.adding.vectors import Vector
+from paramserver.worker.all_reduce.vectors import Vector
 
 #: More than any message needs besides its payload.
 _HEADER_BYTES = 512
@@ -31,7 +31,7 @@ _MEASURABLE_BYTES = 1 << 18
 _MAPPED_ROUNDS = 3
 
 #: Maximum number of its vectors that stay mapped.
-_MOST_MAPPED = 64
+_MAX_MAPPED = 64
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ def split(message: pb.Peer, data: Array | None) -> Iterator[tuple[pb.Peer, Array
 
 
 class _Recent(Generic[T]):
-    """The vectors that the last pieces have named. Both ends keep the same list, so the sender knows what is mapped."""
+    """The vectors that the last chunks have named. Both ends keep the same list, so the sender knows what is mapped."""
 
     def __init__(self) -> None:
         #: Each with the last round that has used it, the least recently used first.
@@ -62,7 +62,7 @@ class _Recent(Generic[T]):
         if round not in self._rounds:
             self._rounds.append(round)
             self._entries = {key: each for key, each in self._entries.items() if each[1] in self._rounds}
-        if len(self._entries) == _MOST_MAPPED:
+        if len(self._entries) == _MAX_MAPPED:
             del self._entries[next(iter(self._entries))]
         self._entries[key] = value, round
 
@@ -112,10 +112,10 @@ class PeerChannel:
     def send(self, message: pb.Peer, data: Array | None, whole: Vector | None) -> int:
         """Send a message without waiting, and return the bytes of its payload."""
         if self._outgoing is not None and whole is not None and whole.memory is not None:
-            serial, piece = whole.memory.location.serial, message.piece
+            serial, chunk = whole.memory.location.serial, message.piece
             if number := self._sent.pop(serial) or self._outgoing.send(whole.memory):
-                self._sent.put(serial, number, piece.round)
-                piece.memory, piece.stamp, data = number, whole.stamp, None
+                self._sent.put(serial, number, chunk.round)
+                chunk.memory, chunk.stamp, data = number, whole.stamp, None
         for part, payload in split(message, data):
             self._channel.send(frame(pb.TrainResponse(peer=part), payload))
         return 0 if data is None else data.size
@@ -138,11 +138,11 @@ class PeerChannel:
         try:
             response, payload = decode_server_message(data)
             message, kind = response.peer, response.peer.WhichOneof("kind")
-            # A piece that is kept holds on to its whole message.
+            # A chunk that is kept holds on to its whole message.
             if payload.nbytes and len(memoryview(payload.obj)) > payload.nbytes + _HEADER_BYTES:
                 raise ProtocolError(f"a process has sent more than {_HEADER_BYTES} bytes besides a payload")
             if kind == "hello":
-                self._take_hello(message.hello)
+                self._on_hello(message.hello)
             elif kind == "reads":
                 self._outgoing, self._offer = self._offer.accept() if self._offer else None, None
                 self.greeted.set()
@@ -151,20 +151,20 @@ class PeerChannel:
         except ProtocolError as error:
             self._channel.fail(error)
 
-    def _take_hello(self, hello: pb.Hello) -> None:
+    def _on_hello(self, hello: pb.Hello) -> None:
         if self._scope is None:
             raise ProtocolError("a process has sent a second greeting")
         self._incoming = MemorySocket.connect(hello.memory_secret, self._scope) if self.is_local else None
         self._scope = None
         self.send(pb.Peer(reads=self._incoming is not None), None, None)
 
-    def _map(self, piece: pb.Piece) -> Vector:
-        """Return the vector of a piece. It is not intact if its owner has given up the attempt."""
+    def _map(self, chunk: pb.Piece) -> Vector:
+        """Return the vector of a chunk. It is not intact if its owner has given up the attempt."""
         if self._incoming is None:
             raise ProtocolError("a process names shared memory, but shares none")
-        if (memory := self._mapped.pop(piece.memory)) is None or memory.values.size != piece.vector_bytes:
+        if (memory := self._mapped.pop(chunk.memory)) is None or memory.values.size != chunk.vector_bytes:
             # Nothing is written, but PyTorch has no read-only tensors.
-            memory = self._incoming.receive(piece.memory, piece.vector_bytes, np.dtype(np.uint8), writes=True)
+            memory = self._incoming.receive(chunk.memory, chunk.vector_bytes, np.dtype(np.uint8), writes=True)
             memory.close()
-        self._mapped.put(piece.memory, memory, piece.round)
-        return Vector(memory.values, memory, piece.stamp)
+        self._mapped.put(chunk.memory, memory, chunk.round)
+        return Vector(memory.values, memory, chunk.stamp)

@@ -88,13 +88,13 @@ def test_machines_that_cannot_be_called_still_compute(scripts: Scripts, closed: 
     assert computed(started, 7) == 4
 
 
-DEATHS = [pytest.param(victim, piece, marks=pytest.mark.long) for victim in (0, 1, 3) for piece in range(0, 25, 4)]
+DEATHS = [pytest.param(victim, chunk, marks=pytest.mark.long) for victim in (0, 1, 3) for chunk in range(0, 25, 4)]
 
 
-@pytest.mark.parametrize(("victim", "piece"), [(0, 18), (1, 5), *DEATHS])
-def test_a_death_between_two_pieces_costs_one_step(scripts: Scripts, victim: int, piece: int) -> None:
+@pytest.mark.parametrize(("victim", "chunk"), [(0, 18), (1, 5), *DEATHS])
+def test_a_death_between_two_chunks_costs_one_step(scripts: Scripts, victim: int, chunk: int) -> None:
     alone, processes = scripts.script(LAYERED).result(), on("aabc")
-    processes[victim]["DIE_AT_PIECE"] = str(piece)
+    processes[victim]["DIE_AT_CHUNK"] = str(chunk)
     _, started = start(scripts, *processes)
     assert started.pop(victim).wait() == -signal.SIGKILL
     assert {each.result() for each in started} == {alone}

@@ -15,22 +15,22 @@ import numpy as np
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.sum_tree import Node
-from paramserver.worker.adding.adder import SUM, Adder, Assembly, Piece, Role
-from paramserver.worker.adding.early import Attempt, EarlyPieces
-from paramserver.worker.adding.vectors import Encoding, Pool, Vector
+from paramserver.worker.all_reduce.early_chunks import Attempt, EarlyChunks
+from paramserver.worker.all_reduce.reduction import SUM, Chunk, GatherBuffer, ProcessRole, Reduction
+from paramserver.worker.all_reduce.vectors import Vector, VectorEncoding, VectorPool
 
 #: Each shared vector needs two file descriptors. While more sums than this are kept, new vectors are private.
-_MOST_SHARED = 32
+_MAX_SHARED = 32
 
 #: How many times a process may fetch the same sum. It asks again only after a connection has broken.
-_MOST_FETCHES = 8
+_MAX_FETCHES = 8
 
 
-class Assigned(NamedTuple):
+class RoundAssigned(NamedTuple):
     """The loop is to compute its shards of a round. This replaces any earlier assignment."""
 
     round: int
-    role: Role
+    role: ProcessRole
     is_main: bool
 
     @property
@@ -39,7 +39,7 @@ class Assigned(NamedTuple):
         return self.round, self.role.plan
 
 
-class Closed(NamedTuple):
+class RoundClosed(NamedTuple):
     """The result of the loop's round."""
 
     message: pb.Round
@@ -47,10 +47,10 @@ class Closed(NamedTuple):
     total: Vector | None
 
 
-class Outputs(Protocol):
+class ParticipantOutputs(Protocol):
     """Where a participant sends its messages. No method waits."""
 
-    def to_loop(self, event: Assigned | Closed) -> None: ...
+    def to_loop(self, event: RoundAssigned | RoundClosed) -> None: ...
     def to_server(self, progress: pb.Progress) -> None: ...
     def to_peer(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None: ...
 
@@ -62,28 +62,28 @@ class Participant:
     can replace the attempt, and nothing has to be undone.
     """
 
-    def __init__(self, name: str, outputs: Outputs) -> None:
-        self._name, self._outputs, self.pool = name, outputs, Pool()
+    def __init__(self, name: str, outputs: ParticipantOutputs) -> None:
+        self._name, self._outputs, self.pool = name, outputs, VectorPool()
         #: The first round whose result the loop has not been given; None until it has a state.
         self.round: int | None = None
         self._is_loop_waiting = False
-        self.role: Role | None = None
+        self.role: ProcessRole | None = None
         self._attempt: Attempt | None = None
-        self._adder: Adder | None = None
+        self._reduction: Reduction | None = None
         #: What the server has heard of the attempt; None until the loop has computed all its shards.
         self._reported: pb.Progress | None = None
-        self._early = EarlyPieces()
+        self._early = EarlyChunks()
         #: The length of the longest vector that the loop has written.
         self._longest = 0
         #: Complete sums, the oldest first, and those of them whose memory may be used again.
         self._kept: dict[Attempt, Vector] = {}
         self._reusable: set[Attempt] = set()
-        #: Those that only the loop needs, because others fetch sums from adders.
+        #: Those that only the loop needs, because others fetch sums from reducers.
         self._unneeded = deque[Attempt]()
         #: How many times each process has fetched each kept sum.
         self._fetches: dict[Attempt, Counter[str]] = {}
         #: A round that this process has missed, while its sum arrives.
-        self._fetching: tuple[pb.Round, Assembly] | None = None
+        self._fetching: tuple[pb.Round, GatherBuffer] | None = None
 
     @property
     def kept_bytes(self) -> int:
@@ -97,14 +97,16 @@ class Participant:
             if self._attempt is None or self._attempt[0] != round:
                 self._outputs.to_server(pb.Progress(round=round))
 
-    def post(self, attempt: Attempt, encoding: Encoding, node: Node, vector: Vector, starts: list[int]) -> None:
-        """Take pieces from the loop; see `Post`."""
+    def post(self, attempt: Attempt, encoding: VectorEncoding, node: Node, vector: Vector, starts: list[int]) -> None:
+        """Take chunks from the loop; see `Post`."""
         self._longest = max(self._longest, encoding.nbytes)
         if attempt == self._attempt and self.role is not None:
-            self._adder = self._adder or Adder(self.role, encoding, partial(self._send, attempt, encoding.nbytes))
-            self._adder.take_own(node, vector, starts)
+            self._reduction = self._reduction or Reduction(
+                self.role, encoding, partial(self._send, attempt, encoding.nbytes)
+            )
+            self._reduction.add_local(node, vector, starts)
             for each in self._early.pop(attempt):
-                self._take(attempt, each)
+                self._accept_chunk(attempt, each)
 
     def finish(self, attempt: Attempt, parts: Sequence[pb.Part], computing_s: float) -> None:
         """Note that the loop has computed all its shards."""
@@ -113,43 +115,43 @@ class Participant:
             return
         self._is_loop_waiting = True
         report = self._reported = pb.Progress(round=attempt[0], plan=attempt[1], parts=parts, computing_s=computing_s)
-        report.vector_bytes = 0 if self._adder is None else self._adder.encoding.nbytes
-        report.has_sum = self._adder is None or self._keep_sum(attempt, self._adder)
+        report.vector_bytes = 0 if self._reduction is None else self._reduction.encoding.nbytes
+        report.has_sum = self._reduction is None or self._keep_sum(attempt, self._reduction)
         self._outputs.to_server(report)
 
-    def _keep_sum(self, attempt: Attempt, adder: Adder) -> bool:
-        if adder.total.is_complete:
-            self._kept[attempt] = adder.total.vector
-            if any(each is adder.total.vector for each in adder.own.values()):
+    def _keep_sum(self, attempt: Attempt, reduction: Reduction) -> bool:
+        if reduction.total.is_complete:
+            self._kept[attempt] = reduction.total.vector
+            if any(each is reduction.total.vector for each in reduction.own.values()):
                 self._reusable.add(attempt)
-        return adder.total.is_complete
+        return reduction.total.is_complete
 
-    def admitted(self, round: int) -> None:
+    def on_admission(self, round: int) -> None:
         """Begin a new stream to the server, which knows no earlier attempt."""
-        self._attempt = self._adder = self._fetching = None
+        self._attempt = self._reduction = self._fetching = None
         if self.round is None:
             self.round = round
         elif self._is_loop_waiting:
             self.ask(self.round)
 
-    def take_round(self, message: pb.Round) -> None:
+    def on_round(self, message: pb.Round) -> None:
         """Act on a message of the server."""
         if message.HasField("result") and message.result.round == self.round:
-            self._take_result(message)
+            self._on_result(message)
         while self._kept and (oldest := next(iter(self._kept)))[0] < message.keep_from:
             self._forget(oldest, reuses=oldest[0] == message.keep_from - 1)
         if message.HasField("plan"):
-            before, self.role = self.role, Role(message.plan, self._name)
+            before, self.role = self.role, ProcessRole(message.plan, self._name)
             if before is not None and len(self.role.shards) < len(before.shards):
                 self.pool.free = []
             for attempt in [each for each in self._kept if each[0] == message.number]:
                 self._forget(attempt, reuses=False)
         if message.follows and self.role is not None:
             self._attempt, self._reported = (message.number, message.follows), None
-            self._adder = None
+            self._reduction = None
             self._early.drop_before(message.number)
-            self.pool.shares = len(self._kept) < _MOST_SHARED
-            self._outputs.to_loop(Assigned(message.number, self.role, message.is_main))
+            self.pool.shares = len(self._kept) < _MAX_SHARED
+            self._outputs.to_loop(RoundAssigned(message.number, self.role, message.is_main))
 
     def _forget(self, attempt: Attempt, reuses: bool) -> None:
         if (total := self._kept.pop(attempt, None)) is not None and reuses and attempt in self._reusable:
@@ -157,78 +159,78 @@ class Participant:
         self._reusable.discard(attempt)
         self._fetches.pop(attempt, None)
 
-    def _take_result(self, message: pb.Round) -> None:
+    def _on_result(self, message: pb.Round) -> None:
         result = message.result
         total = self._kept.get(attempt := (result.round, result.plan))
-        if attempt == self._attempt and self._adder is not None and total is not None:
-            self.pool.free.extend(each for each in self._adder.own.values() if each is not total)
-            if self.role is not None and self.role.adder != self._name:
+        if attempt == self._attempt and self._reduction is not None and total is not None:
+            self.pool.free.extend(each for each in self._reduction.own.values() if each is not total)
+            if self.role is not None and self.role.reducer != self._name:
                 self._unneeded.append(attempt)
             if len(self._unneeded) > 1:
                 self._forget(self._unneeded.popleft(), reuses=True)
-            self._adder = None
+            self._reduction = None
         if total is None and result.source:
-            self._fetching = message, Assembly(Vector(np.empty(result.vector_bytes, np.uint8)))
+            self._fetching = message, GatherBuffer(Vector(np.empty(result.vector_bytes, np.uint8)))
             self._outputs.to_peer(result.source, pb.Peer(fetch=pb.Piece(round=result.round, plan=result.plan)))
             return
         self._close(message, total)
 
     def _close(self, message: pb.Round, total: Vector | None) -> None:
         self.round, self._fetching, self._is_loop_waiting = message.result.round + 1, None, False
-        self._outputs.to_loop(Closed(message, total))
+        self._outputs.to_loop(RoundClosed(message, total))
 
-    def take_piece(self, sender: str, piece: pb.Piece, data: Array, whole: Vector | None) -> None:
-        """Take a piece from another process. One that does not fit is ignored, as if it had not been sent."""
-        node = piece.shard, piece.shards
-        self._take((piece.round, piece.plan), Piece(sender, node, piece.vector_bytes, piece.start, data, whole))
+    def on_chunk(self, sender: str, chunk: pb.Piece, data: Array, whole: Vector | None) -> None:
+        """Take a chunk from another process. One that does not fit is ignored, as if it had not been sent."""
+        node = chunk.shard, chunk.shards
+        self._accept_chunk((chunk.round, chunk.plan), Chunk(sender, node, chunk.vector_bytes, chunk.start, data, whole))
 
-    def _take(self, attempt: Attempt, piece: Piece) -> None:
-        if (fetching := self._fetch_of(attempt, piece.sender)) is not None:
+    def _accept_chunk(self, attempt: Attempt, chunk: Chunk) -> None:
+        if (fetching := self._fetch_of(attempt, chunk.sender)) is not None:
             message, total = fetching
-            if piece.is_of_finished_sum(message.result.vector_bytes):
-                total.put(piece.start, piece.data, piece.whole)
+            if chunk.is_of_finished_sum(message.result.vector_bytes):
+                total.put(chunk.start, chunk.data, chunk.whole)
             if total.is_complete:
                 self._close(message, total.vector)
-        elif attempt != self._attempt or self._adder is None:
+        elif attempt != self._attempt or self._reduction is None:
             if attempt[0] >= (self.round or 0):
-                self._early.add(attempt, piece)
+                self._early.add(attempt, chunk)
         # If the lengths differ, the processes have taken different paths, which the server notices.
-        elif self._adder.take(piece) and self._reported is not None and self._keep_sum(attempt, self._adder):
+        elif self._reduction.receive(chunk) and self._reported is not None and self._keep_sum(attempt, self._reduction):
             self._outputs.to_server(pb.Progress(round=attempt[0], plan=attempt[1], has_sum=True))
 
     def trim_early(self, spare_bytes: int) -> str:
-        """Limit early pieces to what the plan can need and `spare_bytes` more; see `EarlyPieces.trim`."""
+        """Limit early chunks to what the plan can need and `spare_bytes` more; see `EarlyChunks.trim`."""
         return self._early.trim(spare_bytes + (0 if self.role is None else len(self.role.senders) * self._longest))
 
-    def _fetch_of(self, attempt: Attempt, sender: str) -> tuple[pb.Round, Assembly] | None:
+    def _fetch_of(self, attempt: Attempt, sender: str) -> tuple[pb.Round, GatherBuffer] | None:
         result = None if self._fetching is None else self._fetching[0].result
         return self._fetching if result and (result.round, result.plan, result.source) == (*attempt, sender) else None
 
-    def take_request(self, sender: str, message: pb.Peer) -> None:
+    def on_fetch(self, sender: str, message: pb.Peer) -> None:
         """Send a sum to a process that has missed it, or hear that another one cannot."""
         if message.HasField("gone"):
             if (fetching := self._fetch_of((message.gone.round, message.gone.plan), sender)) is not None:
                 self._close(fetching[0], None)
             return
         total = self._kept.get(attempt := (message.fetch.round, message.fetch.plan))
-        if total is None or self._fetches.setdefault(attempt, Counter())[sender] == _MOST_FETCHES:
+        if total is None or self._fetches.setdefault(attempt, Counter())[sender] == _MAX_FETCHES:
             self._outputs.to_peer(sender, pb.Peer(gone=pb.Piece(round=attempt[0], plan=attempt[1])))
         else:
             self._fetches[attempt][sender] += 1
-            # Nothing says when the last piece has left.
+            # Nothing says when the last chunk has left.
             self._reusable.discard(attempt)
             self._send(attempt, total.values.size, sender, SUM, 0, total.values, total)
 
     def close(self) -> None:
         """Free all vectors now. A reference cycle would keep them until garbage collection."""
-        self._attempt = self._adder = self._fetching = None
-        self._early, self._kept, self.pool = EarlyPieces(), {}, Pool()
+        self._attempt = self._reduction = self._fetching = None
+        self._early, self._kept, self.pool = EarlyChunks(), {}, VectorPool()
 
     def _send(
         self, attempt: Attempt, nbytes: int, name: str, node: Node, start: int, data: Array, whole: Vector | None
     ) -> None:
         message = pb.Peer()
-        piece = message.piece
-        (piece.round, piece.plan), (piece.shard, piece.shards) = attempt, node
-        piece.vector_bytes, piece.start, piece.stop = nbytes, start, start + data.size
+        chunk = message.piece
+        (chunk.round, chunk.plan), (chunk.shard, chunk.shards) = attempt, node
+        chunk.vector_bytes, chunk.start, chunk.stop = nbytes, start, start + data.size
         self._outputs.to_peer(name, message, data, whole)
