@@ -12,9 +12,9 @@ from pathlib import Path
 
 import numpy as np
 
+from paramserver.server.engine.scoring.validation import Validation
 from paramserver.server.engine.state import EngineState
 from paramserver.server.engine.stopping import StopRule, all_complete, out_of_time, steps_per_epoch, total_steps
-from paramserver.server.engine.validation import Validation
 from paramserver.server.partition.optimizers import lbfgs
 from paramserver.server.storage.snapshot import Parameters, Snapshot, new_secret
 from paramserver.server.storage.state_directory import keep_only_snapshots, rewrite

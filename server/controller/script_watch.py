@@ -55,7 +55,7 @@ class ScriptWatch:
             self._round_began_at = now
         for name in running:
             worker = engine.workers.get(name) if loop is not None and name in loop.admitted else None
-            waits = worker is not None and worker.parked and worker.alive and not self._loops.rounds.is_behind(name)
+            waits = worker is not None and worker.is_waiting and worker.alive and not self._loops.rounds.is_behind(name)
             if waits or name in self._loops.waiting:
                 self.note_waiting(name, now)
             since = max(self._waited_at.setdefault(name, now), -math.inf if worker is None else worker.assigned_at)

@@ -21,7 +21,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from paramserver.server.engine.leases import Leases, WorkerState
-from paramserver.server.engine.ranks import HEARTBEAT_S
+from paramserver.server.engine.placement.ranks import HEARTBEAT_S
 from paramserver.wire.job.schema import ServerSection
 
 #: Length of a lease, in heartbeats. It survives one lost heartbeat and a late one, and ends before the third.
@@ -112,7 +112,7 @@ class Deadlines:
     def late_s(self, worker: WorkerState, now: float) -> float:
         """Return how late a worker is, in seconds; negative if it still has time."""
         since = max(worker.assigned_at, worker.transferred_at)
-        return -math.inf if worker.parked else now - since - self.compute_s(worker)
+        return -math.inf if worker.is_waiting else now - since - self.compute_s(worker)
 
     def punctual(self, workers: Mapping[str, WorkerState], now: float) -> list[str]:
         """Return the workers that could replace one that is stuck."""

@@ -21,15 +21,18 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import Self
 
-from paramserver.server.engine import admission, policies, ranks
+from paramserver.server.engine import admission, policies
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.balance import Balance
 from paramserver.server.engine.deadlines import CHECK_EVERY_S, Deadlines
 from paramserver.server.engine.events import Assignment, Code, Effect, GradientHeader, Kind
+from paramserver.server.engine.health.no_progress import MAX_DEATHS, explain_deaths, stalled_s, waited_s, why_give_up
+from paramserver.server.engine.health.waiting import Outlook, explain_wait, late_shards, longest_waits, name_of_work
 from paramserver.server.engine.leases import Leases, ShardState, WorkerState
-from paramserver.server.engine.no_progress import MAX_DEATHS, explain_deaths, stalled_s, waited_s, why_give_up
-from paramserver.server.engine.site_scoring import SiteScoring
-from paramserver.server.engine.sites import Sites, how_to_continue
+from paramserver.server.engine.placement import ranks
+from paramserver.server.engine.placement.balance import Balance
+from paramserver.server.engine.placement.sites import Sites, how_to_continue
+from paramserver.server.engine.scoring.site_scoring import SiteScoring
+from paramserver.server.engine.scoring.validation import SiteScores, Validation
 from paramserver.server.engine.state import EngineState, ShardRecord
 from paramserver.server.engine.stopping import (
     StopRule,
@@ -39,8 +42,6 @@ from paramserver.server.engine.stopping import (
     total_steps,
 )
 from paramserver.server.engine.times import DECAY, Seconds, split_turn
-from paramserver.server.engine.validation import SiteScores, Validation
-from paramserver.server.engine.waiting import Outlook, explain_wait, late_shards, longest_waits, name_of_work
 from paramserver.v1.paramserver_pb2 import Wait
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import HELD_OUT, Job, TrainSection
@@ -410,13 +411,13 @@ class Engine:
         state = self.workers.get(worker)
         if state is None:
             return
-        if state.assigned and not state.parked:
+        if state.assigned and not state.is_waiting:
             self._measure_turn(state, timing, now)
         if state.stuck:
             state.stuck = False
             self.leases.unbalanced = True
-        if not state.parked:
-            state.parked, state.parked_at = True, now
+        if not state.is_waiting:
+            state.is_waiting, state.waiting_since = True, now
         for shard in state.shards:
             self.shards[shard].busy = False
 
@@ -721,7 +722,7 @@ class Engine:
     def _answer_pull(self, name: str, effects: list[Effect], now: float) -> None:
         """Give work to a worker whose pull is parked, if the phase and the policy allow it."""
         worker = self.workers.get(name)
-        if worker is None or not (worker.parked and worker.usable):
+        if worker is None or not (worker.is_waiting and worker.usable):
             return
         assignments = [] if self._scoring else self._next_work(worker)
         worker.validates = (shard := self._validating_shard(worker, assignments)) is not None
@@ -729,8 +730,8 @@ class Engine:
             assignments.insert(0, Assignment(Kind.VALIDATION, shard, self.shards[shard].term, self.clocks[shard]))
         if not assignments:
             return
-        worker.waited_s = now - max(worker.parked_at, self.train_started) if self.phase == "train" else 0.0
-        worker.parked, worker.assigned_at, worker.sums = False, now, 0
+        worker.waited_s = now - max(worker.waiting_since, self.train_started) if self.phase == "train" else 0.0
+        worker.is_waiting, worker.assigned_at, worker.sums = False, now, 0
         worker.assigned = -(-len(assignments) // worker.processes)
         worker.loads_data = not all(self.shards[assignment.shard].is_loaded for assignment in assignments)
         for assignment in assignments:

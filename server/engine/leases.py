@@ -89,9 +89,9 @@ class WorkerState:
     #: Why it is barred from this job; empty if it is not.
     failure: str = ""
     #: It has asked for work and has no answer yet. This stays true if it goes silent.
-    parked: bool = False
+    is_waiting: bool = False
     #: When it last asked for work.
-    parked_at: float = 0.0
+    waiting_since: float = 0.0
     #: Number of assignments that it was last given, for each process; 0 before the first.
     assigned: int = 0
     #: Number of pushes in its current turn, and how long it waited before that turn.

@@ -11,8 +11,8 @@ from typing import Literal, Self
 from pydantic import BaseModel, ConfigDict, Field
 
 from paramserver.server.engine.leases import ShardState
-from paramserver.server.engine.sites import Site
-from paramserver.server.engine.validation import ValidationState
+from paramserver.server.engine.placement.sites import Site
+from paramserver.server.engine.scoring.validation import ValidationState
 from paramserver.wire.job.states import Cause
 
 

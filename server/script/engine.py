@@ -44,7 +44,7 @@ class ScriptEngine(Engine):
                     self.leases.move(shard, name, "by the new plan", effects, now)
                 state.busy, state.is_loaded, state.assigned_step = True, True, self.version
             worker = self.workers[name]
-            worker.parked, worker.assigned_at, worker.assigned = False, now, len(shards)
+            worker.is_waiting, worker.assigned_at, worker.assigned = False, now, len(shards)
             # A main process that misses a round has to start again, so it gets the whole lease.
             heartbeat_s = math.inf if name == planned.main else max(_SHORTEST_HEARTBEAT_S, self._round_s)
             worker.heartbeat_s = min(heartbeat_s, self.longest_heartbeat_s)
@@ -58,10 +58,10 @@ class ScriptEngine(Engine):
     def _measure_round(self, names: set[str], now: float) -> None:
         """Count as transfer only the time after the last process has computed its shards."""
         workers = [self.workers[name] for name in sorted(names)]
-        computed_at = max(each.parked_at for each in workers)
+        computed_at = max(each.waiting_since for each in workers)
         for each in workers:
             half_s = (now - computed_at) / 2
-            turn = Seconds(each.parked_at - each.assigned_at, half_s, half_s, computed_at - each.parked_at)
+            turn = Seconds(each.waiting_since - each.assigned_at, half_s, half_s, computed_at - each.waiting_since)
             self._round_s = each.turn_s = each.step_s = turn.total
             self.seconds.add(turn)
             each.seconds.add(turn)

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from statistics import median, median_high
 
-from paramserver.server.engine.balance import LEAST_GAIN, LEAST_GAIN_S
-from paramserver.server.engine.dealing import Speed, fastest_counts
 from paramserver.server.engine.leases import TURNS
+from paramserver.server.engine.placement.allocation import Speed, fastest_counts
+from paramserver.server.engine.placement.balance import MIN_GAIN, MIN_GAIN_S
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.sum_tree import SumTree, sum_tree
 
@@ -82,7 +82,7 @@ def _counts(processes: Mapping[str, Traits], shards: int, before: Mapping[str, l
     speeds = {name: Speed(0.0, known.get(name, median(known.values()))) for name in processes}
     faster = fastest_counts(speeds, shards - len(processes), size=1, held=1)
     now_s, then_s = (max(speeds[name].round_s(deal[name]) for name in deal) for deal in (counts, faster))
-    return faster if now_s - then_s >= max(LEAST_GAIN * now_s, LEAST_GAIN_S) else counts
+    return faster if now_s - then_s >= max(MIN_GAIN * now_s, MIN_GAIN_S) else counts
 
 
 def _in_subtrees(tree: SumTree, shards: Iterable[int], counts: Mapping[str, int]) -> dict[str, list[int]]:

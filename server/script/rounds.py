@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paramserver.server.engine.balance import PLAN_EVERY_S
+from paramserver.server.engine.placement.balance import PLAN_EVERY_S
 from paramserver.server.script.planning import Traits, deal_of, make_plan
 from paramserver.v1 import paramserver_pb2 as pb
 

@@ -17,7 +17,7 @@ import pytest
 from benchmarks.many_workers import Crowd
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine.events import Failed, GradientHeader
-from paramserver.server.engine.waiting import MAX_WAITS
+from paramserver.server.engine.health.waiting import MAX_WAITS
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.round_sum import Held
 from paramserver.server.rpc.status import SharedStatus, describe

@@ -352,10 +352,10 @@ MUTATIONS = (
         SWITCHES,
     ),
     Mutation(
-        "forget a parked pull",
+        "forget a waiting pull",
         "server.engine.engine:Engine._answer_pull",
         "if not assignments:",
-        "worker.parked = False\n    if not assignments:",
+        "worker.is_waiting = False\n    if not assignments:",
         ROUNDS,
     ),
     Mutation(
@@ -805,7 +805,7 @@ MUTATIONS = (
     ),
     Mutation(
         "end a validation without a site that is away",
-        "server.engine.site_scoring:SiteScoring.is_complete",
+        "server.engine.scoring.site_scoring:SiteScoring.is_complete",
         "len(self._owed) > backups",
         "not self._sent",
         SITES_COME_AND_GO,
@@ -813,7 +813,7 @@ MUTATIONS = (
     ),
     Mutation(
         "accept the scores of a site while gradients still change θ",
-        "server.engine.site_scoring:SiteScoring.begin",
+        "server.engine.scoring.site_scoring:SiteScoring.begin",
         "if self._computing or version == self._version:",
         "if self._version is not None:",
         replace(SITES, modes=("async",), validates=1.0),

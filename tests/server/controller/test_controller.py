@@ -10,7 +10,7 @@ import pytest
 from paramserver.server.controller.controller import Action, Controller
 from paramserver.server.controller.followers import begin_on_remotes
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.validation import ValidationState
+from paramserver.server.engine.scoring.validation import ValidationState
 from paramserver.server.storage.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, Unreachable

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.activities import why_they_wait
 from paramserver.server.engine.deadlines import HEARTBEATS_PER_LEASE, SHORTEST_HEARTBEAT_S, STUCK_FACTOR, Deadlines
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
+from paramserver.server.engine.health.activities import why_they_wait
 from paramserver.server.engine.leases import MAX_LEFT, WorkerState
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job, ServerSection
@@ -358,7 +358,7 @@ def test_counters_of_departed_workers_are_kept_up_to_a_limit() -> None:
     assert cluster.engine.leases.rejected() == {"not_finite": MAX_LEFT + 20}
 
 
-def test_a_parked_worker_says_why_it_waits() -> None:
+def test_a_waiting_worker_says_why_it_waits() -> None:
     cluster = Cluster(*joins("a", "b"), mode="ssp", staleness=1)
     for _ in range(2):
         cluster.turn("b", 0.1)

@@ -7,7 +7,7 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.engine.dealing import Speed, fastest_deal, round_s, with_fewer_sums
+from paramserver.server.engine.placement.allocation import Speed, fastest_allocation, round_s, with_fewer_sums
 from paramserver.wire.tensors.sum_tree import sum_tree
 
 
@@ -20,7 +20,7 @@ def test_a_round_costs_one_pull_each_sum_and_the_shards_of_the_busiest_process()
 @given(st.lists(st.tuples(st.integers(1, 9), st.integers(1, 3)), min_size=1, max_size=3), st.integers(1, 9))
 def test_no_assignment_is_faster_if_transfers_are_free(machines: list[tuple[int, int]], shards: int) -> None:
     speeds = {f"w{number}": Speed(0.0, *machine) for number, machine in enumerate(machines)}
-    deal = fastest_deal(sum_tree(shards), speeds, range(shards))
+    deal = fastest_allocation(sum_tree(shards), speeds, range(shards))
     assert sorted(shard for held in deal.values() for shard in held) == list(range(shards))
     best_s = min(
         max(-(-count // processes) * each_s for count, (each_s, processes) in zip(counts, machines, strict=True))
@@ -32,7 +32,7 @@ def test_no_assignment_is_faster_if_transfers_are_free(machines: list[tuple[int,
 
 def test_slow_links_get_whole_subtrees_and_the_slowest_gets_nothing() -> None:
     speeds = {"a": Speed(1.0, 0.1), "b": Speed(1.0, 0.1), "c": Speed(1.0, 0.1), "far": Speed(5.0, 0.001)}
-    deal = fastest_deal(sum_tree(8), speeds, range(8))
+    deal = fastest_allocation(sum_tree(8), speeds, range(8))
     assert not deal["far"]
     assert all(len(sum_tree(8).cover(held)) <= 1 for held in deal.values())
 

@@ -22,9 +22,9 @@ import math
 from statistics import median
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.dealing import Speed, fastest_deal, round_s, with_fewer_sums
 from paramserver.server.engine.events import Effect
 from paramserver.server.engine.leases import NO_SHARE, TURNS, Leases, WorkerState
+from paramserver.server.engine.placement.allocation import Speed, fastest_allocation, round_s, with_fewer_sums
 from paramserver.server.engine.times import Seconds
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.sum_tree import sum_tree
@@ -33,7 +33,7 @@ from paramserver.wire.tensors.sum_tree import sum_tree
 PLAN_EVERY_S = 0.25
 
 #: A deal must save this share of a round, and this many seconds. Smaller differences are mostly noise.
-LEAST_GAIN, LEAST_GAIN_S = 0.2, 0.01
+MIN_GAIN, MIN_GAIN_S = 0.2, 0.01
 
 #: The assumed cost of any change, besides loading.
 CHANGE_S = 1.0
@@ -126,11 +126,11 @@ class Balance:
             return
         # The times of a worker that was overtaken are unknown or out of date, so it has to wait for rule 4.
         speeds = _speeds({name: w for name, w in workers.items() if w.shards or not (w.is_left_out and w.overtaken)})
-        faster = fastest_deal(self._tree, speeds, sorted(shard for held in deal.values() for shard in held))
+        faster = fastest_allocation(self._tree, speeds, sorted(shard for held in deal.values() for shard in held))
         # The round also waits for the workers whose shards cannot move.
         fixed_s = max((w.turn_s for name, w in self._leases.workers.items() if name not in workers), default=0.0)
         now_s, then_s = (max(fixed_s, round_s(self._tree, speeds, each)) for each in (deal, faster))
-        if now_s - then_s < max(LEAST_GAIN * now_s, LEAST_GAIN_S):
+        if now_s - then_s < max(MIN_GAIN * now_s, MIN_GAIN_S):
             self._lost_s = 0.0
             return
         self._lost_s += passed_s * (1 - then_s / now_s)
@@ -154,14 +154,14 @@ class Balance:
         if version == self._overtaken_in or not self._applies():
             return
         workers = self._flexible()
-        idle = {name: w for name, w in workers.items() if w.parked and w.shards and w.turn_s and w.assigned}
-        late = {name: w for name, w in workers.items() if not w.parked and w.shards and not w.validates}
+        idle = {name: w for name, w in workers.items() if w.is_waiting and w.shards and w.turn_s and w.assigned}
+        late = {name: w for name, w in workers.items() if not w.is_waiting and w.shards and not w.validates}
         if not idle or not late:
             return
         # Their last turn, because this step may be slower than the earlier ones on every worker.
         speeds = {name: Speed(0.0, w.turn_s / w.assigned, w.processes) for name, w in idle.items()}
         shards = sorted(shard for worker in late.values() for shard in worker.shards)
-        others_s = round_s(self._tree, speeds, fastest_deal(self._tree, speeds, shards))
+        others_s = round_s(self._tree, speeds, fastest_allocation(self._tree, speeds, shards))
         limit_s = max(CHANGE_S, OVERTAKE_FACTOR * others_s) + (self._load_s or 0.0)
         for name, worker in late.items():
             if (took_s := now - worker.assigned_at) > limit_s:

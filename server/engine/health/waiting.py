@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases, ShardState
+from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.policies import slowest_shards
-from paramserver.server.engine.sites import Sites
 from paramserver.v1.paramserver_pb2 import Wait
 
 #: Maximum number of waits that are explained.
@@ -101,8 +101,8 @@ def explain_wait(
         then, due_s = "its lease ends if it stays silent", max(0.0, deadlines.silence_s(worker) - heard_s)
     elif any(not deadlines.is_overdue(other, now) for other in others):
         then = "another worker takes the shard over if it pushes nothing"
-        due_s = None if worker.parked else max(0.0, left_s)
-    elif absent_s and not worker.parked:
+        due_s = None if worker.is_waiting else max(0.0, left_s)
+    elif absent_s and not worker.is_waiting:
         then, due_s = (
             f"{then}, and the job fails if it does not finish",
             max(0.0, absent_s - min(-left_s, outlook.stalled_s)),
@@ -110,7 +110,7 @@ def explain_wait(
     reason = f"{what} of {_name_of(sites, shard)} waits for worker {state.holder}"
     if heard_s > worker.heartbeat_s:
         reason += f", which has been silent for {heard_s:.1f} s"
-    elif not worker.parked and worker.assigned:
+    elif not worker.is_waiting and worker.assigned:
         reason += f", which has computed for {now - worker.assigned_at:.1f} s"
     if due_s is not None and due_s < _SOON_S:
         reason += f"; {then}{_in(due_s)}"

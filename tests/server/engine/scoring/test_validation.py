@@ -10,7 +10,7 @@ import pytest
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, Code, GradientHeader, Kind
-from paramserver.server.engine.validation import Validation
+from paramserver.server.engine.scoring.validation import Validation
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 

@@ -32,7 +32,7 @@ def round_s(tree: SumTree, speeds: Mapping[str, Speed], deal: Mapping[str, Colle
     return max(speeds[name].round_s(len(shards), len(tree.cover(shards))) for name, shards in deal.items())
 
 
-def fastest_deal(tree: SumTree, speeds: Mapping[str, Speed], shards: Sequence[int]) -> dict[str, Sequence[int]]:
+def fastest_allocation(tree: SumTree, speeds: Mapping[str, Speed], shards: Sequence[int]) -> dict[str, Sequence[int]]:
     """Deal out shards, given in order, so that a round is short. A worker may get none.
 
     Small groups of shards share the computing more evenly, and large ones need fewer sums, so every size is tried.

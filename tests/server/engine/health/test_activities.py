@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.activities import Activity, activities
+from paramserver.server.engine.health.activities import Activity, activities
 from tests.support.server.engine import START, Cluster, training
 
 

@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.leases import Leases, WorkerState
-from paramserver.server.engine.sites import Sites
-from paramserver.server.engine.validation import SiteScores
+from paramserver.server.engine.placement.sites import Sites
+from paramserver.server.engine.scoring.validation import SiteScores
 from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.statistics.score_sums import combined_scores
 

@@ -16,9 +16,9 @@ import math
 from collections.abc import Iterable, Sequence
 
 from paramserver.server.engine.deadlines import Deadlines
+from paramserver.server.engine.health.waiting import Outlook, missing_worker, way_on
 from paramserver.server.engine.leases import Leases
-from paramserver.server.engine.sites import Sites
-from paramserver.server.engine.waiting import Outlook, missing_worker, way_on
+from paramserver.server.engine.placement.sites import Sites
 
 #: The job fails after this many consecutive deaths at one step of a shard. If workers die at random in half of their
 #: steps, one step in a thousand reaches this limit.

@@ -8,7 +8,7 @@ from itertools import permutations
 
 import pytest
 
-from tests.server.engine.virtual_cluster import Machine, VirtualCluster
+from tests.server.engine.placement.virtual_cluster import Machine, VirtualCluster
 
 MINUTE_S = 60.0
 
@@ -115,7 +115,7 @@ def test_a_worker_that_joins_within_a_long_step_interrupts_nobody() -> None:
     cluster = VirtualCluster(*equal(2, compute_s=5.0), shards=4)
     cluster.machines["w1"].compute_s = 6.0
     cluster.run(MINUTE_S)
-    while not cluster.engine.workers["w0"].parked:
+    while not cluster.engine.workers["w0"].is_waiting:
         cluster.run(0.1)
     cluster.machines["w1"].compute_s = 5.0
     cluster.kill("w0")

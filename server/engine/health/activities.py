@@ -9,8 +9,8 @@ from heapq import nsmallest
 from typing import NamedTuple
 
 from paramserver.server.engine.engine import Engine
+from paramserver.server.engine.health.waiting import name_of_work
 from paramserver.server.engine.policies import slowest_shards, why_it_waits
-from paramserver.server.engine.waiting import name_of_work
 
 #: Maximum number of workers listed in `Activity.waits_for`.
 _MOST_NAMED = 4
@@ -41,14 +41,14 @@ def activities(engine: Engine) -> dict[str, Activity]:
     for name, worker in workers.items():
         if not worker.usable:
             continue
-        if not worker.parked:
+        if not worker.is_waiting:
             if steps := [shards[s].assigned_step for s in worker.shards if shards[s].busy]:
                 work = name_of_work(phase, min(steps), engine.is_finishing, worker.validates)
                 by_worker[name] = Activity("computes", worker.assigned_at, work)
         elif phase == "train" and worker.shards and all(clocks[s] >= engine.total_steps for s in worker.shards):
-            by_worker[name] = Activity("finished", worker.parked_at)
+            by_worker[name] = Activity("finished", worker.waiting_since)
         else:
-            by_worker[name] = Activity("waits", worker.parked_at, waits_for=slowest)
+            by_worker[name] = Activity("waits", worker.waiting_since, waits_for=slowest)
     return by_worker
 
 
@@ -56,7 +56,7 @@ def why_they_wait(engine: Engine) -> dict[str, str]:
     """Return why the policy holds each worker back, by name. Workers that it does not hold back are left out."""
     slowest, reasons = slowest_shards(engine.clocks), {}
     for name, worker in engine.workers.items():
-        if engine.phase == "train" and worker.parked and worker.shards:
+        if engine.phase == "train" and worker.is_waiting and worker.shards:
             nearest = min(worker.shards, key=lambda s: (engine.clocks[s], s))
             if reason := why_it_waits(engine.policy, engine.clocks, nearest, slowest):
                 reasons[name] = reason

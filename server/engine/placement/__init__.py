@@ -1,0 +1,1 @@
+"""Which worker gets which shards: by its speed, by its site, or by its rank."""
