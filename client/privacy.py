@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from importlib.util import find_spec
 
-from paramserver.server.engine.stopping import total_steps
 from paramserver.wire.errors import RequestError
+from paramserver.wire.job.length import total_steps
 from paramserver.wire.job.privacy import expected_batch_size
 from paramserver.wire.job.schema import Job
 

@@ -8,10 +8,11 @@ from pathlib import Path
 
 from paramserver.server.controller.recovery import newest_common, read_version
 from paramserver.server.follower.command_runner import CommandRunner
-from paramserver.server.storage.repartition import repartition
-from paramserver.server.storage.run_state import replace_state, stored_partitions
-from paramserver.server.storage.snapshot import Snapshot
-from paramserver.server.storage.state_directory import StateDirectory, folders_of
+from paramserver.server.storage.run_state import replace_state
+from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.files import folders_of, stored_partitions
+from paramserver.snapshots.repartition import repartition
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Loader
 

@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "src/paramserver"
 
-_CORE = {"v1", "wire", "system", "models", "server", "worker"}
+_CORE = {"v1", "wire", "snapshots", "system", "models", "server", "worker"}
 _TRAINING = _CORE | {"tabular", "client", "launch", "dashboard", "training"}
 #: What each package may import of the others.
 ALLOWED = {
@@ -22,7 +22,8 @@ ALLOWED = {
     "system": set(),
     "wire": {"v1", "system"},
     "models": {"v1", "system", "wire"},
-    "server": {"v1", "system", "wire"},
+    "snapshots": {"v1", "system", "wire"},
+    "server": {"v1", "system", "wire", "snapshots"},
     "worker": {"v1", "system", "wire", "models"},
     "tabular": _CORE,
     "client": _CORE | {"tabular"},

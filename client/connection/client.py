@@ -24,10 +24,9 @@ from paramserver.client.project import with_project
 from paramserver.models.files.archive import joined, pieces
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.server.controller.timeline import Death, Span
-from paramserver.server.storage.repartition import repartition
-from paramserver.server.storage.run_state import newest_snapshots
-from paramserver.server.storage.snapshot_transfer import chunks
+from paramserver.snapshots.files import newest_snapshots
+from paramserver.snapshots.repartition import repartition
+from paramserver.snapshots.transfer import chunks
 from paramserver.system.linux.progress import limit_unsent
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub
@@ -42,6 +41,7 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.names import is_same_user, user_and_host
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.logs import warn_once
 from paramserver.wire.security.keys import own_certificate, own_name
 from paramserver.wire.security.named_keys import ROOT

@@ -15,11 +15,12 @@ import grpc
 from paramserver.client.connection.client import ENDED, Client
 from paramserver.client.connection.retry import replies
 from paramserver.client.connection.status import Status
-from paramserver.server.storage.run_state import newest_snapshots, replace_state, stored_partitions
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.server.storage.run_state import replace_state
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
-from paramserver.server.storage.state_directory import StateDirectory, folders_of
+from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_reader import remove_segments
+from paramserver.snapshots.files import folders_of, newest_snapshots, stored_partitions
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Busy, JobLost, NotReady, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import Job
 

@@ -20,9 +20,9 @@ from paramserver.client.connection.client import as_validation
 from paramserver.client.connection.status import Status, WorkerStatus
 from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.client.progress.words import counted, listed, natural_order, rounded, scores_text, time_span
-from paramserver.server.engine.times import Seconds
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.job.timing import Seconds
 from paramserver.wire.security.printable import printable
 
 #: Number of marks over which speeds and shares of time are averaged. Marks are at least a second apart.

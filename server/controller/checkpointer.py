@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote_partition import Answer
 from paramserver.server.engine import events as ev
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import Saved, StateDirectory
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import JobError, NotReady, StateError
 from paramserver.wire.job.schema import Job
 

@@ -13,13 +13,15 @@ from pathlib import Path
 import numpy as np
 
 from paramserver.server.engine.scoring.validation import Validation
-from paramserver.server.engine.state import EngineState
-from paramserver.server.engine.stopping import StopRule, all_complete, out_of_time, steps_per_epoch, total_steps
+from paramserver.server.engine.stopping import StopRule, all_complete, out_of_time
 from paramserver.server.partition.optimizers import lbfgs
-from paramserver.server.storage.snapshot import Parameters, Snapshot, new_secret
 from paramserver.server.storage.state_directory import keep_only_snapshots, rewrite
+from paramserver.snapshots.engine_state import EngineState
+from paramserver.snapshots.parameters import Parameters
+from paramserver.snapshots.snapshot import Snapshot, new_secret
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import differences, identity_of
+from paramserver.wire.job.length import steps_per_epoch, total_steps
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import LENGTH_KEYS, Job, TrainSection
 from paramserver.wire.job.section import is_custom

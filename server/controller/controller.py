@@ -30,13 +30,15 @@ from paramserver.server.partition.noise import Noise
 from paramserver.server.partition.norms import needs_norm, sum_of_squares
 from paramserver.server.partition.partition import Partition, log_failure
 from paramserver.server.partition.selection import select_current
-from paramserver.server.partition.store import Frozen, Store
+from paramserver.server.partition.store import Store
 from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.snapshot import Parameters, Snapshot
-from paramserver.server.storage.snapshot_transfer import chunks
+from paramserver.server.storage.snapshot import copy_parameters, restore_store
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_format import Record
+from paramserver.snapshots.parameters import Frozen
+from paramserver.snapshots.snapshot import Snapshot
+from paramserver.snapshots.transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import (
     DataError,
@@ -133,7 +135,7 @@ class Controller:
         )
         self.partition = Partition(0, job, methods, sessions)
         if start.parameters is not None:
-            self.partition.store = start.parameters.to_store(job, methods, 0, self.engine.total_steps, start.version)
+            self.partition.store = restore_store(start, job, methods, 0, self.engine.total_steps)
         self.stats, self.moments = start.stats, start.moments
         #: Notes from the engine, kept here until `stats` exists.
         self._early_notes = pb.DatasetStats()
@@ -882,7 +884,7 @@ class Controller:
             return bare
         return replace(
             bare,
-            parameters=Parameters.of(store, is_still=is_brief or self.engine.ended),
+            parameters=copy_parameters(store, is_still=is_brief or self.engine.ended),
             stats=self.stats,
             moments=self.moments,
             history=self.history.columns(state.finished_steps),

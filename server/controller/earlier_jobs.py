@@ -13,10 +13,10 @@ from paramserver.server.controller.job_list import JobList
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, stream
 from paramserver.server.partition.selection import select_saved
-from paramserver.server.partition.store import Frozen
-from paramserver.server.storage.snapshot import Snapshot
-from paramserver.server.storage.snapshot_transfer import belongs_to, chunks
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.parameters import Frozen
+from paramserver.snapshots.snapshot import Snapshot, belongs_to
+from paramserver.snapshots.transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost
 from paramserver.wire.job.methods import BUILT_IN, Methods, load_nothing

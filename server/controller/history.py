@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 import numpy as np
 
 from paramserver.server.engine.events import Progress, Validated
-from paramserver.server.storage.snapshot import HISTORY_COLUMNS
+from paramserver.snapshots.snapshot import HISTORY_COLUMNS
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.limits import HISTORY_POINTS
 from paramserver.wire.tensors.layout import Array

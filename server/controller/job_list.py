@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.storage.job_records import JobOutcome, JobRecord, JobRecords
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import NotAllowed, RequestError, StateError
 from paramserver.wire.job.names import check_job_name, default_name, is_same_user, unique_name
 from paramserver.wire.job.schema import Job

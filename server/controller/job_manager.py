@@ -33,10 +33,10 @@ from paramserver.server.storage.job_files import JobFiles
 from paramserver.server.storage.job_output import KEPT_POINTS, Outputs
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.server.storage.loop_states import LoopStates
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import KEPT, KEPT_JOBS, Reach, Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import remove_segments
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb

@@ -17,7 +17,7 @@ from paramserver.server.controller.job_list import Caller, JobList, log_end, log
 from paramserver.server.controller.quotas import Quotas
 from paramserver.server.engine import events as ev
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Busy, JobError, NotReady, ParamserverError, RequestError, StateError, Unreachable
 from paramserver.wire.job.identity import differences, identity_of
 from paramserver.wire.job.schema import Job

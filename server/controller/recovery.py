@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition.store import Store
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import LoggedEngine
 from paramserver.server.storage.wal_format import Record
 from paramserver.server.storage.wal_reader import records, segments
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Loader
 

@@ -14,8 +14,9 @@ import grpc
 
 from paramserver.server.controller.outbox import Outbox
 from paramserver.server.engine import events as ev
-from paramserver.server.storage.snapshot import Snapshot
-from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
+from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
+from paramserver.snapshots.snapshot import Snapshot
+from paramserver.snapshots.transfer import chunks
 from paramserver.system.linux.progress import limit_unsent
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import PartitionServiceStub

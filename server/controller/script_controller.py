@@ -25,7 +25,7 @@ from paramserver.server.script.rounds import Close, GiveUp, Open, Send
 from paramserver.server.script.saved_state import RunIdentity, SavedState
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError
 from paramserver.wire.job.methods import BUILT_IN, load_nothing

@@ -2,44 +2,17 @@
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from itertools import islice
-from typing import NamedTuple
 
 from paramserver.server.engine import events as ev
+from paramserver.wire.job.timing import Death, Span
 
 #: Number of recent steps that are kept. They take 3 MB.
 KEPT = 20_000
 
 #: Number of recent deaths that are kept.
 KEPT_DEATHS = 1000
-
-
-class Span(NamedTuple):
-    """A worker was busy with a step of a shard, from `start` to `end`, in seconds of the server's clock.
-
-    This includes the transfer of θ and of the gradient.
-    """
-
-    worker: str
-    shard: int
-    step: int
-    start: float
-    end: float
-    #: The gradient did not count: it was refused, for example because it came too late, or the worker has died.
-    lost: bool = False
-
-
-class Death(NamedTuple):
-    """A worker was dead from `start` to `end`, in seconds. `end` is infinite if the worker has not returned.
-
-    A worker counts as dead once its connection has broken, or it has been silent for too long.
-    """
-
-    worker: str
-    start: float
-    end: float = math.inf
 
 
 class Timeline:

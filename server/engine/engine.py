@@ -33,19 +33,16 @@ from paramserver.server.engine.placement.balance import Balance
 from paramserver.server.engine.placement.sites import Sites, how_to_continue
 from paramserver.server.engine.scoring.site_scoring import SiteScoring
 from paramserver.server.engine.scoring.validation import SiteScores, Validation
-from paramserver.server.engine.state import EngineState, ShardRecord
-from paramserver.server.engine.stopping import (
-    StopRule,
-    explain_divergence,
-    out_of_time,
-    steps_per_epoch,
-    total_steps,
-)
-from paramserver.server.engine.times import DECAY, Seconds, split_turn
+from paramserver.server.engine.state import record_of_shard, restored_shard
+from paramserver.server.engine.stopping import StopRule, explain_divergence, out_of_time
+from paramserver.server.engine.times import DECAY, split_turn
+from paramserver.snapshots.engine_state import EngineState
 from paramserver.v1.paramserver_pb2 import Wait
+from paramserver.wire.job.length import steps_per_epoch, total_steps
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import HELD_OUT, Job, TrainSection
 from paramserver.wire.job.states import Cause, Ending
+from paramserver.wire.job.timing import Seconds
 from paramserver.wire.tensors.sum_tree import sum_tree
 
 #: Phases in which the job is over. A set, because every event checks it.
@@ -152,7 +149,7 @@ class Engine:
             cause=self.cause,
             version=self.version,
             shards=tuple(
-                ShardRecord.of(shard, self.clocks[i] - (i in open_round)) for i, shard in enumerate(self.shards)
+                record_of_shard(shard, self.clocks[i] - (i in open_round)) for i, shard in enumerate(self.shards)
             ),
             total_steps=self.total_steps,
             finished_steps=self._finished_steps,
@@ -176,7 +173,7 @@ class Engine:
         engine.phase, engine.reason, engine.total_steps = state.phase, state.reason, state.total_steps
         engine.cause, engine.version, engine._finished_steps = state.cause, state.version, state.finished_steps
         engine.clocks = [shard.clock for shard in state.shards]
-        engine.shards[:] = [shard.restored(now) for shard in state.shards]
+        engine.shards[:] = [restored_shard(shard, now) for shard in state.shards]
         engine.samples, engine.loss, engine.staleness = state.samples, state.loss, Counter(state.staleness)
         engine._stop_rule = StopRule(job.stop, state.flat_losses, state.small_gradients)
         engine.steps_per_epoch = steps_per_epoch(job, [shard.rows for shard in state.shards])

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
-from paramserver.server.engine.times import Seconds
+from paramserver.wire.job.timing import Seconds
 
 #: Number of departed workers kept by name; older ones are only counted.
 MAX_LEFT = 100

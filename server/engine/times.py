@@ -9,42 +9,15 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from paramserver.server.engine.events import Timing
+from paramserver.wire.job.timing import Seconds
 
 #: Each turn reduces the weight of the earlier ones in `Times.recent` to this share.
 DECAY = 0.9
 
 #: A worker holds the others up if their share of waiting time exceeds its own by at least this much.
 HOLDS_UP = 0.25
-
-
-@dataclass(slots=True)
-class Seconds:
-    """A worker's time in seconds, by activity."""
-
-    computing: float = 0.0
-    sending: float = 0.0
-    receiving: float = 0.0
-    waiting: float = 0.0
-
-    @property
-    def transfer(self) -> float:
-        """Sending and receiving together."""
-        return self.sending + self.receiving
-
-    @property
-    def total(self) -> float:
-        """All seconds."""
-        return self.computing + self.transfer + self.waiting
-
-    def add(self, turn: Seconds, keep: float = 1.0) -> None:
-        """Multiply these seconds by `keep`, and add those of a turn."""
-        self.computing = keep * self.computing + turn.computing
-        self.sending = keep * self.sending + turn.sending
-        self.receiving = keep * self.receiving + turn.receiving
-        self.waiting = keep * self.waiting + turn.waiting
 
 
 def split_turn(waited_s: float, assigned_at: float, timing: Timing | None, now: float) -> Seconds:

@@ -14,13 +14,14 @@ from paramserver.server.partition import delivery
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.partition import Partition, log_failure
 from paramserver.server.partition.selection import select_current
-from paramserver.server.partition.store import Frozen, Store
+from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.snapshot import Parameters, Snapshot
-from paramserver.server.storage.snapshot_transfer import belongs_to
+from paramserver.server.storage.snapshot import copy_parameters, restore_store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import records, segments
+from paramserver.snapshots.parameters import Frozen
+from paramserver.snapshots.snapshot import Snapshot, belongs_to
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, StateError
 from paramserver.wire.job.methods import BUILT_IN
@@ -80,7 +81,7 @@ class CommandRunner:
 
     def snapshot(self) -> Snapshot:
         """Copy what a restart needs."""
-        parameters = None if self.store is None else Parameters.of(self.store)
+        parameters = None if self.store is None else copy_parameters(self.store)
         train = None if self.job is self.submitted else self.job.train
         return Snapshot(self.job_id, self.submitted, self.engine.state(), parameters, train=train)
 
@@ -119,9 +120,7 @@ class CommandRunner:
         state = state.model_copy(update={"total_steps": total_steps or state.total_steps})
         self.engine.restore(state)
         try:
-            self.partition.store = snapshot.parameters.to_store(
-                self.job, BUILT_IN, self.partition.number, state.total_steps, state.version
-            )
+            self.partition.store = restore_store(snapshot, self.job, BUILT_IN, self.partition.number, state.total_steps)
         except (KeyError, ValueError) as error:
             raise StateError(f"the snapshot does not fit its job: {error!r}") from None
 

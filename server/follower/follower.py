@@ -14,10 +14,10 @@ from paramserver.server.follower.command_runner import CommandRunner, Send, answ
 from paramserver.server.follower.follower_engine import Measure
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.snapshot import Snapshot
-from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, belongs_to
+from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
+from paramserver.snapshots.snapshot import Snapshot, belongs_to
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ParamserverError, ProtocolError, StateError, Unreachable
 from paramserver.wire.job.schema import Job, TrainSection

@@ -15,7 +15,8 @@ from paramserver.server.controller.arrivals import GradientId
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Code, GradientHeader
 from paramserver.server.engine.leases import ShardState
-from paramserver.server.engine.state import EngineState, ShardRecord
+from paramserver.server.engine.state import record_of_shard
+from paramserver.snapshots.engine_state import EngineState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.sum_tree import Node
@@ -80,7 +81,7 @@ class FollowerEngine:
             phase="train" if self.phase == "train" else "done",
             reason=self.reason,
             version=self.version,
-            shards=tuple(ShardRecord.of(ShardState(), clock) for clock in self.clocks),
+            shards=tuple(record_of_shard(ShardState(), clock) for clock in self.clocks),
             total_steps=self.total_steps,
         )
 

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.server.partition.embeddings.rows import Contents
 from paramserver.server.partition.update import BLOCK_BYTES
+from paramserver.snapshots.parameters import Contents
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.tensors.embeddings import Keys, TableRows, concatenate_table_rows, read_rows

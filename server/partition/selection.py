@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver.server.partition.embeddings.rows import Contents
-from paramserver.server.partition.store import Frozen, Store
+from paramserver.server.partition.store import Store
+from paramserver.snapshots.parameters import Contents, Frozen
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError, did_you_mean
 from paramserver.wire.job.program import tables_of

@@ -5,19 +5,18 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
 from weakref import ref
 
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader, addends
 from paramserver.server.partition.decoder import Decoder
-from paramserver.server.partition.embeddings.rows import Contents
 from paramserver.server.partition.embeddings.tablestore import Parts, TableStore
 from paramserver.server.partition.noise import Noise
 from paramserver.server.partition.norms import partial_squares
 from paramserver.server.partition.round_sum import Blocks, Held, PendingGradients
 from paramserver.server.partition.update import BLOCK_BYTES, CHUNK_BYTES, Updater
+from paramserver.snapshots.parameters import Contents, Frozen
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Methods
@@ -28,24 +27,6 @@ from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.sum_tree import Node
 from paramserver.wire.transport.framing import Message, SplitMessage, frame
 from paramserver.wire.transport.shared_memory import MemorySocket, SharedVectorWriter
-
-
-class Frozen(NamedTuple):
-    """This server's part of θ and of its tables at one version. It is never modified."""
-
-    #: For the best θ, the version that was validated. In modes async and ssp, θ may be a few updates newer.
-    version: int
-    theta: Array
-    #: By name, in the order of the layout.
-    tables: Mapping[str, Contents]
-
-    def copy(self) -> Frozen:
-        """Return a copy that shares no memory with this one."""
-        tables = {
-            name: replace(contents, keys=contents.keys.copy(), rows=contents.rows.copy())
-            for name, contents in self.tables.items()
-        }
-        return Frozen(self.version, self.theta.copy(), tables)
 
 
 class Store:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from paramserver.server.engine.times import Seconds
+from paramserver.wire.job.timing import Seconds
 
 
 @dataclass(slots=True)

@@ -19,8 +19,8 @@ from paramserver.server.controller.readers import Readers
 from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of, meter_of, next_message
 from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs, summarise
 from paramserver.server.rpc.timeline import describe_timeline
-from paramserver.server.storage.snapshot import Snapshot as JobSnapshot
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
+from paramserver.snapshots.snapshot import Snapshot as JobSnapshot
 from paramserver.system.linux.progress import Meter
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc

@@ -14,8 +14,8 @@ from paramserver.server.follower.follower import Follower
 from paramserver.server.partition.export import in_chunks, stream
 from paramserver.server.rpc.caller import AbortOnError, Context
 from paramserver.server.storage.key_list import KeyList
-from paramserver.server.storage.snapshot import Snapshot
-from paramserver.server.storage.snapshot_transfer import chunks
+from paramserver.snapshots.snapshot import Snapshot
+from paramserver.snapshots.transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError, status_code

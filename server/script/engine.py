@@ -6,9 +6,10 @@ import math
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
-from paramserver.server.engine.times import DECAY, Seconds
+from paramserver.server.engine.times import DECAY
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.timing import Seconds
 
 #: Repeating a round costs more than waiting for a few heartbeats of this length.
 _SHORTEST_HEARTBEAT_S = 1.0

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
-from paramserver.server.storage.snapshot import Snapshot, parse
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.wire.errors import Busy, StateError
 
 RECORDS = "jobs.json"

@@ -11,7 +11,7 @@ import numpy as np
 from google.protobuf.message import Message
 from pydantic import BaseModel
 
-from paramserver.server.storage.snapshot import Snapshot, header_of
+from paramserver.snapshots.snapshot import Snapshot, header_of
 from paramserver.wire import limits
 from paramserver.wire.errors import StateError
 from paramserver.wire.statistics.message_size import check_statistics

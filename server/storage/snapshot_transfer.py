@@ -1,18 +1,18 @@
-"""Sends snapshot files in chunks, and checks the snapshots that a peer has sent."""
+"""Receives snapshots from a peer, and checks that a server could continue from them."""
 
 from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
 
-from paramserver.server.partition.embeddings.rows import Contents
 from paramserver.server.partition.optimizers import make_optimizer
-from paramserver.server.storage.snapshot import HISTORY_COLUMNS, Parameters, Snapshot, array_forms, parse
 from paramserver.server.storage.snapshot_limits import check_header, check_values
+from paramserver.snapshots.parameters import Contents, Parameters
+from paramserver.snapshots.snapshot import HISTORY_COLUMNS, Snapshot, array_forms, belongs_to, parse
 from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
@@ -22,26 +22,8 @@ from paramserver.wire.limits import MOST_COUNT
 from paramserver.wire.tensors.embeddings import Table, check_tables
 from paramserver.wire.tensors.partitions import partition_layouts
 
-#: Maximum number of bytes in a chunk.
-CHUNK_BYTES = 1 << 20
-
 #: Keys of the train section that `SetPolicy` changes.
 _SWITCHED = {"mode", "backup_workers", "staleness", "max_delay"}
-
-
-def chunks(snapshot: Snapshot, partition: int) -> Iterator[pb.SnapshotChunk]:
-    """Yield the snapshot of one server. The last chunk has the checksum."""
-    digest, pending = hashlib.sha256(), bytearray()
-    # The checksum covers θ, so its own hash is left out.
-    for piece in snapshot.pieces(""):
-        for start in range(0, piece.nbytes, CHUNK_BYTES):
-            values = piece[start : start + CHUNK_BYTES]
-            if len(pending) + values.nbytes > CHUNK_BYTES:
-                yield pb.SnapshotChunk(partition=partition, payload=bytes(pending))
-                pending.clear()
-            digest.update(values)
-            pending += values
-    yield pb.SnapshotChunk(partition=partition, payload=bytes(pending), sha256=digest.digest())
 
 
 def max_bytes() -> int:
@@ -198,11 +180,3 @@ def _check_same_version(snapshots: Sequence[Snapshot]) -> None:
         _require(_tables_of(other.parameters) == _tables_of(first.parameters), "its tables differ")
         is_same = other.job_id == first.job_id and belongs_to(other.version, first.version, first.job)
         _require(is_same, f"it mixes versions {first.version} and {other.version}, or different jobs")
-
-
-def belongs_to(follower_version: int, version: int, job: Job) -> bool:
-    """Return whether a follower's version of θ belongs to the coordinator's.
-
-    Followers keep no search state, so they are not told about the search's last version, which restores the best θ.
-    """
-    return follower_version == version or (job.optimizer.uses_line_search and follower_version == version - 1)

@@ -29,14 +29,18 @@ import shutil
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.server.storage.fresh_start import check_fresh_start
-from paramserver.server.storage.snapshot import FORMAT, Snapshot, parse, read_metadata
-from paramserver.server.storage.snapshot_transfer import belongs_to
 from paramserver.server.storage.wal_reader import policy_of, reach, remove_segments, segments, with_policy
+from paramserver.snapshots.files import (
+    SNAPSHOT_NAME,
+    read_snapshot,
+    snapshot_files,
+    tag_of,
+)
+from paramserver.snapshots.snapshot import FORMAT, Snapshot, read_metadata
 from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE, create, make_private
 from paramserver.wire.errors import StateError
@@ -57,9 +61,8 @@ FINISHED = "finished"
 _MARK = "server.json"
 _PARTIAL = "snapshot.partial"
 _GIVE_UP = "to abandon this job and keep the others, move the directory's *.safetensors and *.log files elsewhere"
-_NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
 #: What `rewrite` makes safe, the directories of several servers, and the states of scripts, which hold only values.
-_HARMLESS = re.compile(rf"{_NAME.pattern}|[0-9a-f-]+\.log|{_MARK}|{disk.FOLDER_LOCK}|server-\d+|loops")
+_HARMLESS = re.compile(rf"{SNAPSHOT_NAME.pattern}|[0-9a-f-]+\.log|{_MARK}|{disk.FOLDER_LOCK}|server-\d+|loops")
 
 
 class Saved(NamedTuple):
@@ -176,7 +179,7 @@ class StateDirectory:
                     partial.unlink()
                 raise StateError(f"snapshot in {self.path}: {error.strerror}") from None
             self._job_id, self.tag = snapshot.job_id, tag
-            older = [f for f in self._good if _tag_of(f) == tag]
+            older = [f for f in self._good if tag_of(f) == tag]
             if common is not None:
                 older = [f for f in older if self._versions.get(f, common + 1) <= common][-1:]
             self._good = [*older, file][-KEPT:]
@@ -235,7 +238,7 @@ class StateDirectory:
         """Return the last snapshots of earlier jobs by their ids, the oldest first. A damaged file counts as a job."""
         ids, results = {}, dict[str, list[Path]]()
         with suppress(OSError):
-            for file in _snapshots(self.path / FINISHED):
+            for file in snapshot_files(self.path / FINISHED):
                 job_id = file.name
                 with suppress(StateError):
                     job_id = ids[file] = self._finished_ids.get(file) or read_metadata(file)["job_id"]
@@ -255,7 +258,7 @@ class StateDirectory:
     def finished(self) -> Iterator[tuple[Path, dict[str, Any]]]:
         """Yield the last snapshot of each earlier job, the oldest first, with the result of `read_metadata`."""
         folder = self.path / FINISHED
-        for file in _snapshots(folder) if folder.is_dir() else ():
+        for file in snapshot_files(folder) if folder.is_dir() else ():
             try:
                 yield file, read_metadata(file)
             except StateError as error:
@@ -281,7 +284,7 @@ class StateDirectory:
         """
         # A job that was continued can have finished several times.
         files = self.results().get(job_id, [])
-        for snapshot, fault in map(_read, reversed(files)):
+        for snapshot, fault in map(read_snapshot, reversed(files)):
             if snapshot is not None:
                 return snapshot
             log.error("%s", fault)
@@ -329,7 +332,7 @@ class StateDirectory:
 
     def _add_reach(self, file: Path, reaches: list[Reach]) -> None:
         # A separate function, so that each snapshot is freed before the next one is read.
-        snapshot, fault = _read(file)
+        snapshot, fault = read_snapshot(file)
         if snapshot is None:
             log.error("%s", fault)
             self._damaged[file] = fault
@@ -342,7 +345,7 @@ class StateDirectory:
         """Return the newest undamaged snapshot up to a version of θ; None if there is none."""
         for file in reversed(self._good):
             if self._versions.get(file, until) <= until:
-                snapshot, _ = _read(file)
+                snapshot, _ = read_snapshot(file)
                 if snapshot is not None and snapshot.engine is not None and snapshot.version <= until:
                     return snapshot
         return None
@@ -372,7 +375,7 @@ class StateDirectory:
         """Remove snapshots durably."""
         with self._writing, _as_state_error(self.path):
             self._good = [file for file in self._good if not is_obsolete(file)]
-            for file in filter(is_obsolete, _snapshots(self.path)):
+            for file in filter(is_obsolete, snapshot_files(self.path)):
                 file.unlink()
             self.sync()
 
@@ -397,16 +400,16 @@ class StateDirectory:
 
     def _load(self) -> Snapshot | None:
         """Read the newest undamaged snapshot, and log damaged ones."""
-        files = _snapshots(self.path)
+        files = snapshot_files(self.path)
         if not files:
             return None
         # Snapshots of an earlier job remain if the server died before it removed them.
-        self.tag = _tag_of(files[-1])
-        files = [file for file in files if _tag_of(file) == self.tag]
+        self.tag = tag_of(files[-1])
+        files = [file for file in files if tag_of(file) == self.tag]
         damaged: dict[Path, str] = {}
         while files:
             try:
-                snapshot, fault = _read(files[-1])
+                snapshot, fault = read_snapshot(files[-1])
             except StateError as error:
                 raise StateError(f"{error}\n{_GIVE_UP}") from None
             if snapshot is not None:
@@ -443,7 +446,7 @@ class StateDirectory:
                 "directory; name one that is empty or does not exist"
             )
         starts = _read_mark(mark) if names else 0
-        self._serial = max((int(file.name[:10]) for file in _snapshots(self.path)), default=0)
+        self._serial = max((int(file.name[:10]) for file in snapshot_files(self.path)), default=0)
         self._newest = self._load()
         if not names:
             # Some file systems have no permissions.
@@ -471,7 +474,7 @@ class StateDirectory:
         del self._good[:-1]
         try:
             archived = [file for file, about in self.finished() if about["job_id"] == newest.job_id]
-            for file in [*_snapshots(self.path), *archived]:
+            for file in [*snapshot_files(self.path), *archived]:
                 if file.name != self._good[0].name:
                     file.unlink()
             self.sync()
@@ -481,7 +484,7 @@ class StateDirectory:
     def _remove_others(self) -> None:
         # Leftover files do no harm: the next save tries again, and a restart uses the newest.
         with suppress(OSError):
-            for file in _snapshots(self.path):
+            for file in snapshot_files(self.path):
                 if file not in self._good:
                     with suppress(OSError):
                         file.unlink()
@@ -507,33 +510,6 @@ def _make(path: Path) -> None:
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for directory in missing:
         disk.sync_folder(directory.parent)
-
-
-def _read(file: Path) -> tuple[Snapshot | None, str]:
-    """Return the snapshot, or None and what is wrong with the file."""
-    try:
-        # In a list, so that `parse` can get the only reference.
-        data = [file.read_bytes()]
-    except OSError as error:
-        return None, f"snapshot {file}: {error.strerror}"
-    digest = hashlib.sha256(data[0]).hexdigest()
-    promised = file.name.split("-")[2].removesuffix(".safetensors")
-    if digest != promised:
-        return None, f"snapshot {file} is damaged: {len(data[0])} bytes with SHA-256 {digest}, its name says {promised}"
-    try:
-        return parse(data.pop()), ""
-    except StateError as error:
-        # The file is undamaged, so falling back to an older snapshot would only hide the error.
-        raise StateError(f"snapshot {file}: {error}") from None
-
-
-def _snapshots(folder: Path) -> list[Path]:
-    """Return the snapshot files of a folder, oldest first."""
-    return sorted(file for file in folder.iterdir() if _NAME.fullmatch(file.name))
-
-
-def _tag_of(file: Path) -> str:
-    return file.name.split("-")[1]
 
 
 def _new_tag(job_id: str, serial: int, before: str = "") -> str:
@@ -573,11 +549,11 @@ def rewrite(
     Raises:
         StateError: if a server uses the directory, or it cannot be read or written.
     """
-    if not (files := _snapshots(path) if path.is_dir() else []):
+    if not (files := snapshot_files(path) if path.is_dir() else []):
         return
-    tag, partial = _tag_of(files[-1]), path / _PARTIAL
+    tag, partial = tag_of(files[-1]), path / _PARTIAL
     with _locked(path) as folder:
-        snapshots = {file: snapshot for file in files if _tag_of(file) == tag and (snapshot := _read(file)[0])}
+        snapshots = {file: snapshot for file in files if tag_of(file) == tag and (snapshot := read_snapshot(file)[0])}
         # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
         changed = {file: new for file, old in reversed(snapshots.items()) if (new := change(old)) is not old}
         for name, file in segments(path, tag):
@@ -639,35 +615,3 @@ def _lock(folder: int, path: Path) -> None:
         disk.lock(folder)
     except BlockingIOError:
         raise StateError(f"state directory {path}: another server uses it") from None
-
-
-def folders_of(path: Path, partitions: int) -> list[Path]:
-    """Return the state directory of each server of a local run that keeps its state in `path`."""
-    return [path] if partitions == 1 else [path / f"server-{partition}" for partition in range(partitions)]
-
-
-def newest_state(path: Path, partitions: int) -> list[Snapshot]:
-    """Return the newest state with parameters in `folders_of`, one snapshot for each server; empty if there is none.
-
-    Raises:
-        StateError: if a snapshot was written by a newer program.
-    """
-    first, *others = folders_of(path, partitions)
-    for snapshot in _newest_first(first):
-        snapshots = [snapshot]
-        for folder in others:
-            parts = (part for part in _newest_first(folder) if part.job_id == snapshot.job_id)
-            snapshots += islice((part for part in parts if belongs_to(part.version, snapshot.version, snapshot.job)), 1)
-        if len(snapshots) == partitions:
-            return snapshots
-    return []
-
-
-def _newest_first(folder: Path) -> Iterator[Snapshot]:
-    """Yield the undamaged snapshots with parameters of the last job."""
-    files = _snapshots(folder) if folder.is_dir() else []
-    for snapshot, fault in (_read(file) for file in reversed(files) if _tag_of(file) == _tag_of(files[-1])):
-        if snapshot is None:
-            log.warning("%s", fault)
-        elif snapshot.parameters is not None:
-            yield snapshot

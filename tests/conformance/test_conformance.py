@@ -33,9 +33,9 @@ from threadpoolctl import threadpool_limits
 from paramserver.pull_push.connection import Connection
 from paramserver.server.controller import followers
 from paramserver.server.engine.engine import Engine
-from paramserver.server.storage.repartition import repartition
-from paramserver.server.storage.snapshot import theta_by_name
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.parameters import theta_by_name
+from paramserver.snapshots.repartition import repartition
 from paramserver.training.in_process.client import LocalStream
 from paramserver.wire.errors import JobError
 from paramserver.wire.tensors.codecs import codec_named

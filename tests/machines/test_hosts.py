@@ -13,7 +13,7 @@ import pytest
 
 import paramserver as ps
 from benchmarks.machines import Machine, Network, Process
-from paramserver.server.storage.run_state import stored_jobs
+from paramserver.snapshots.files import stored_jobs
 from tests.support.processes.cluster import until
 
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")

@@ -11,7 +11,7 @@ import pytest
 
 import paramserver as ps
 from benchmarks.machines import Machine, Network, Process
-from paramserver.server.storage.run_state import newest_snapshots
+from paramserver.snapshots.files import newest_snapshots
 from paramserver.wire.security.keys import FILE_VARIABLE, KEY_VARIABLE, RUN_VARIABLE, new_key
 from tests.support.processes.cluster import DEADLINE_S, until
 

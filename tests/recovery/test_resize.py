@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.server.storage.run_state import newest_snapshots, stored_partitions
+from paramserver.snapshots.files import newest_snapshots, stored_partitions
 from paramserver.wire.errors import JobError, StateError
 from tests.support.processes import forked
 from tests.support.processes.cluster import DEADLINE_S, Cluster, subprocess_env, until

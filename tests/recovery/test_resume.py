@@ -13,7 +13,7 @@ import pytest
 import paramserver as ps
 from paramserver import Client
 from paramserver.client.connection.snapshot_copy import SnapshotCopier
-from paramserver.server.storage.state_directory import folders_of, newest_state
+from paramserver.snapshots.files import folders_of, newest_state
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobLost, RequestError
 from paramserver.wire.job.schema import Job

@@ -21,7 +21,7 @@ from paramserver.server.engine.health.waiting import MAX_WAITS
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.round_sum import Held
 from paramserver.server.rpc.status import SharedStatus, describe
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job

@@ -375,7 +375,7 @@ MUTATIONS = (
     ),
     Mutation(
         "use a torn snapshot",
-        "server.storage.state_directory:_read",
+        "snapshots.files:read_snapshot",
         "if digest != promised:",
         "if False:",
         BIT_FLIPS,
@@ -696,8 +696,8 @@ MUTATIONS = (
     ),
     Mutation(
         "lose the best θ in a restart",
-        "server.storage.snapshot:Parameters.to_store",
-        "store.best = None if self.best is None else self.best.copy()",
+        "server.storage.snapshot:restore_store",
+        "store.best = None if parameters.best is None else parameters.best.copy()",
         "pass",
         VALIDATED,
     ),

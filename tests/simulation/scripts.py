@@ -27,7 +27,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.server.script.loops import Admit
 from paramserver.server.script.saved_state import Choice, RunIdentity, SavedState, choose
 from paramserver.server.storage.job_records import JobRecord
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
 from paramserver.wire.tensors.layout import Array

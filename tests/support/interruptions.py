@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from paramserver.server.storage.run_state import stored_jobs
+from paramserver.snapshots.files import stored_jobs
 from tests.support.processes import forked
 from tests.support.processes.cluster import subprocess_env, until
 

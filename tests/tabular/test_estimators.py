@@ -30,7 +30,7 @@ import paramserver as ps
 @pytest.mark.parametrize("estimator", [ps.Classifier(), ps.Regressor()])
 def test_every_check_of_scikit_learn_passes(estimator: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     # The checks fit hundreds of times, and none needs the last digit of a score.
-    monkeypatch.setattr("paramserver.server.engine.stopping.DEFAULT_STEPS", 100)
+    monkeypatch.setattr("paramserver.wire.job.length.DEFAULT_STEPS", 100)
     found = check_estimator(estimator, on_skip=None)
     assert {each["status"] for each in found} <= {"passed", "skipped"}
     assert [each["check_name"] for each in found if each["status"] == "skipped"] in ([], ["check_array_api_input"])

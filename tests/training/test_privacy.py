@@ -19,8 +19,8 @@ from scipy import sparse, stats
 import paramserver as ps
 from paramserver.client.privacy import epsilon_of
 from paramserver.server.partition.noise import Noise
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.transport.features import required_features
 from tests.support.jobs import make_job
 from tests.support.server.in_process import Training, at_once, read_snapshots
@@ -33,7 +33,7 @@ PRIVATE: dict[str, Any] = {"noise": 2.0, "classes": [0, 1]}
 @pytest.fixture
 def _same_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make trainings in this process repeatable."""
-    monkeypatch.setattr("paramserver.server.storage.snapshot.new_secret", lambda _job: bytes(32))
+    monkeypatch.setattr("paramserver.snapshots.snapshot.new_secret", lambda _job: bytes(32))
 
 
 @pytest.mark.exhaustive

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from paramserver import train
-from paramserver.server.storage.run_state import newest_snapshots
+from paramserver.snapshots.files import newest_snapshots
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 

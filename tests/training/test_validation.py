@@ -13,7 +13,7 @@ import pytest
 import paramserver as ps
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.models.loading.access import Access
-from paramserver.server.storage.snapshot import theta_by_name
+from paramserver.snapshots.parameters import theta_by_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
 from paramserver.worker.blas_threads import single_threaded_blas

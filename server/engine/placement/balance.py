@@ -25,8 +25,8 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
 from paramserver.server.engine.leases import NO_SHARE, TURNS, Leases, WorkerState
 from paramserver.server.engine.placement.allocation import Speed, fastest_allocation, round_s, with_fewer_sums
-from paramserver.server.engine.times import Seconds
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.timing import Seconds
 from paramserver.wire.tensors.sum_tree import sum_tree
 
 #: Interval between searches for a faster deal (an assignment of shards to workers).

@@ -10,22 +10,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
 from paramserver.server.engine.leases import Leases
+from paramserver.snapshots.engine_state import Site
 from paramserver.wire.job.schema import Job
 
 _MOST_NAMED = 8
-
-
-class Site(NamedTuple):
-    """A display name, and the digests of the site's data; these are empty until its worker has read the data."""
-
-    name: str
-    exact: str = ""
-    unordered: str = ""
 
 
 class Sites:

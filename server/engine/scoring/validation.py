@@ -11,11 +11,10 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 import math
-from typing import NamedTuple, Self
-
-from pydantic import BaseModel, ConfigDict
+from typing import NamedTuple
 
 from paramserver.server.engine.events import Scored
+from paramserver.snapshots.engine_state import ValidationState
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Ending
 from paramserver.wire.job.watched import Watched
@@ -27,34 +26,6 @@ class SiteScores(NamedTuple):
     test: dict[str, float]
     #: The summed validation loss of each site that took part, by its first shard.
     losses: dict[int, float]
-
-
-class ValidationState(BaseModel):
-    """What later decisions need to know about the validations so far."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
-
-    #: Next step of shard 0 or of the slowest site, and version of θ, at the last validation.
-    step: int = 0
-    version: int = 0
-    #: Version and epoch of the validation with the best score; version 0 if there is none.
-    best_version: int = 0
-    best_epoch: float = 0.0
-    #: Best value of the watched score, by default the loss. It is negated if higher is better.
-    best_loss: float = math.inf
-    #: Number of validations since the best one.
-    worse: int = 0
-    #: The state before the last θ was scored, if a longer job would not have scored it. Such a job continues from here.
-    before_extra: ValidationState | None = None
-    #: With sites: the test scores of the last θ that was scored, and of the best one.
-    test: dict[str, float] = {}
-    best_test: dict[str, float] = {}
-    #: With sites: `SiteScores.losses` of the best θ.
-    best_losses: dict[int, float] = {}
-
-    def without_best(self) -> Self:
-        """Return the state without the best validation, so that the next one becomes the best."""
-        return type(self)(step=self.step, version=self.version, test=self.test)
 
 
 class Validation:

@@ -6,7 +6,6 @@ matters, rows are sorted by key.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -14,7 +13,8 @@ import numpy as np
 from paramserver.server.partition.embeddings.column import Column
 from paramserver.server.partition.embeddings.index import KeyIndex
 from paramserver.server.partition.optimizers import Optimizer, StepInfo
-from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, initial_rows
+from paramserver.snapshots.parameters import Contents
+from paramserver.wire.tensors.embeddings import Keys, Table, initial_rows
 from paramserver.wire.tensors.layout import Array, is_finite
 
 #: Values in a block of rows that is updated at once, so that gradient, θ and state stay in cache.
@@ -32,25 +32,6 @@ class Bounds:
     max_rows: int = 0
     #: Versions without an update after which a row may be removed.
     max_age: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class Contents:
-    """A copy of a table: keys in any order, and for each its row, its state and the version of its last update."""
-
-    table: Table
-    keys: Keys
-    rows: Array
-    #: The optimizer's state by name, each of the shape of `rows`.
-    state: Mapping[str, Array]
-    #: int64; None if rows are never removed.
-    touched: Array | None
-    #: Number of rows that were removed so far.
-    removed: int = 0
-
-    def in_order(self) -> TableRows:
-        """Return the rows sorted by key."""
-        return TableRows(self.keys, self.rows, self.touched).in_order()
 
 
 class Rows:

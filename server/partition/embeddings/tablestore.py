@@ -8,10 +8,11 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.server.partition.embeddings.rows import Bounds, Contents, Rows
+from paramserver.server.partition.embeddings.rows import Bounds, Rows
 from paramserver.server.partition.norms import clip_factor, needs_norm
 from paramserver.server.partition.optimizers.groups import optimizer_of
 from paramserver.server.partition.update import CHUNK_BYTES, mean_scale, update_scalars
+from paramserver.snapshots.parameters import Contents
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.job.schema import Job

@@ -14,8 +14,8 @@ from paramserver.client.connection.client import ENDED
 from paramserver.client.progress.view import Row
 from paramserver.client.progress.words import counted, time_span
 from paramserver.dashboard.overview import Overview
-from paramserver.server.engine.times import Seconds
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.timing import Seconds
 
 #: With more workers than this, only the `SLOWEST` have a row. The others share one, with a thin line for each.
 MOST_ROWS, SLOWEST = 8, 4

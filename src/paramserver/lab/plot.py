@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from paramserver.client.progress.words import short_seconds
-from paramserver.server.controller.timeline import Span
 from paramserver.training.results.loss_plot import GREY, colours_of, draw_losses
 from paramserver.training.results.result import Result, read_without_model
 from paramserver.training.results.timeline import begin, busy_shares, mean_seconds, readable_seconds, steps_by_worker
 from paramserver.wire.errors import RequestError
+from paramserver.wire.job.timing import Span
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist

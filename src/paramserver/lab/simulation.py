@@ -23,10 +23,9 @@ from paramserver.models.embeddings import with_rows
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, evaluate
-from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.deadlines import CHECK_EVERY_S
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.tabular.shards.scoring import open_test
 from paramserver.tabular.training_data import encoding_of
 from paramserver.training.in_process.client import InProcessClient, LocalStream, Training
@@ -40,6 +39,7 @@ from paramserver.training.train_call import check_model, warn_of_idle_workers
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.tensors.layout import Array, Layout, pack
 from paramserver.wire.transport.framing import Message, frame
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient

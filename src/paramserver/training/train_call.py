@@ -25,7 +25,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.server.storage.repartition import check_divisible, with_partitions
+from paramserver.snapshots.repartition import check_divisible, with_partitions
 from paramserver.system.cores import usable_cores
 from paramserver.system.signals import exit_on_sigterm
 from paramserver.system.supervisor import MAX_RESTARTS

@@ -11,7 +11,7 @@ import numpy as np
 import paramserver as ps
 from paramserver.launch.local import processes as local_processes
 from paramserver.launch.local.cluster import LocalCluster
-from paramserver.server.storage.run_state import stored_jobs
+from paramserver.snapshots.files import stored_jobs
 from paramserver.system.processes import kill
 
 DEADLINE_S = 300.0

@@ -11,10 +11,10 @@ import pytest
 
 from paramserver.server.controller.continuation import continue_in, continued_snapshot
 from paramserver.server.controller.controller import Controller
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SegmentName, commit_record, opening
 from paramserver.server.storage.wal_reader import acknowledged, policy_of
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job

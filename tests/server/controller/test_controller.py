@@ -10,8 +10,8 @@ import pytest
 from paramserver.server.controller.controller import Action, Controller
 from paramserver.server.controller.followers import begin_on_remotes
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.scoring.validation import ValidationState
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.engine_state import ValidationState
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, Unreachable
 from paramserver.wire.job.methods import load_nothing

@@ -7,7 +7,7 @@ import pytest
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job

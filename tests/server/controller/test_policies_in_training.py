@@ -11,7 +11,7 @@ from paramserver.server.controller.controller import Action
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Code, GradientHeader
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job

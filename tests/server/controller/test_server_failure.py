@@ -10,7 +10,7 @@ import pytest
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition import worker_session as session
 from paramserver.server.partition.worker_session import MAX_PARAMETERS_WAITING, Session
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job

@@ -12,7 +12,7 @@ import pytest
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.snapshot import Snapshot, parse
+from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.training.in_process.client import LocalStream
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import load_nothing

@@ -6,7 +6,7 @@ import numpy as np
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job

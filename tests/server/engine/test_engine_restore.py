@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
-from paramserver.server.engine.state import EngineState
+from paramserver.snapshots.engine_state import EngineState
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 

@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.server.engine.events import Timing
-from paramserver.server.engine.times import Seconds, bottleneck, split_turn
+from paramserver.server.engine.times import bottleneck, split_turn
+from paramserver.wire.job.timing import Seconds
 
 
 @pytest.mark.parametrize(

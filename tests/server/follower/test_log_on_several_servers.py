@@ -14,7 +14,6 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.recovery import newest_common
 from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.server.partition.store import Store
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_format import (
@@ -27,6 +26,7 @@ from paramserver.server.storage.wal_format import (
     read_record,
 )
 from paramserver.server.storage.wal_reader import reach, records
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import BUILT_IN, load_nothing
 from paramserver.wire.job.schema import Job

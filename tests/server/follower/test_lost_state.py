@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from paramserver.server.storage import state_directory as snapshots
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
@@ -52,13 +52,13 @@ class ServersWithLostState(Servers):
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     """Return a list that records which snapshots are read."""
     found: list[Path] = []
-    read = snapshots._read
+    read = snapshots.read_snapshot
 
     def note(file: Path) -> tuple[Snapshot | None, str]:
         found.append(file)
         return read(file)
 
-    monkeypatch.setattr(snapshots, "_read", note)
+    monkeypatch.setattr(snapshots, "read_snapshot", note)
     return found
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.worker.compute import Gradient
 from tests.support.server.in_process import at_once

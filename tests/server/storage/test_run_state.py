@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.server.storage.repartition import repartition
-from paramserver.server.storage.run_state import newest_snapshots, repair_state, replace_state, whole_theta
+from paramserver.server.storage.run_state import repair_state, replace_state
+from paramserver.snapshots.files import newest_snapshots
+from paramserver.snapshots.repartition import repartition
+from paramserver.snapshots.snapshot import whole_theta
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.jobs import make_job
 from tests.support.server.in_process import Training, at_once

@@ -14,10 +14,11 @@ import numpy as np
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.history import History
 from paramserver.server.engine.engine import Engine
-from paramserver.server.partition.embeddings.rows import Contents
 from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.server.partition.store import Store
-from paramserver.server.storage.snapshot import Parameters, Snapshot, parse
+from paramserver.server.storage.snapshot import copy_parameters
+from paramserver.snapshots.parameters import Contents, Parameters
+from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import BUILT_IN, load_nothing
 from paramserver.wire.statistics.moments import Moments
@@ -42,7 +43,7 @@ def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> N
         "j",
         submitted,
         engine.state(1.0),
-        Parameters.of(store),
+        copy_parameters(store),
         pb.DatasetStats(rows=3, features=2),
         Moments(3, np.ones(2), np.ones(2)),
         History().columns(),

@@ -15,8 +15,9 @@ import pytest
 
 from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.storage import snapshot_transfer
-from paramserver.server.storage.snapshot import Snapshot, header_of
-from paramserver.server.storage.snapshot_transfer import SnapshotReceiver, chunks
+from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
+from paramserver.snapshots.snapshot import Snapshot, header_of
+from paramserver.snapshots.transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError, StateError
 from tests.support.storage.continuation import beginning, job_of, outcome, trained
@@ -36,7 +37,7 @@ def received(*parts: pb.SnapshotChunk) -> Snapshot:
 
 
 def test_a_snapshot_arrives_unchanged_in_small_chunks(snapshot: Snapshot, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr("paramserver.snapshots.transfer.CHUNK_BYTES", 1000)
     parts = list(chunks(snapshot, 0))
     assert max(len(part.payload) for part in parts) <= 1000
     assert outcome(received(*parts)) == outcome(snapshot)

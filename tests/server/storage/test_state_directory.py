@@ -14,9 +14,9 @@ import pytest
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
-import paramserver.server.storage.snapshot as snapshot_module
-from paramserver.server.storage.snapshot import Snapshot
+import paramserver.snapshots.snapshot as snapshot_module
 from paramserver.server.storage.state_directory import KEPT_JOBS, TERMS_PER_START, StateDirectory
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.tensors.layout import theta_sha256

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.job.schema import Job
 from tests.support.storage.state_directory import JOB, refused_untouched, snapshot
 from tests.support.storage.wal import kept, logs, opened

@@ -20,10 +20,10 @@ import paramserver.server.storage.wal as log_module
 from paramserver.server.engine.events import Apply, GradientHeader
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_format import Record, SegmentName, encode, frames, read_record
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.framing import decode_server_message

@@ -11,8 +11,9 @@ from typing import Any, Self
 from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition.store import Store
-from paramserver.server.storage.snapshot import Snapshot, theta_by_name
-from paramserver.server.storage.state_directory import _read, _snapshots
+from paramserver.snapshots.files import read_snapshot, snapshot_files
+from paramserver.snapshots.parameters import theta_by_name
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.training.in_process import client as in_process
 from paramserver.wire.errors import failure
 from paramserver.wire.job.schema import Job
@@ -114,4 +115,4 @@ def read_snapshots(path: Path) -> list[Snapshot]:
     Raises:
         StateError: if one was written by a newer program.
     """
-    return [snapshot for snapshot, _ in map(_read, _snapshots(path)) if snapshot is not None]
+    return [snapshot for snapshot, _ in map(read_snapshot, snapshot_files(path)) if snapshot is not None]

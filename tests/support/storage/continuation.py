@@ -6,7 +6,8 @@ from typing import Any
 
 from paramserver.models.loading.access import Access
 from paramserver.server.engine import events as ev
-from paramserver.server.storage.snapshot import Snapshot, parse, theta_by_name
+from paramserver.snapshots.parameters import theta_by_name
+from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.wire.job.schema import Job
 from tests.support.jobs import make_job
 from tests.support.server.in_process import Training

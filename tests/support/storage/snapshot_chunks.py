@@ -8,7 +8,7 @@ from typing import Any
 
 from safetensors.numpy import load, save
 
-from paramserver.server.storage.snapshot import Snapshot, header_of
+from paramserver.snapshots.snapshot import Snapshot, header_of
 from paramserver.v1 import paramserver_pb2 as pb
 
 

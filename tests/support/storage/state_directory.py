@@ -10,9 +10,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver.server.engine.state import EngineState, ShardRecord
-from paramserver.server.storage.snapshot import Parameters, Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.engine_state import EngineState, ShardRecord
+from paramserver.snapshots.parameters import Parameters
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job

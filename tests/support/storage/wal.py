@@ -15,9 +15,9 @@ import paramserver.server.storage.wal as log_module
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.checkpointer import Checkpointer
 from paramserver.server.controller.recovery import replay_log
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 from tests.support.server.in_process import Training, at_once

@@ -13,8 +13,8 @@ import pytest
 
 from paramserver import Job, JobFailed, RequestError, Update, resume, train
 from paramserver.launch.local.cluster import LocalCluster
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.snapshot import Snapshot
 from tests.chaos.faults import Chaos, run_chaos
 from tests.support.processes.gate import Gate, slow_model
 

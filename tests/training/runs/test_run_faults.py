@@ -13,8 +13,8 @@ import pytest
 import paramserver as ps
 from paramserver.client.script import script_job
 from paramserver.server.storage.job_records import JobRecord, JobRecords
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.runs.same_job import numbered_run, unfinished_run
 from paramserver.wire.errors import JobLost, NotReady

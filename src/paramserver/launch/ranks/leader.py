@@ -20,7 +20,7 @@ from paramserver.launch.ranks import rendezvous
 from paramserver.launch.ranks.rank import SERVERS, disk_of, worker_name
 from paramserver.launch.ranks.roles import Member, plan_followers, plan_workers
 from paramserver.launch.ranks.roster import SILENT_S, Roster, ServerLost
-from paramserver.server.storage.state_directory import folders_of
+from paramserver.snapshots.files import folders_of
 from paramserver.system.cores import script_processes
 from paramserver.system.supervisor import MAX_RESTARTS, Supervisor
 from paramserver.v1 import paramserver_pb2 as pb

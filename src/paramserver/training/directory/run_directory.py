@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from paramserver.client.connection.client import new_job_id
 from paramserver.launch.ranks.rank import SERVERS
 from paramserver.models.loading.session_objects import SUFFIX
-from paramserver.server.controller.timeline import Death, Span
-from paramserver.server.storage.run_state import repair_state, stored_jobs
+from paramserver.server.storage.run_state import repair_state
+from paramserver.snapshots.files import stored_jobs
 from paramserver.system import disk
 from paramserver.system.new_files import make_private, write_text
 from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, write_theta
@@ -44,6 +44,7 @@ from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, read_or
 from paramserver.training.results.timeline import chrome_trace
 from paramserver.wire.errors import RequestError, RunInUse
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.timing import Death, Span
 
 log = logging.getLogger(__name__)
 

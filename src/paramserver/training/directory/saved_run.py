@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
-from paramserver.server.storage.run_state import newest_snapshots, whole_theta
-from paramserver.server.storage.snapshot import Snapshot
+from paramserver.snapshots.files import newest_snapshots
+from paramserver.snapshots.snapshot import Snapshot, whole_theta
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.tabular.linear_units import to_data_units
 from paramserver.tabular.saved_model import JOB, THETA, SavedModel, read_saved

@@ -22,12 +22,12 @@ from paramserver.client.evaluate import in_data_units
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.timeline import Death, Span
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe_job
-from paramserver.server.storage.snapshot import Snapshot, theta_by_name
+from paramserver.snapshots.parameters import theta_by_name
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.system.signals import SignalGuard
 from paramserver.system.sockets import new_event_loop
 from paramserver.training.in_process.direct_steps import DirectSteps
@@ -36,6 +36,7 @@ from paramserver.training.in_process.state import InProcessState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import (

@@ -9,9 +9,9 @@ from pathlib import Path
 from paramserver.server.controller.checkpointer import why_no_snapshot
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.recovery import replay_log
-from paramserver.server.storage.snapshot import Snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_reader import remove_segments, segments
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Loader
 

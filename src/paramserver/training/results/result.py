@@ -16,7 +16,6 @@ from paramserver.client.connection.client import Point, Validation
 from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.client.progress.words import scores_text, short_seconds
 from paramserver.models.model import Model
-from paramserver.server.controller.timeline import Death, Span
 from paramserver.tabular.linear_units import is_converted
 from paramserver.tabular.saved_model import DATA, JOB, SCALING, read_saved
 from paramserver.tabular.training_data import TrainingData
@@ -27,6 +26,7 @@ from paramserver.training.results.timeline import busy_shares, read_trace
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.wire.errors import JobError, NotReady, RequestError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.job.timing import Death, Span
 
 
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)

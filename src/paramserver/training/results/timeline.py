@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from paramserver.client.progress.words import natural_order
-from paramserver.server.controller.timeline import Death, Span
+from paramserver.wire.job.timing import Death, Span
 
 
 def steps_by_worker(timeline: Sequence[Span], deaths: Sequence[Death] = ()) -> dict[str, list[Span]]:

@@ -27,8 +27,8 @@ from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.models.model import Model
 from paramserver.server.controller.continuation import continue_in
 from paramserver.server.resize import resize
-from paramserver.server.storage.repartition import with_partitions
-from paramserver.server.storage.run_state import stored_jobs, stored_partitions
+from paramserver.snapshots.files import stored_jobs, stored_partitions
+from paramserver.snapshots.repartition import with_partitions
 from paramserver.system.signals import CtrlC
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.system.temporary import TemporaryFolder

@@ -14,7 +14,7 @@ from paramserver.launch.local.processes import START_S
 from paramserver.launch.ranks.rank import SERVERS
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
-from paramserver.server.storage.repartition import check_divisible, with_partitions
+from paramserver.snapshots.repartition import check_divisible, with_partitions
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.runs.launch import Launch, follow, invite, leading

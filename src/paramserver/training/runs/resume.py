@@ -9,7 +9,7 @@ from paramserver.launch.local.cluster import check_counts, check_transport
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.loading.user_code import check_may_start
-from paramserver.server.storage.repartition import with_partitions
+from paramserver.snapshots.repartition import with_partitions
 from paramserver.system.signals import exit_on_sigterm
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.training.directory.run_directory import RunDirectory

@@ -14,8 +14,9 @@ from paramserver.server.controller.continuation import continued_snapshot
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
-from paramserver.server.engine.state import EngineState
-from paramserver.server.storage.snapshot import Parameters, Snapshot
+from paramserver.snapshots.engine_state import EngineState
+from paramserver.snapshots.parameters import Parameters
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1.paramserver_pb2 import ScoreSums
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job

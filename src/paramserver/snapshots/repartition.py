@@ -12,11 +12,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from paramserver.server.engine.state import EngineState
-from paramserver.server.partition.embeddings.rows import Contents
-from paramserver.server.partition.optimizers.lbfgs import lbfgs
-from paramserver.server.partition.store import Frozen
-from paramserver.server.storage.snapshot import Parameters, Snapshot
+from paramserver.snapshots.engine_state import EngineState
+from paramserver.snapshots.parameters import Contents, Frozen, Parameters
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, Layout
@@ -144,9 +142,13 @@ def _part(whole: Parameters, job: Job, partition: int, layout: Layout) -> Parame
 
     if not job.optimizer.uses_line_search:
         state = {name: layout.part_of(values) for name, values in whole.optimizer_state.items()}
+    elif partition == 0:
+        # The state of a line search is not elementwise, so the first server has all of it.
+        state = dict(whole.optimizer_state)
     else:
-        # The state of a line search is not elementwise, and all on the first server.
-        state = lbfgs(False).init(0, layout.dtype)._asdict() if partition else dict(whole.optimizer_state)
+        # The other servers have the state of a new search over no elements: empty vectors, and scalars of zero.
+        state = {name: np.zeros(0) for name in whole.optimizer_state}
+        state["progress"] = np.zeros_like(whole.optimizer_state["progress"])
     theta = layout.part_of(whole.theta)
     return Parameters(layout, theta, state, tables(whole.tables), best(whole.best), best(whole.former_best))
 

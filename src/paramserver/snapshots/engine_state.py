@@ -1,0 +1,92 @@
+"""The part of the engine's state that outlives the process: plain numbers, saved in a snapshot together with θ.
+
+Workers and leases are not part of it. Workers join again, and a restarted server continues with higher lease terms.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Literal, NamedTuple, Self
+
+from pydantic import BaseModel, ConfigDict, Field
+
+from paramserver.wire.job.states import Cause
+
+
+class Site(NamedTuple):
+    """A display name, and the digests of the site's data; these are empty until its worker has read the data."""
+
+    name: str
+    exact: str = ""
+    unordered: str = ""
+
+
+class ValidationState(BaseModel):
+    """What later decisions need to know about the validations so far."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
+
+    #: Next step of shard 0 or of the slowest site, and version of θ, at the last validation.
+    step: int = 0
+    version: int = 0
+    #: Version and epoch of the validation with the best score; version 0 if there is none.
+    best_version: int = 0
+    best_epoch: float = 0.0
+    #: Best value of the watched score, by default the loss. It is negated if higher is better.
+    best_loss: float = math.inf
+    #: Number of validations since the best one.
+    worse: int = 0
+    #: The state before the last θ was scored, if a longer job would not have scored it. Such a job continues from here.
+    before_extra: ValidationState | None = None
+    #: With sites: the test scores of the last θ that was scored, and of the best one.
+    test: dict[str, float] = {}
+    best_test: dict[str, float] = {}
+    #: With sites: `SiteScores.losses` of the best θ.
+    best_losses: dict[int, float] = {}
+
+    def without_best(self) -> Self:
+        """Return the state without the best validation, so that the next one becomes the best."""
+        return type(self)(step=self.step, version=self.version, test=self.test)
+
+
+class ShardRecord(BaseModel):
+    """The saved state of one data shard: its clock and some fields of `leases.ShardState`."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
+
+    clock: int
+    rows: int
+    loss: float
+    samples: int
+    missed: int
+    denominator: float | None = None
+
+
+class EngineState(BaseModel):
+    """The engine's state at one version of θ; `Engine.state` writes it and `Engine.restored` reads it.
+
+    It leaves out the open round, whose gradients are computed again with the same bits.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
+
+    phase: Literal["train", "done", "stopped"]
+    #: Why the job has ended. In phase train: why it will end once the last θ is validated.
+    reason: str
+    cause: Cause = ""
+    version: int
+    #: An error for each invalid entry would take a thousand times the memory of its JSON.
+    shards: tuple[ShardRecord, ...] = Field(fail_fast=True)
+    total_steps: int
+    #: Followers leave this field and the next ones at their defaults.
+    finished_steps: int = 0
+    samples: int = 0
+    loss: float = math.nan
+    #: Seconds of training, without the time between a crash and the restart; NaN if it never began.
+    elapsed_s: float = math.nan
+    staleness: dict[int, int] = {}
+    #: See `stopping.StopRule`.
+    flat_losses: int = 0
+    small_gradients: int = 0
+    validation: ValidationState = ValidationState()
+    sites: tuple[Site, ...] = Field(default=(), fail_fast=True)

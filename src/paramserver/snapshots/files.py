@@ -1,0 +1,118 @@
+"""Finds and reads the snapshots in state directories, even while their servers train.
+
+A snapshot is named `<serial>-<tag>-<sha256>.safetensors`. All files of a job have the same tag. A run with one server
+has one state directory. A run with several has a folder with `server-0`, `server-1`, …
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from paramserver.snapshots.snapshot import Snapshot, belongs_to, parse, read_metadata
+from paramserver.wire.errors import StateError
+
+log = logging.getLogger(__name__)
+
+#: A server may replace its snapshots while they are read.
+_ATTEMPTS = 5
+
+SNAPSHOT_NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
+
+
+def read_snapshot(file: Path) -> tuple[Snapshot | None, str]:
+    """Return the snapshot, or None and what is wrong with the file."""
+    try:
+        # In a list, so that `parse` can get the only reference.
+        data = [file.read_bytes()]
+    except OSError as error:
+        return None, f"snapshot {file}: {error.strerror}"
+    digest = hashlib.sha256(data[0]).hexdigest()
+    promised = file.name.split("-")[2].removesuffix(".safetensors")
+    if digest != promised:
+        return None, f"snapshot {file} is damaged: {len(data[0])} bytes with SHA-256 {digest}, its name says {promised}"
+    try:
+        return parse(data.pop()), ""
+    except StateError as error:
+        # The file is undamaged, so falling back to an older snapshot would only hide the error.
+        raise StateError(f"snapshot {file}: {error}") from None
+
+
+def snapshot_files(folder: Path) -> list[Path]:
+    """Return the snapshot files of a folder, oldest first."""
+    return sorted(file for file in folder.iterdir() if SNAPSHOT_NAME.fullmatch(file.name))
+
+
+def tag_of(file: Path) -> str:
+    return file.name.split("-")[1]
+
+
+def folders_of(path: Path, partitions: int) -> list[Path]:
+    """Return the state directory of each server of a local run that keeps its state in `path`."""
+    return [path] if partitions == 1 else [path / f"server-{partition}" for partition in range(partitions)]
+
+
+def newest_state(path: Path, partitions: int) -> list[Snapshot]:
+    """Return the newest state with parameters in `folders_of`, one snapshot for each server; empty if there is none.
+
+    Raises:
+        StateError: if a snapshot was written by a newer program.
+    """
+    first, *others = folders_of(path, partitions)
+    for snapshot in _newest_first(first):
+        snapshots = [snapshot]
+        for folder in others:
+            parts = (part for part in _newest_first(folder) if part.job_id == snapshot.job_id)
+            snapshots += islice((part for part in parts if belongs_to(part.version, snapshot.version, snapshot.job)), 1)
+        if len(snapshots) == partitions:
+            return snapshots
+    return []
+
+
+def _newest_first(folder: Path) -> Iterator[Snapshot]:
+    """Yield the undamaged snapshots with parameters of the last job."""
+    files = snapshot_files(folder) if folder.is_dir() else []
+    for snapshot, fault in (read_snapshot(file) for file in reversed(files) if tag_of(file) == tag_of(files[-1])):
+        if snapshot is None:
+            log.warning("%s", fault)
+        elif snapshot.parameters is not None:
+            yield snapshot
+
+
+def newest_snapshots(state: Path) -> list[Snapshot]:
+    """Return the newest version that all servers have saved, one snapshot for each; empty if there is none.
+
+    Raises:
+        StateError: if a newer program has written a snapshot.
+    """
+    for _ in range(_ATTEMPTS):
+        with suppress(OSError):
+            if snapshots := newest_state(state, stored_partitions(state)):
+                return snapshots
+    return []
+
+
+def stored_jobs(state: Path) -> list[tuple[str, int]]:
+    """Return the job id and the finished steps of each snapshot in `state`, without reading its arrays."""
+    return [(each["job_id"], each["engine"]["finished_steps"] if each["engine"] else 0) for each in _metadata(state)]
+
+
+def stored_partitions(state: Path) -> int:
+    """Return the number of servers whose state the folder holds, even if the directory of one is missing."""
+    for about in _metadata(state):
+        return int(about["job"].get("server", {}).get("partitions", 1))
+    # The last server starts first, and so is the first to have a directory.
+    numbers = (folder.name.removeprefix("server-") for folder in state.glob("server-*"))
+    return 1 + max((int(number) for number in numbers if number.isdecimal()), default=0)
+
+
+def _metadata(state: Path) -> Iterator[dict[str, Any]]:
+    for file in (*state.glob("*.safetensors"), *state.glob("server-*/*.safetensors")):
+        with suppress(StateError):
+            yield read_metadata(file)
