@@ -12,7 +12,7 @@ import time
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.server.partition.round_sum import Held, PendingGradients
+from paramserver.server.partition.round_sum import GradientValues, PendingGradients
 from paramserver.server.partition.update import BLOCK_BYTES, Updater
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
@@ -34,7 +34,7 @@ def time_updates(size: int, workers: int, updates: int, optimizer: str, momentum
     update, pending = Updater(job, BUILT_IN, layout, block, updates, numba), PendingGradients(job, layout, block)
     theta, *gradients = (np.full(size, 0.5, np.float32) for _ in range(workers + 1))
     for shard, gradient in enumerate(gradients):
-        pending.hold((shard, 1), Held([gradient[start : start + block] for start in range(0, size, block)]))
+        pending.hold((shard, 1), GradientValues([gradient[start : start + block] for start in range(0, size, block)]))
     headers = [GradientHeader("worker", shard, 1, 0, 0, 1, 1.0) for shard in range(workers)]
     times = []
     for number in range(updates + 1):

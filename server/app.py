@@ -52,7 +52,7 @@ from paramserver.wire.transport.address import (
 )
 from paramserver.wire.transport.data_channel import MAX_BYTES
 from paramserver.wire.transport.data_port import DataPort
-from paramserver.wire.transport.grpc_channels import PINGS, add_port, most_connections, port_options
+from paramserver.wire.transport.grpc_channels import PINGS, add_port, max_connections, port_options
 
 if TYPE_CHECKING:
     from paramserver.server.monitoring.metrics_port import MetricsPort
@@ -188,7 +188,7 @@ async def serve(
     if leading is not None:
         # This task ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
-    guarding = asyncio.create_task(guard.watch(port, most_connections()))
+    guarding = asyncio.create_task(guard.watch(port, max_connections()))
     await stopped.wait()
     log.info("stopping")
     if isinstance(jobs, JobManager):

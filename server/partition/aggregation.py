@@ -44,7 +44,7 @@ def aggregate(
         assert train.aggregate == "median"
         median: Array = np.median(stack, axis=0)
         return median
-    what = f"{train.aggregate}.aggregate"
-    with method_errors(what):
+    method_name = f"{train.aggregate}.aggregate"
+    with method_errors(method_name):
         result = methods.aggregation.aggregate(stack, np.array(samples), generator(train.seed, step))
-    return checked_result(result, stack.shape[1:], stack.dtype, what)
+    return checked_result(result, stack.shape[1:], stack.dtype, method_name)

@@ -23,13 +23,15 @@ class Decoder:
         self._codec = codec_named(job.wire.push)
         self._seed = job.train.seed
         self._vector_codec = vector_codec(job, methods, layout)
-        place = covering(layout, self._codec)
+        received_range = covering(layout, self._codec)
         #: Number of elements in a compressed push.
-        self._size = place.stop - place.start if self._vector_codec is None else self._vector_codec.size
+        self._size = (
+            received_range.stop - received_range.start if self._vector_codec is None else self._vector_codec.size
+        )
         #: Number of received elements that precede this server's part.
-        self.before = layout.start - place.start
+        self.leading_elements = layout.start - received_range.start
         #: The range of the whole vector that is received, if that is more than this server's part; otherwise None.
-        self.covering = place if place.stop - place.start > layout.size else None
+        self.covering = received_range if received_range.stop - received_range.start > layout.size else None
 
     def size(self, step: int) -> int:
         """Return the number of elements of a push."""
@@ -62,7 +64,7 @@ class Decoder:
         values = np.empty(count, np.float32)
         return values, self._codec.decode(payload, values)
 
-    def whole(self, chunks: list[Array], shard: int, step: int) -> list[Array]:
+    def assemble(self, chunks: list[Array], shard: int, step: int) -> list[Array]:
         """Return the gradient from all its decoded chunks, in one or more pieces; see also `covering`.
 
         Raises:

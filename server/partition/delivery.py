@@ -21,9 +21,9 @@ def send_refusal(session: Session, refusal: ev.Refuse) -> None:
     session.send(encode(pb.TrainResponse(refusal=message)))
 
 
-def send_acknowledgement(session: Session, c: ev.GradientHeader) -> None:
+def send_acknowledgement(session: Session, header: ev.GradientHeader) -> None:
     """Tell a worker that its gradient was applied. The message waits until the update is durable."""
-    acknowledged = pb.Acknowledged(shard=c.shard, term=c.term, step=c.step)
+    acknowledged = pb.Acknowledged(shard=header.shard, term=header.term, step=header.step)
     session.send(encode(pb.TrainResponse(acknowledged=acknowledged)), durable=True)
 
 
@@ -34,15 +34,21 @@ def send_end(session: Session, job_id: str, status: str, reason: str, durable: b
 
 
 def work_message(grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
-    """Return the message with a worker's assignments. For `in_step`, see `pb.Work`."""
+    """Return the message with a worker's assignments. `in_step` sets the field of that name in `pb.Work`."""
     message = pb.TrainResponse()
     work = message.work
-    work.version, work.last, work.in_step, work.sums = grant.version, True, in_step, grant.sums
+    work.version = grant.version
+    work.last = True
+    work.in_step = in_step
+    work.sums = grant.sums
     if grant.heartbeat_s is not None:
         work.heartbeat_s = grant.heartbeat_s
     for kind, shard, term, step in grant.assignments:
         assigned = work.assignments.add()
-        assigned.kind, assigned.shard, assigned.term, assigned.step = _KINDS[kind], shard, term, step
+        assigned.kind = _KINDS[kind]
+        assigned.shard = shard
+        assigned.term = term
+        assigned.step = step
     return message
 
 

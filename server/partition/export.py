@@ -16,7 +16,7 @@ from paramserver.wire.tensors.embeddings import Keys, TableRows, concatenate_tab
 from paramserver.wire.tensors.layout import Array
 
 
-class Piece(NamedTuple):
+class TablePiece(NamedTuple):
     """Some rows (n, dim) of a table, their keys (n,) and the table's total row count. Keys increase across pieces."""
 
     total: int
@@ -44,7 +44,7 @@ class Captured(NamedTuple):
     layout: pb.Layout
     theta: AsyncIterator[memoryview]
     #: In layout order. Each table has at least one piece.
-    tables: list[AsyncIterator[Piece]]
+    tables: list[AsyncIterator[TablePiece]]
 
 
 async def in_chunks(theta: Array) -> AsyncIterator[memoryview]:
@@ -61,55 +61,59 @@ async def chain_pieces(parts: Sequence[AsyncIterator[memoryview]]) -> AsyncItera
             yield piece
 
 
-async def stream(contents: Contents) -> AsyncIterator[Piece]:
+async def stream(contents: Contents) -> AsyncIterator[TablePiece]:
     """Yield a table in pieces that fit a message."""
     # In a thread, so that workers continue while millions of keys are sorted.
     rows = await asyncio.to_thread(contents.in_order)
-    for piece in _cut(rows.keys.size, rows):
+    for piece in _split_rows(rows.keys.size, rows):
         yield piece
 
 
-async def receive_pieces(replies: AsyncIterator[pb.ReadResponse], like: Contents) -> AsyncIterator[Piece]:
+async def receive_pieces(replies: AsyncIterator[pb.ReadResponse], like: Contents) -> AsyncIterator[TablePiece]:
     """Yield the pieces of a table that another server sends."""
     async for reply in replies:
-        yield Piece(reply.rows.total, *read_rows(reply.rows, reply.payload, like.table.dim, like.rows.dtype))
+        yield TablePiece(reply.rows.total, *read_rows(reply.rows, reply.payload, like.table.dim, like.rows.dtype))
 
 
-async def merge_pieces(parts: Sequence[AsyncIterator[Piece]]) -> AsyncIterator[Piece]:
+async def merge_pieces(parts: Sequence[AsyncIterator[TablePiece]]) -> AsyncIterator[TablePiece]:
     """Merge the parts of a table from several servers, holding only a few pieces of each part at a time.
 
     Raises:
         ProtocolError: if a part ends too early.
     """
-    held = [await _next(part) for part in parts]
-    total = sum(piece.total for piece in held)
-    left = [piece.total - piece.keys.size for piece in held]
-    given = 0
-    while given < total:
+    buffered = [await _next_piece(part) for part in parts]
+    total = sum(piece.total for piece in buffered)
+    unread = [piece.total - piece.keys.size for piece in buffered]
+    merged_rows = 0
+    while merged_rows < total:
         for number, part in enumerate(parts):
-            if not held[number].keys.size and left[number]:
-                held[number] = await _next(part)
-                left[number] -= held[number].keys.size
+            if not buffered[number].keys.size and unread[number]:
+                buffered[number] = await _next_piece(part)
+                unread[number] -= buffered[number].keys.size
         # Stop at the lowest last key of the unfinished parts: their next keys may sort before anything beyond it.
-        limits = [piece.keys[-1] for piece, more in zip(held, left, strict=True) if more]
-        counts = [p.keys.size if not limits else int(np.searchsorted(p.keys, min(limits), "right")) for p in held]
-        rows = concatenate_table_rows([p.part.select(slice(n)) for p, n in zip(held, counts, strict=True)])
-        for piece in _cut(total, rows.in_order()):
+        limits = [piece.keys[-1] for piece, unread_rows in zip(buffered, unread, strict=True) if unread_rows]
+        if limits:
+            counts = [int(np.searchsorted(piece.keys, min(limits), "right")) for piece in buffered]
+        else:
+            counts = [piece.keys.size for piece in buffered]
+        cuts = list(zip(buffered, counts, strict=True))
+        rows = concatenate_table_rows([piece.part.select(slice(count)) for piece, count in cuts])
+        for piece in _split_rows(total, rows.in_order()):
             yield piece
-        given += rows.keys.size
-        held = [Piece(p.total, *p.part.select(slice(n, None))) for p, n in zip(held, counts, strict=True)]
+        merged_rows += rows.keys.size
+        buffered = [TablePiece(piece.total, *piece.part.select(slice(count, None))) for piece, count in cuts]
     if not total:
-        yield held[0]
+        yield buffered[0]
 
 
-async def _next(part: AsyncIterator[Piece]) -> Piece:
+async def _next_piece(part: AsyncIterator[TablePiece]) -> TablePiece:
     piece = await anext(part, None)
     if piece is None:
         raise ProtocolError("a table of another server ended before all its rows arrived")
     return piece
 
 
-def _cut(total: int, rows: TableRows) -> Iterator[Piece]:
+def _split_rows(total: int, rows: TableRows) -> Iterator[TablePiece]:
     step = max(1, BLOCK_BYTES // rows.row_bytes)
     for start in range(0, max(1, rows.keys.size), step):
-        yield Piece(total, *rows.select(slice(start, start + step)))
+        yield TablePiece(total, *rows.select(slice(start, start + step)))

@@ -50,14 +50,14 @@ def receive_parameters(
     except (TensorError, JobError) as error:
         return ev.Failed(session.name, str(error))
     except (OSError, MemoryError) as error:
-        return _no_room(session, error)
+        return _out_of_memory(session, error)
     if not draft.is_complete:
         return ev.Heartbeat(session.name)
     assert draft.theta is not None
     try:
         return Store(job, methods, draft.layout, draft.theta, total_steps, draft.tables)
     except (OSError, MemoryError) as error:
-        return _no_room(session, error)
+        return _out_of_memory(session, error)
     except (JobError, ModelError) as error:
         return ev.Broken(str(error), failure_kind(error))
     except Exception as error:
@@ -68,8 +68,9 @@ def receive_parameters(
         session.initial = None
 
 
-def _no_room(session: Session, error: Exception) -> ev.Broken:
-    draft, session.initial = session.initial, None
+def _out_of_memory(session: Session, error: Exception) -> ev.Broken:
+    draft = session.initial
+    session.initial = None
     size = "the" if draft is None else f"{draft.layout.size:,}"
     rows = "" if draft is None or not draft.rows else f" and {draft.rows:,} rows of tables"
     return ev.Broken(f"there is no room for {size} parameters{rows}: {error}")
@@ -78,12 +79,12 @@ def _no_room(session: Session, error: Exception) -> ev.Broken:
 def _begin(initial: pb.Initial, job: Job, partition: int, total_steps: int) -> InitialInProgress:
     whole = Layout.from_proto(initial.tensors, job.train.dtype)
     layout = partition_layouts(whole, job)[partition]
-    described = tables_from_proto(initial.tables, (tensor.name for tensor in whole.tensors))
-    if not whole.size and not described:
+    declared_tables = tables_from_proto(initial.tables, (tensor.name for tensor in whole.tensors))
+    if not whole.size and not declared_tables:
         raise TensorError("the parameters have no elements")
-    if job.program is not None and (whole.tensors, described) != (layout_of(job).tensors, tables_of(job)):
+    if job.program is not None and (whole.tensors, declared_tables) != (layout_of(job).tensors, tables_of(job)):
         raise TensorError("the parameters have other names or shapes than the job")
-    tables = TableStore(job, described, total_steps, partition) if described else None
+    tables = TableStore(job, declared_tables, total_steps, partition) if declared_tables else None
     return InitialInProgress(layout, tables, initial.rows)
 
 

@@ -12,9 +12,9 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from paramserver.server.engine import events as ev
-from paramserver.server.partition.embeddings.tablestore import Parts
+from paramserver.server.partition.embeddings.tablestore import RowGradients
 from paramserver.server.partition.norms import squared_norm
-from paramserver.server.partition.round_sum import Held
+from paramserver.server.partition.round_sum import GradientValues
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import PushInProgress, Session
 from paramserver.v1 import paramserver_pb2 as pb
@@ -30,13 +30,13 @@ class Received(NamedTuple):
     """A complete gradient, or sum of gradients, with valid values."""
 
     header: ev.GradientHeader
-    values: Held
+    values: GradientValues
     #: Gradients of embedding table rows for each of its shards; empty if the job has no tables.
-    rows: Sequence[Parts] = ()
+    rows: Sequence[RowGradients] = ()
 
 
 class Admission(Protocol):
-    """The engine's admission checks, see `Engine`."""
+    """The checks with which an engine decides whether it accepts a message."""
 
     phase: str
     total_steps: int
@@ -48,8 +48,8 @@ class Admission(Protocol):
     def check(self, worker: str, shard: int, term: int, step: int) -> ev.Refuse | None:
         """Return why a message about (shard, step) is refused; None if it is accepted."""
 
-    def check_gradient(self, c: ev.GradientHeader) -> ev.Refuse | None:
-        """Return why a gradient is refused; None if it counts."""
+    def check_gradient(self, header: ev.GradientHeader) -> ev.Refuse | None:
+        """Return why a gradient is refused; None if it is accepted."""
 
 
 def split_pushes(worker: str, pushes: Sequence[pb.Push], payload: memoryview) -> list[tuple[pb.Push, memoryview]]:
@@ -58,12 +58,12 @@ def split_pushes(worker: str, pushes: Sequence[pb.Push], payload: memoryview) ->
     Raises:
         ProtocolError: if there are none, two are for one shard, or the payload has a wrong length.
     """
-    share, rest = divmod(payload.nbytes, len(pushes)) if pushes else (0, 1)
-    if rest:
+    if not pushes or payload.nbytes % len(pushes):
         raise ProtocolError(f"worker {worker} sent {payload.nbytes} bytes for {len(pushes)} gradients")
     if len({push.shard for push in pushes}) < len(pushes):
         raise ProtocolError(f"worker {worker} sent two gradients for one shard in one message")
-    return [(push, payload[index * share : (index + 1) * share]) for index, push in enumerate(pushes)]
+    push_bytes = payload.nbytes // len(pushes)
+    return [(push, payload[index * push_bytes : (index + 1) * push_bytes]) for index, push in enumerate(pushes)]
 
 
 def receive_push(
@@ -77,37 +77,45 @@ def receive_push(
     """
     session.received += payload.nbytes
     session.totals.received += payload.nbytes
-    c = header_of(session.name, push)
-    name = (c.shard, c.term, c.step)
+    header = header_of(session.name, push)
+    push_id = (header.shard, header.term, header.step)
     if push.offset == 0:
-        session.discarding, session.push = None, PushInProgress(c)
+        session.discarding = None
+        session.push = PushInProgress(header)
         if store is not None and store.tables is not None:
             counts = push.rows, *(addend.rows for addend in push.rest)
-            claimed = (session.rows.claim(each.shard, each.term, each.step) for each in (c, *c.rest))
+            claimed = (session.rows.claim(part.shard, part.term, part.step) for part in (header, *header.rest))
             session.push.rows = list(zip(claimed, counts, strict=True))
         # A gradient that fits in one message is checked only once it is complete. For a longer one, the first chunk
         # decides whether the other chunks are discarded.
-        is_complete = push.shared or (store is not None and payload.nbytes == _nbytes(store, c.step))
-        if not is_complete and engine.check_gradient(c) is not None:
-            session.discarding, session.push = name, None
+        is_complete = push.shared or (store is not None and payload.nbytes == _push_nbytes(store, header.step))
+        if not is_complete and engine.check_gradient(header) is not None:
+            session.discarding = push_id
+            session.push = None
             # The engine repeats the check and counts the refusal.
-            return ev.Pushed((c,))
-    if session.discarding == name:
+            return ev.Pushed((header,))
+    if session.discarding == push_id:
         return None
-    current = session.push
-    if push.offset and current is not None and current.name == name and push.offset < current.next_offset:
+    in_progress = session.push
+    if (
+        push.offset
+        and in_progress is not None
+        and in_progress.name == push_id
+        and push.offset < in_progress.next_offset
+    ):
         # A duplicate chunk.
         return None
-    if push.offset and current is None and engine.check(c.worker, *name) is not None:
-        # A late chunk of a gradient that was counted or refused before.
-        session.discarding = name
-        return ev.Pushed((c,))
+    if push.offset and in_progress is None and engine.check(header.worker, *push_id) is not None:
+        # A late chunk of a gradient that was accepted or refused before.
+        session.discarding = push_id
+        return ev.Pushed((header,))
     try:
         received = _receive_values(session, push, payload, engine, store, job)
     except TensorError as error:
-        session.push, session.discarding = None, name
-        reason = f"push of worker {session.name}, shard {c.shard}, step {c.step}: {error}"
-        return ev.Misbehaved(session.name, c.shard, c.step, reason, error.fault)
+        session.push = None
+        session.discarding = push_id
+        reason = f"push of worker {session.name}, shard {header.shard}, step {header.step}: {error}"
+        return ev.Misbehaved(session.name, header.shard, header.step, reason, error.fault)
     if received is None:
         return ev.Heartbeat(session.name)
     session.push = None
@@ -116,22 +124,25 @@ def receive_push(
 
 def header_of(worker: str, push: pb.Push) -> ev.GradientHeader:
     """Return what the engine needs to know of a push."""
-    step, version = push.step, push.version
-    c = ev.GradientHeader(worker, push.shard, push.term, step, version, push.samples, push.loss, _denominator(push))
-    if not push.rest:
-        return c
-    rest = (
-        ev.GradientHeader(worker, shard, each.term, step, version, each.samples, each.loss, _denominator(each))
-        for shard, each in enumerate(push.rest, push.shard + 1)
+    step = push.step
+    version = push.version
+    header = ev.GradientHeader(
+        worker, push.shard, push.term, step, version, push.samples, push.loss, _denominator(push)
     )
-    return c._replace(rest=tuple(rest))
+    if not push.rest:
+        return header
+    rest = (
+        ev.GradientHeader(worker, shard, addend.term, step, version, addend.samples, addend.loss, _denominator(addend))
+        for shard, addend in enumerate(push.rest, push.shard + 1)
+    )
+    return header._replace(rest=tuple(rest))
 
 
 def _denominator(message: pb.Push | pb.Addend) -> float | None:
     return message.denominator if message.HasField("denominator") else None
 
 
-def _nbytes(store: Store, step: int) -> int:
+def _push_nbytes(store: Store, step: int) -> int:
     return store.theta.nbytes if store.decoder is None else store.decoder.nbytes(step)
 
 
@@ -143,44 +154,48 @@ def _receive_values(
     Raises:
         TensorError: if this is not the chunk that comes next.
     """
-    current = session.push
+    in_progress = session.push
     if store is None:
         raise TensorError("a push came before the parameters were initialised")
-    if current is None or (push.offset and current.name != (push.shard, push.term, push.step)):
+    if in_progress is None or (push.offset and in_progress.name != (push.shard, push.term, push.step)):
         raise TensorError(f"a push must begin at offset 0, this one came with offset {push.offset}")
     if push.rows and store.tables is None:
         raise TensorError(f"the push comes with {push.rows} rows of tables, but the job has no tables")
     # Use the header of the first chunk, because that is the one that was checked.
-    c = current.header
+    header = in_progress.header
     if push.shared:
         # The worker could change shared memory before the write-ahead log has it on disk.
-        current.chunks = [_read_shared(session, push.slot, store, copies=job.server.durability == "log")]
+        in_progress.chunks = [_read_shared(session, push.slot, store, copies=job.server.durability == "log")]
     elif store.layout.size:
         store.release_messages()
-        if not _receive_chunk(current, push.offset, payload, store, store.chunk_for(session.has_channel)):
+        if not _receive_chunk(in_progress, push.offset, payload, store, store.chunk_for(session.has_channel)):
             return None
-    values = _in_blocks(current.chunks, store)
+    values = _split_into_blocks(in_progress.chunks, store)
     if job.train.refuse_norm:
-        _check_norm(store.layout, c, values.blocks, job.train.refuse_norm)
-    if not current.rows:
-        return Received(c, values)
+        _check_norm(store.layout, header, values.blocks, job.train.refuse_norm)
+    if not in_progress.rows:
+        return Received(header, values)
     # If the engine is about to refuse the gradient, its rows were discarded, so do not report them as missing.
-    is_refused = engine.check_gradient(c) is not None
-    return Received(c, values, [{} if is_refused else rows.parts(count) for rows, count in current.rows])
+    is_refused = engine.check_gradient(header) is not None
+    return Received(header, values, [{} if is_refused else rows.parts(count) for rows, count in in_progress.rows])
 
 
-def _in_blocks(chunks: list[Array], store: Store) -> Held:
+def _split_into_blocks(chunks: list[Array], store: Store) -> GradientValues:
     if store.decoder is None or store.decoder.covering is None:
-        return Held(
-            store.cut(chunks[0]) if len(chunks) == 1 else [block for values in chunks for block in store.cut(values)]
-        )
+        if len(chunks) == 1:
+            return GradientValues(store.cut(chunks[0]))
+        return GradientValues([block for values in chunks for block in store.cut(values)])
     covering = chunks[0] if len(chunks) == 1 else np.concatenate(chunks)
-    return Held(store.cut(covering[store.decoder.before :][: store.layout.size]), covering)
+    return GradientValues(store.cut(covering[store.decoder.leading_elements :][: store.layout.size]), covering)
 
 
-def _receive_chunk(current: PushInProgress, offset: int, payload: memoryview, store: Store, chunk: int) -> bool:
+def _receive_chunk(
+    in_progress: PushInProgress, offset: int, payload: memoryview, store: Store, chunk_size: int
+) -> bool:
     """Receive a chunk of a gradient; return whether it was the last."""
-    size, decoder, step = store.layout.size, store.decoder, current.header.step
+    size = store.layout.size
+    decoder = store.decoder
+    step = in_progress.header.step
     if decoder is None:
         values = read_values(payload, store.layout.dtype, offset, size)
         if not values.flags.aligned:
@@ -189,22 +204,22 @@ def _receive_chunk(current: PushInProgress, offset: int, payload: memoryview, st
         finite = is_finite(values)
     else:
         size = decoder.size(step)
-        values, finite = decoder.read(payload, offset, step, chunk)
+        values, finite = decoder.read(payload, offset, step, chunk_size)
     count = values.size
-    if offset != current.next_offset or count != min(chunk, size - offset):
+    if offset != in_progress.next_offset or count != min(chunk_size, size - offset):
         raise TensorError(
             f"a chunk of {count} values came at offset {offset}; "
-            f"{min(chunk, size - current.next_offset)} values at offset {current.next_offset} are expected"
+            f"{min(chunk_size, size - in_progress.next_offset)} values at offset {in_progress.next_offset} are expected"
         )
     if not finite:
-        start = offset if decoder is None else offset - decoder.before
+        start = offset if decoder is None else offset - decoder.leading_elements
         raise TensorError(store.layout.describe_not_finite(start, values), "not_finite")
-    current.next_offset += count
-    current.chunks.append(values)
-    if current.next_offset < size:
+    in_progress.next_offset += count
+    in_progress.chunks.append(values)
+    if in_progress.next_offset < size:
         return False
     if decoder is not None:
-        current.chunks = decoder.whole(current.chunks, current.header.shard, step)
+        in_progress.chunks = decoder.assemble(in_progress.chunks, in_progress.header.shard, step)
     return True
 
 
@@ -212,19 +227,24 @@ def _read_shared(session: Session, slot: int, store: Store, copies: bool) -> Arr
     """Return the part of a worker's slot that a message would have carried."""
     if slot not in session.slots:
         raise TensorError(f"the gradient is in slot {slot}, but the worker has offered none with this number")
-    layout, decoder = store.layout, store.decoder
-    place = (decoder and decoder.covering) or slice(layout.start, layout.start + layout.size)
+    layout = store.layout
+    decoder = store.decoder
+    if decoder is not None and decoder.covering is not None:
+        place = decoder.covering
+    else:
+        place = slice(layout.start, layout.start + layout.size)
     values = session.slots[slot].values[place]
     if copies:
         values = values.copy()
-    if where := store.find_not_finite(values if decoder is None else values[decoder.before :][: layout.size]):
-        raise TensorError(where, "not_finite")
+    server_part = values if decoder is None else values[decoder.leading_elements :][: layout.size]
+    if problem := store.find_not_finite(server_part):
+        raise TensorError(problem, "not_finite")
     return values
 
 
-def _check_norm(layout: Layout, c: ev.GradientHeader, blocks: list[Array], refuse_norm: float) -> None:
+def _check_norm(layout: Layout, header: ev.GradientHeader, blocks: list[Array], refuse_norm: float) -> None:
     whole = np.concatenate([np.empty(0, layout.dtype), *blocks])
-    norm = math.sqrt(squared_norm(layout, whole)) / (c.weight if c.weight > 0 else 1)
+    norm = math.sqrt(squared_norm(layout, whole)) / (header.weight if header.weight > 0 else 1)
     if norm > refuse_norm:
         raise TensorError(f"the mean gradient has norm {norm:.6g}, refuse_norm is {refuse_norm:g}", "norm")
 
@@ -253,7 +273,8 @@ def open_slot(session: Session, slot: pb.Slot, store: Store | None, shards: int)
     """
     if session.memory is None or store is None:
         raise ProtocolError(f"worker {session.name} offers a slot without sharing memory with this server")
-    if slot.number not in session.slots and len(session.slots) >= (most := 2 * shards + _SPARE_SLOTS):
-        raise ProtocolError(f"worker {session.name} offers more than {most} slots, the limit for {shards} shards")
+    max_slots = 2 * shards + _SPARE_SLOTS
+    if slot.number not in session.slots and len(session.slots) >= max_slots:
+        raise ProtocolError(f"worker {session.name} offers more than {max_slots} slots, the limit for {shards} shards")
     session.slots[slot.number] = session.memory.receive(slot.memory, store.layout.whole.size, store.layout.dtype)
     session.slots[slot.number].close()

@@ -50,8 +50,8 @@ def sum_of_squares(
 
 
 def _tensor_squares(layout: Layout, vector: Array, averaged: Collection[str]) -> Array:
-    counted = (tensor for tensor in layout.tensors if tensor.name not in averaged)
-    sums = [block_squares(vector[tensor.place]) for tensor in counted]
+    included = (tensor for tensor in layout.tensors if tensor.name not in averaged)
+    sums = [block_squares(vector[tensor.place]) for tensor in included]
     return np.concatenate(sums) if sums else np.empty(0)
 
 
@@ -61,7 +61,7 @@ def block_squares(values: Array) -> Array:
     Squares and sums are in float64, so float32 values cannot overflow; a float64 value above 1e154 gives infinity.
     """
     work = np.empty(min(values.size, GRID), np.float64)
-    sums = np.empty(-(-values.size // GRID), np.float64)
+    sums = np.empty(math.ceil(values.size / GRID), np.float64)
     with np.errstate(over="ignore"):
         for index in range(sums.size):
             block = values[index * GRID : (index + 1) * GRID]

@@ -35,7 +35,8 @@ class Presence:
     def joined(self) -> None:
         """Log that the worker has joined, or has returned from silence."""
         again = " again" if self.is_silent else ""
-        self._is_present, self.is_silent = True, False
+        self._is_present = True
+        self.is_silent = False
         extra = event("worker_joined", **self._fields)
         log.info("worker %s joined%s from %s", self._name, again, self._where, extra=extra)
 
@@ -45,7 +46,8 @@ class Presence:
 
     def died(self, reason: str) -> None:
         """Log that the stream has ended without notice."""
-        self._totals.deaths += self._is_present
+        if self._is_present:
+            self._totals.deaths += 1
         self._log_end(logging.WARNING, "died", reason)
 
     def fell_silent(self, silent_s: float) -> None:

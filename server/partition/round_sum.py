@@ -23,14 +23,14 @@ from paramserver.wire.tensors.sum_tree import Node, Plan, name_of, sum_tree
 Terms = list[Array]
 
 
-class Blocks(Protocol):
+class GradientBlocks(Protocol):
     """The gradient of an update."""
 
     def __getitem__(self, index: int, /) -> Terms:
         """Return the terms of a block."""
 
 
-class Held(NamedTuple):
+class GradientValues(NamedTuple):
     """The values of a gradient on this server."""
 
     blocks: list[Array]
@@ -40,7 +40,7 @@ class Held(NamedTuple):
 
 
 class PendingGradients:
-    """Holds gradients until an update takes them.
+    """Holds gradients until an update applies them.
 
     A round needs memory for each sum that it receives, which is usually one for each worker.
 
@@ -50,12 +50,14 @@ class PendingGradients:
     """
 
     def __init__(self, job: Job, layout: Layout, block: int) -> None:
-        self._job, self._layout, self._block = job, layout, block
+        self._job = job
+        self._layout = layout
+        self._block = block
         self._codec = codec_named(job.wire.push)
-        #: By subtree. On a follower they may overlap, if shards were computed again.
-        self.held: dict[Node, Held] = {}
+        #: The pending gradients by subtree. On a follower, subtrees may overlap, if shards were computed again.
+        self.held: dict[Node, GradientValues] = {}
 
-    def hold(self, node: Node, values: Held) -> None:
+    def hold(self, node: Node, values: GradientValues) -> None:
         """Hold a gradient by reference; it must not change until it is released."""
         self.held[node] = values
 
@@ -68,28 +70,32 @@ class PendingGradients:
             del self.held[headers[0].node]
 
     def separately(self, headers: Sequence[GradientHeader]) -> list[list[Array]]:
-        """Return the values of these gradients for each block."""
-        return [list(each) for each in zip(*[self.held[c.node].blocks for c in headers], strict=True)]
+        """Return these gradients without adding them: for each block, a list with one array per gradient."""
+        return [list(terms) for terms in zip(*[self.held[header.node].blocks for header in headers], strict=True)]
 
-    def summed(self, headers: Sequence[GradientHeader]) -> Blocks:
+    def summed(self, headers: Sequence[GradientHeader]) -> GradientBlocks:
         """Return the sum of these gradients. A block is added up when it is read, while it is in the cache.
 
         Raises:
             ModelError: now or when a block is read, if a sum exceeds the range of the codec.
         """
-        if len(headers) <= (2 if self._codec is None else 1):
+        # The update can add two terms itself, unless a codec has to round their sum.
+        max_terms = 2 if self._codec is None else 1
+        if len(headers) <= max_terms:
             return self.separately(headers)
-        nodes = tuple(c.node for c in headers)
-        plan, held, step = _plan(self._job.data.shards, nodes), [self.held[node] for node in nodes], headers[0].step
-        wider = [each.covering for each in held if each.covering is not None]
-        if not wider:
-            return _LazySum(self, plan, [each.blocks for each in held], step)
+        nodes = tuple(header.node for header in headers)
+        plan = _plan(self._job.data.shards, nodes)
+        gradients = [self.held[node] for node in nodes]
+        step = headers[0].step
+        coverings = [gradient.covering for gradient in gradients if gradient.covering is not None]
+        if not coverings:
+            return _LazySum(self, plan, [gradient.blocks for gradient in gradients], step)
         start = covering(self._layout, self._codec).start
-        own = self._add(plan, wider, step, start)[self._layout.start - start :][: self._layout.size]
-        return [[own[first : first + self._block]] for first in range(0, own.size, self._block)]
+        server_part = self._add(plan, coverings, step, start)[self._layout.start - start :][: self._layout.size]
+        return [[server_part[first : first + self._block]] for first in range(0, server_part.size, self._block)]
 
     def terms(self, plan: Plan, arrays: Sequence[Array], step: int, index: int) -> Terms:
-        """Return the terms of the block with this index, of which `arrays` has each gradient's values."""
+        """Return the terms of block `index`. `arrays` holds that block of each gradient."""
         offset = self._layout.start + index * self._block
         if self._codec is not None or isinstance(plan, int):
             return [self._add(plan, arrays, step, offset)]
@@ -99,8 +105,11 @@ class PendingGradients:
         if isinstance(plan, int):
             return arrays[plan]
         node, left, right = plan
-        first = self._add(left, arrays, step, offset)
-        total: Array = np.add(first, self._add(right, arrays, step, offset), None if isinstance(left, int) else first)
+        left_sum = self._add(left, arrays, step, offset)
+        right_sum = self._add(right, arrays, step, offset)
+        # An intermediate sum may be overwritten, but a worker's gradient must not be.
+        out = None if isinstance(left, int) else left_sum
+        total: Array = np.add(left_sum, right_sum, out)
         # A worker would have encoded this sum to send it, so it is rounded in the same way here.
         codec = self._codec
         if codec and not round_in_place(codec, total, Origin(self._job.train.seed, node[0], step, offset, node[1])):
@@ -112,8 +121,13 @@ class PendingGradients:
 
 
 class _LazySum:
+    """A sum of gradients that computes each block when it is read."""
+
     def __init__(self, pending: PendingGradients, plan: Plan, gradients: list[list[Array]], step: int) -> None:
-        self._pending, self._plan, self._gradients, self._step = pending, plan, gradients, step
+        self._pending = pending
+        self._plan = plan
+        self._gradients = gradients
+        self._step = step
 
     def __getitem__(self, index: int, /) -> Terms:
         return self._pending.terms(self._plan, [blocks[index] for blocks in self._gradients], self._step, index)

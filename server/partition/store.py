@@ -11,10 +11,10 @@ import numpy as np
 
 from paramserver.server.engine.events import GradientHeader, addends
 from paramserver.server.partition.decoder import Decoder
-from paramserver.server.partition.embeddings.tablestore import Parts, TableStore
+from paramserver.server.partition.embeddings.tablestore import RowGradients, TableStore
 from paramserver.server.partition.noise import Noise
 from paramserver.server.partition.norms import partial_squares
-from paramserver.server.partition.round_sum import Blocks, Held, PendingGradients
+from paramserver.server.partition.round_sum import GradientBlocks, GradientValues, PendingGradients
 from paramserver.server.partition.update import BLOCK_BYTES, CHUNK_BYTES, Updater
 from paramserver.snapshots.parameters import Contents, Frozen
 from paramserver.v1 import paramserver_pb2 as pb
@@ -30,7 +30,7 @@ from paramserver.wire.transport.shared_memory import MemorySocket, SharedVectorW
 
 
 class Store:
-    """The parameters of a job on this server. Decides nothing.
+    """The parameters of a job on this server. The engine decides when they change.
 
     `theta` is one flat vector of the layout's dtype and is updated in place. Workers on this machine may read it in
     shared memory. In `sync`, θ does not change before every worker has pushed, so they read it in place. Otherwise,
@@ -53,7 +53,8 @@ class Store:
         self.layout = layout
         self.tables = tables
         if not isinstance(theta, SharedVectorWriter):
-            pieces, theta = theta, SharedVectorWriter(layout.size, layout.dtype)
+            pieces = theta
+            theta = SharedVectorWriter(layout.size, layout.dtype)
             for values in pieces:
                 theta.append(values)
         self._shared = theta.finish(owner_writes_only=True)
@@ -61,9 +62,10 @@ class Store:
         self.version = 0
         #: False if an update has failed halfway, so that θ is neither the old nor the new version.
         self.is_whole = True
-        #: Elements per chunk on a gRPC stream. Chunks on a data channel are `_times` as long.
+        #: Elements per chunk on a gRPC stream.
         self.chunk = chunk_elements(job, CHUNK_BYTES)
-        self._times = _chunks_at_once(layout.whole.size * job.data.shards // self.chunk)
+        #: A message on a data channel is as long as this many chunks.
+        self._chunks_per_message = _chunks_at_once(layout.whole.size * job.data.shards // self.chunk)
         self.block = min(self.chunk, BLOCK_BYTES // layout.dtype.itemsize)
         self.updater = Updater(job, methods, layout, self.block, total_steps)
         #: Whether θ can change while a worker reads it in shared memory.
@@ -73,15 +75,16 @@ class Store:
         #: By chunk size: the messages with all chunks of θ but the last, and the encoded last chunk.
         self._encoded: dict[int, tuple[list[Message], Array]] = {}
         #: Messages that refer to θ itself. They are copied if θ changes before they are sent.
-        self._lent: list[ref[SplitMessage]] = []
-        #: What `copy_theta` returned last, and its version.
-        self._copy: tuple[int, ref[Array]] | None = None
+        self._zero_copy_messages: list[ref[SplitMessage]] = []
+        #: The version and the array that `copy_theta` returned last.
+        self._last_copy: tuple[int, ref[Array]] | None = None
         #: The θ with the best validation score; None before the first validation.
         self.best: Frozen | None = None
         #: The best θ before an extra validation of the last θ replaced it. A longer job restores it.
         self.former_best: Frozen | None = None
-        #: Codecs of θ and of gradients; None: full precision.
+        #: The codecs for θ and for its changes. Both are None if θ is sent in full precision.
         self._pull_codec, self._changes = pull_codecs(job, layout)
+        #: Decodes gradients; None if they arrive in full precision.
         self.decoder = None if job.wire.push == "full" else Decoder(job, methods, layout)
         #: The encoded change that has led to this version; None if there is none.
         self._change: Array | None = None
@@ -105,8 +108,9 @@ class Store:
         """
         state = self.updater.state
         for name in (*state._fields, *optimizer_state):
-            saved, own = optimizer_state.get(name), state._asdict().get(name)
-            if saved is None or own is None or (saved.shape, saved.dtype) != (own.shape, own.dtype):
+            saved = optimizer_state.get(name)
+            expected = state._asdict().get(name)
+            if saved is None or expected is None or (saved.shape, saved.dtype) != (expected.shape, expected.dtype):
                 raise StateError(f"the optimizer's state {name!r} does not fit the parameters: the snapshot is damaged")
         self.version = version
         self.updater.state = type(state)(**{name: optimizer_state[name].copy() for name in state._fields})
@@ -114,10 +118,14 @@ class Store:
 
     def copy_theta(self) -> Array:
         """Return a copy of θ. Readers of the same version share one copy, so slow readers cannot exhaust memory."""
-        shared = self._copy[1]() if self._copy is not None and self._copy[0] == self.version else None
+        shared = None
+        if self._last_copy is not None:
+            version, reference = self._last_copy
+            if version == self.version:
+                shared = reference()
         if shared is None:
             shared = self.theta.copy()
-            self._copy = self.version, ref(shared)
+            self._last_copy = self.version, ref(shared)
         return shared
 
     def copy_tables(self) -> dict[str, Contents]:
@@ -134,11 +142,11 @@ class Store:
     def keep_best(self, version: int, is_extra: bool = False) -> None:
         """Keep a copy of θ, which has the best validation score so far; `version` was validated."""
         self.former_best = self.best if is_extra else None
-        bare = {name: replace(contents, state={}) for name, contents in self.copy_tables().items()}
-        self.best = Frozen(version, self.copy_theta(), bare)
+        tables_without_state = {name: replace(contents, state={}) for name, contents in self.copy_tables().items()}
+        self.best = Frozen(version, self.copy_theta(), tables_without_state)
 
-    def hold(self, node: Node, values: Held, rows: Sequence[Parts] = ()) -> None:
-        """Hold the next gradient of a shard, or a sum of several, until an update takes it.
+    def hold(self, node: Node, values: GradientValues, rows: Sequence[RowGradients] = ()) -> None:
+        """Hold the next gradient of a shard, or a sum of several, until an update applies it.
 
         Args:
             rows: the gradients of table rows for each of the shards; empty if the job has no tables.
@@ -150,7 +158,7 @@ class Store:
 
     def hold_vector(self, shard: int, gradient: Array) -> None:
         """Hold the next gradient of a shard, given as one vector."""
-        self.hold((shard, 1), Held(self.cut(gradient)), [{}])
+        self.hold((shard, 1), GradientValues(self.cut(gradient)), [{}])
 
     def cut(self, vector: Array) -> list[Array]:
         """Return a whole vector, or a chunk of one, in blocks."""
@@ -171,7 +179,8 @@ class Store:
 
         The result is a pair: the output of `partial_squares`, and numbers that add up to the share of the table rows.
         """
-        blocks, headers = self._blocks(headers), addends(headers)
+        blocks = self._gradient_blocks(headers)
+        headers = addends(headers)
         self._gradient = self.updater.gradient(blocks, headers)
         rows = [] if self.tables is None else self.tables.sum_up(headers)
         return partial_squares(self.layout, self._gradient, self.updater.averaged), rows
@@ -191,14 +200,15 @@ class Store:
             squares: the gradient's sum of squares over all servers, after `measure`.
             noise: required for a private job.
         """
-        gradient, self._gradient = self._gradient, None
-        blocks: Blocks = self._blocks(headers) if gradient is None else []
+        gradient = self._gradient
+        self._gradient = None
+        blocks: GradientBlocks = self._gradient_blocks(headers) if gradient is None else []
         self.incoming.release(headers)
         headers = addends(headers)
         if noise is not None:
             gradient = noise.noisy_mean(self.updater.total(blocks), version)
         rows = self.tables.sum_up(headers) if self.tables is not None and gradient is None else ()
-        self._copy_lent()
+        self._detach_messages()
         self.is_whole = False
         self._shared.sequence[0] += 1
         try:
@@ -215,12 +225,12 @@ class Store:
         self.version = version
         return norm
 
-    def _blocks(self, headers: Sequence[GradientHeader]) -> Blocks:
+    def _gradient_blocks(self, headers: Sequence[GradientHeader]) -> GradientBlocks:
         return self.incoming.separately(headers) if self._is_robust else self.incoming.summed(headers)
 
     def settle(self, version: int) -> None:
         """Return to the best θ that L-BFGS has found, as a new version."""
-        self._copy_lent()
+        self._detach_messages()
         self._shared.sequence[0] += 1
         self.theta[:] = self.updater.state.point
         self._shared.sequence[0] += 1
@@ -246,21 +256,22 @@ class Store:
     def layout_digest(self) -> bytes:
         """A hash of the names and shapes of all tensors and tables, which is the same on every server."""
         tables = {} if self.tables is None else self.tables.tables
-        shapes = [(each.name, each.shape) for each in self.layout.whole.tensors]
+        shapes = [(tensor.name, tensor.shape) for tensor in self.layout.whole.tensors]
         return hashlib.sha256(ascii((shapes, [(name, table.dim) for name, table in tables.items()])).encode()).digest()
 
     def describe(self, memory: MemorySocket | None) -> pb.Layout:
         """Return the layout for a worker, and send θ on its memory socket if it has one."""
-        layout = pb.Layout(tensors=self.layout.whole.to_proto(), chunk_bytes=self._times * CHUNK_BYTES)
+        layout = pb.Layout(tensors=self.layout.whole.to_proto(), chunk_bytes=self._chunks_per_message * CHUNK_BYTES)
         if memory is not None:
-            layout.theta, layout.moves = memory.send(self._shared), self.is_volatile
+            layout.theta = memory.send(self._shared)
+            layout.moves = self.is_volatile
         if self.tables is not None:
             layout.tables.extend(tables_to_proto(self.tables.tables))
         return layout
 
-    def change_for(self, held: int | None) -> Array | None:
-        """Return the encoded change that brings a worker from version `held` to this one; None if it needs θ."""
-        return self._change if self._changes is not None and held == self.version - 1 else None
+    def change_for(self, worker_version: int | None) -> Array | None:
+        """Return the encoded change from a worker's version to the current one; None if the worker needs all of θ."""
+        return self._change if self._changes is not None and worker_version == self.version - 1 else None
 
     def messages(self, last: pb.TrainResponse, on_channel: bool, change: Array | None = None) -> list[Message]:
         """Return the messages that carry θ, or its `change`, on a data channel or a stream. `last` has the work."""
@@ -268,20 +279,22 @@ class Store:
         if change is not None:
             return self._change_messages(last, change, size * self.theta.itemsize)
         if size not in self._encoded:
-            *chunks, end = self._chunks(size)
+            *chunks, last_chunk = self._encode_chunks(size)
             starts = range(0, len(chunks) * size, size)
             headers = (pb.TrainResponse(work=pb.Work(version=self.version, offset=start)) for start in starts)
-            self._encoded[size] = [self._lend(*each) for each in zip(headers, chunks, strict=True)], end
-        messages, end = self._encoded[size]
+            messages = [self._frame_chunk(header, chunk) for header, chunk in zip(headers, chunks, strict=True)]
+            self._encoded[size] = messages, last_chunk
+        messages, last_chunk = self._encoded[size]
         last.work.offset = len(messages) * size
-        return [*messages, self._lend(last, end)]
+        return [*messages, self._frame_chunk(last, last_chunk)]
 
     def _change_messages(self, last: pb.TrainResponse, change: Array, nbytes: int) -> list[Message]:
-        *starts, end = range(0, change.size, nbytes) or range(1)
+        *starts, last_start = range(0, max(1, change.size), nbytes)
         headers = [pb.Work(version=self.version, offset=start, is_change=True) for start in starts]
-        last.work.offset, last.work.is_change = end, True
+        last.work.offset = last_start
+        last.work.is_change = True
         messages = [*(pb.TrainResponse(work=work) for work in headers), last]
-        return [frame(each, change[each.work.offset :][:nbytes]) for each in messages]
+        return [frame(message, change[message.work.offset :][:nbytes]) for message in messages]
 
     def release_messages(self) -> None:
         """Free the encoded θ. Gradients need the memory, and most workers have received θ when they push."""
@@ -289,26 +302,26 @@ class Store:
 
     def chunk_for(self, on_channel: bool) -> int:
         """Return the number of elements per chunk of θ or of a gradient, on a data channel or a stream."""
-        return self.chunk * self._times if on_channel else self.chunk
+        return self.chunk * self._chunks_per_message if on_channel else self.chunk
 
-    def _lend(self, header: pb.TrainResponse, values: Array) -> Message:
+    def _frame_chunk(self, header: pb.TrainResponse, values: Array) -> Message:
         message = frame(header, values)
         if isinstance(message, SplitMessage) and self._pull_codec is None:
-            self._lent.append(ref(message))
+            self._zero_copy_messages.append(ref(message))
         return message
 
-    def _copy_lent(self) -> None:
+    def _detach_messages(self) -> None:
         """Before θ changes, copy it into the messages that have not been sent yet."""
         self._encoded.clear()
-        for reference in self._lent:
+        for reference in self._zero_copy_messages:
             message = reference()
             if message is not None:
                 message.whole()
-        self._lent.clear()
+        self._zero_copy_messages.clear()
 
-    def _chunks(self, size: int) -> list[Array]:
+    def _encode_chunks(self, size: int) -> list[Array]:
         """Return θ in its wire format, in one or more chunks of `size` elements."""
-        starts = range(0, self.theta.size, size) or range(1)
+        starts = range(0, max(1, self.theta.size), size)
         codec = self._pull_codec
         if codec is None:
             return [self.theta[start : start + size] for start in starts]

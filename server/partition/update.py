@@ -17,10 +17,10 @@ from paramserver.server.partition.aggregation import aggregate
 from paramserver.server.partition.norms import clip_factor, needs_norm, squared_norm
 from paramserver.server.partition.optimizers import StepInfo, fused, lbfgs, make_optimizer, slice_state
 from paramserver.server.partition.optimizers.custom import custom_optimizer
-from paramserver.server.partition.optimizers.groups import parts_by_block
+from paramserver.server.partition.optimizers.groups import group_ranges_by_block
 from paramserver.server.partition.optimizers.optimizer import drop_subnormal
 from paramserver.server.partition.optimizers.schedule import learning_rate
-from paramserver.server.partition.round_sum import Blocks, Terms
+from paramserver.server.partition.round_sum import GradientBlocks, Terms
 from paramserver.system.cores import usable_cores
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
@@ -40,16 +40,16 @@ BLOCK_BYTES = 1 << 20
 BLOCKS_PER_THREAD = 2
 
 #: Up to this many blocks are checked for NaN on one thread, because waking a second thread would take longer.
-CHECKED_ALONE = 8
+MAX_BLOCKS_CHECKED_SERIALLY = 8
 
 #: Number of updates between sweeps of the optimizer's state for subnormal numbers, which slow arithmetic down.
-SWEEPS_EVERY = 16
+SWEEP_INTERVAL = 16
 
 #: numpy releases the interpreter lock, so two threads use two memory channels. Further threads rarely help.
 MAX_THREADS = min(4, usable_cores())
 
 #: Minimum size of θ for using numba. At this size, its import time pays off after 5,000 updates.
-COMPILED_FROM = 100_000
+MIN_COMPILED_SIZE = 100_000
 
 
 class Updater:
@@ -64,7 +64,7 @@ class Updater:
         self._block = block
         self._total_steps = total_steps
         if fuse is None:
-            fuse = kernels.AVAILABLE and layout.size >= COMPILED_FROM
+            fuse = kernels.AVAILABLE and layout.size >= MIN_COMPILED_SIZE
         if methods.optimizer is None:
             self._optimizer = make_optimizer(job.optimizer, fuse)
         else:
@@ -73,56 +73,58 @@ class Updater:
         self._is_finite = fused.finite_check(layout.dtype) if self._optimizer.is_compiled else is_finite
         starts = range(0, layout.size, block)
         #: The range of each block in the flat vector.
-        self._places = [slice(start, min(start + block, layout.size)) for start in starts]
-        #: For each block, the parts with settings of their own; empty if there are none.
-        self._parts = parts_by_block(job.optimizer, layout, self._places, fuse)
+        self._block_ranges = [slice(start, min(start + block, layout.size)) for start in starts]
+        #: For each block, the ranges of its parameter groups; empty if no group has separate settings.
+        self._group_ranges = group_ranges_by_block(job.optimizer, layout, self._block_ranges, fuse)
         self._uses_line_search = job.optimizer.uses_line_search
         self._needs_norm = needs_norm(job)
         #: Names of the averaged tensors on all servers.
         self.averaged = job.optimizer.averaged(tensor.name for tensor in layout.whole.tensors)
-        #: The ranges of the other tensors, which `clip_norm` scales.
+        #: The ranges that `clip_norm` scales: all tensors that are not averaged.
         self._clipped = [tensor.place for tensor in layout.tensors if tensor.name not in self.averaged]
-        threads = max(1, min(MAX_THREADS, len(self._places) // BLOCKS_PER_THREAD))
-        #: The calling thread takes the first share.
+        threads = max(1, min(MAX_THREADS, len(self._block_ranges) // BLOCKS_PER_THREAD))
+        #: Has one thread fewer than there are shares, because the calling thread computes the first share.
         self._pool = ThreadPoolExecutor(threads - 1, "update") if threads > 1 else None
         # With several servers and a small θ, this server may hold no part of it.
-        count, share = len(self._places), max(1, -(-len(self._places) // threads))
+        count = len(self._block_ranges)
+        share = max(1, math.ceil(len(self._block_ranges) / threads))
         #: Block numbers of each thread.
         self.shares = [range(i, min(i + share, count)) for i in range(0, max(1, count), share)]
         block = min(block, layout.size)
         rows = self._optimizer.scratch_rows
         #: A gradient block and scratch for each thread.
-        self._work = [(np.empty(block, layout.dtype), np.empty((rows, block), layout.dtype)) for _ in self.shares]
+        self._buffers = [(np.empty(block, layout.dtype), np.empty((rows, block), layout.dtype)) for _ in self.shares]
 
-    def gradient(self, blocks: Blocks, headers: Sequence[GradientHeader]) -> Array:
+    def gradient(self, blocks: GradientBlocks, headers: Sequence[GradientHeader]) -> Array:
         """Combine the shards' gradients into one vector. For robust aggregation, each gradient is a term."""
         if self._job.train.is_robust:
-            samples, step = [c.samples for c in headers], headers[0].step
-            separate = [blocks[index] for index in range(len(self._places))]
+            samples = [header.samples for header in headers]
+            step = headers[0].step
+            separate = [blocks[index] for index in range(len(self._block_ranges))]
             return aggregate(self._job.train, self._methods, separate, samples, self._layout, step)
         scale = mean_scale(self._job, headers)
         whole = self.total(blocks, scale)
-        if self._averages_apart(headers):
+        if self._scales_averages_separately(headers):
             for tensor in self._layout.tensors:
                 if tensor.name in self.averaged:
-                    whole[tensor.place] *= 1.0 / (scale * sum(c.samples for c in headers))
+                    whole[tensor.place] *= 1.0 / (scale * sum(header.samples for header in headers))
         return whole
 
-    def _averages_apart(self, headers: Sequence[GradientHeader]) -> bool:
+    def _scales_averages_separately(self, headers: Sequence[GradientHeader]) -> bool:
         """Return whether averaged tensors need a separate scale. They are always means over samples."""
-        return bool(self.averaged) and any(c.denominator is not None for c in headers)
+        return bool(self.averaged) and any(header.denominator is not None for header in headers)
 
-    def total(self, blocks: Blocks, scale: float = 1.0) -> Array:
+    def total(self, blocks: GradientBlocks, scale: float = 1.0) -> Array:
         """Return `scale` times the sum of the terms as one vector."""
         whole = np.empty(self._layout.size, self._layout.dtype)
-        for index, place in enumerate(self._places):
+        for index, place in enumerate(self._block_ranges):
             _add_up(blocks[index], scale, whole[place])
         return whole
 
     def apply(
         self,
         theta: Array,
-        blocks: Blocks,
+        blocks: GradientBlocks,
         version: int,
         step: int,
         headers: Sequence[GradientHeader],
@@ -137,15 +139,20 @@ class Updater:
         Args:
             step: number of the update in the learning-rate schedule.
             headers: one for each shard.
-            rows: see `sum_of_squares`.
+            rows: numbers that add up to the sum of squares of the gradients of table rows.
             gradient: the combined gradient, if it was computed before.
             squares: the gradient's sum of squares over all servers, if this server holds only a part.
         """
-        info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
+        info, scale, staleness_factor = update_scalars(self._job, self._total_steps, version, step, headers)
         if self._uses_line_search:
             info = info._replace(loss=mean_loss(headers))
-        gradient_norm, takes_whole = None, self._optimizer.takes_whole
-        needs_whole = self._needs_norm or takes_whole or self._job.train.is_robust or self._averages_apart(headers)
+        gradient_norm = None
+        needs_whole = (
+            self._needs_norm
+            or self._optimizer.needs_whole_gradient
+            or self._job.train.is_robust
+            or self._scales_averages_separately(headers)
+        )
         if gradient is None and needs_whole:
             # Norms need the whole gradient before the first block is applied.
             gradient = self.gradient(blocks, headers)
@@ -155,34 +162,37 @@ class Updater:
                     squares = squared_norm(self._layout, gradient, rows, self.averaged)
                 gradient_norm = math.sqrt(squares)
                 factor = clip_factor(gradient_norm, self._job.optimizer.clip_norm)
-                for place in self._clipped if factor != 1.0 else ():
-                    gradient[place] *= factor
-            if takes_whole:
+                if factor != 1.0:
+                    for place in self._clipped:
+                        gradient[place] *= factor
+            if self._optimizer.needs_whole_gradient:
                 info = info._replace(tensors=tuple(tensor.place for tensor in self._layout.tensors))
-                self._optimizer.update(theta, gradient, self.state, info, self._work[0][1])
+                self._optimizer.update(theta, gradient, self.state, info, self._buffers[0][1])
                 return gradient_norm
-            blocks, scale = [[gradient[place]] for place in self._places], 1.0
-        scale *= freshness
+            blocks = [[gradient[place]] for place in self._block_ranges]
+            scale = 1.0
+        scale *= staleness_factor
         optimizer = self._optimizer
-        by_terms = optimizer.update_by_terms
+        update_by_terms = optimizer.update_by_terms
 
         def update_share(number: int) -> None:
-            summed_block, scratch = self._work[number]
+            summed_block, scratch = self._buffers[number]
             for index in self.shares[number]:
-                place = self._places[index]
-                block, state = theta[place], slice_state(self.state, place.start, place.stop)
+                place = self._block_ranges[index]
+                block = theta[place]
+                state = slice_state(self.state, place.start, place.stop)
                 summed = summed_block[: block.size]
                 terms = blocks[index]
-                if self._parts:
+                if self._group_ranges:
                     _add_up(terms, scale, summed)
-                    for part in self._parts[index]:
-                        part.update(block, summed, state, info, scratch)
-                elif by_terms is not None:
-                    by_terms(block, terms, scale, state, info)
+                    for group_range in self._group_ranges[index]:
+                        group_range.update(block, summed, state, info, scratch)
+                elif update_by_terms is not None:
+                    update_by_terms(block, terms, scale, state, info)
                 else:
                     _add_up(terms, scale, summed)
                     optimizer.update(block, summed, state, info, scratch)
-                if version % SWEEPS_EVERY == 0:
+                if version % SWEEP_INTERVAL == 0:
                     drop_subnormal(state, summed)
 
         self.run_on_threads(update_share)
@@ -195,7 +205,7 @@ class Updater:
 
     def is_finite(self, vector: Array) -> bool:
         """Return whether a vector holds neither NaN nor infinity. A long one is checked by all threads."""
-        if vector.size <= CHECKED_ALONE * self._block:
+        if vector.size <= MAX_BLOCKS_CHECKED_SERIALLY * self._block:
             return self._is_finite(vector)
         parts = np.array_split(vector, len(self.shares))
         return all(self.run_on_threads(lambda number: self._is_finite(parts[number])))
@@ -226,12 +236,12 @@ def update_scalars(
     """
     rate = learning_rate(job.optimizer, step, total_steps)
     scale = mean_scale(job, headers)
-    delay = version - 1 - min(c.version for c in headers)
-    freshness = 1.0 / (1 + delay) if job.train.staleness_scaling else 1.0
+    delay = version - 1 - min(header.version for header in headers)
+    staleness_factor = 1.0 / (1 + delay) if job.train.staleness_scaling else 1.0
     info = StepInfo(version, rate, delay=delay, seed=job.train.seed)
     if job.optimizer.name == "ftrl":
-        return info, scale, freshness
-    return info._replace(learning_rate=rate * freshness), scale, 1.0
+        return info, scale, staleness_factor
+    return info._replace(learning_rate=rate * staleness_factor), scale, 1.0
 
 
 def mean_scale(job: Job, headers: Sequence[GradientHeader]) -> float:
@@ -242,14 +252,14 @@ def mean_scale(job: Job, headers: Sequence[GradientHeader]) -> float:
 def mean_loss(headers: Sequence[GradientHeader]) -> float:
     """Return the mean loss over the samples of all gradients; infinity if one is too large."""
     total = 0.0
-    for c in headers:
-        total += c.weight * c.loss
+    for header in headers:
+        total += header.weight * header.loss
     return total / _total_weight(headers)
 
 
 def _total_weight(headers: Sequence[GradientHeader]) -> float:
     """Return the sum of the weights; 1 if no target counts, since the gradients are then 0."""
-    return math.fsum([c.weight for c in headers]) or 1.0
+    return math.fsum([header.weight for header in headers]) or 1.0
 
 
 def _add_up(terms: Terms, scale: float, out: Array) -> None:

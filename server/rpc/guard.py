@@ -64,7 +64,7 @@ class Guard(grpc.aio.ServerInterceptor):
         self._keys = keys
         keys.on_change.append(self._end_invalid_calls)
 
-    async def watch(self, port: int, most_connections: int) -> None:
+    async def watch(self, port: int, max_connections: int) -> None:
         """Until cancelled, end the calls of a deleted server key, and keep room for new connections to a port.
 
         A revoked key still passes the handshake. So if half of the connections are taken, those without a call end.
@@ -73,11 +73,11 @@ class Guard(grpc.aio.ServerInterceptor):
         while self._server_keys:
             await asyncio.sleep(_LOOK_S)
             self._read_server_keys()
-            ends, before = connections(port, at_least=most_connections // 2), idle
+            ends, before = connections(port, at_least=max_connections // 2), idle
             used = {remote_end(call.peer) for task, call in self._calls.items() if ends and task not in self._ended}
             idle = {end for end in ends if (end.host, end.port) not in used}
             for end in idle & before:
-                warn_once(log, f"there are more than {most_connections // 2} connections, so idle ones are closed")
+                warn_once(log, f"there are more than {max_connections // 2} connections, so idle ones are closed")
                 disconnect(end)
 
     def _read_server_keys(self) -> None:

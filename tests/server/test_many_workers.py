@@ -19,7 +19,7 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.engine.events import Failed, GradientHeader
 from paramserver.server.engine.health.waiting import MAX_WAITS
 from paramserver.server.partition.intake import Received
-from paramserver.server.partition.round_sum import Held
+from paramserver.server.partition.round_sum import GradientValues
 from paramserver.server.rpc.status import SharedStatus, describe
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
@@ -116,7 +116,7 @@ def test_a_round_on_several_servers_does_not_scan_all_pulls_for_each_report() ->
         names = [(shard, 0, 0, 0) for shard in range(workers)]
         for shard, term, step, version in names:
             c = GradientHeader(f"w{shard}", shard, term, step, version, 1, 1.0)
-            run.count(c.worker, [Received(c, Held([]))], pull=True)
+            run.count(c.worker, [Received(c, GradientValues([]))], pull=True)
         assert len(run._pulls) == workers
 
         def report() -> None:

@@ -544,8 +544,8 @@ MUTATIONS = (
     Mutation(
         "send chunks of an older θ",
         "server.partition.store:Store.messages",
-        "return [*messages, self._lend(last, end)]",
-        "self.first = getattr(self, 'first', messages); return [*self.first, self._lend(last, end)]",
+        "return [*messages, self._frame_chunk(last, last_chunk)]",
+        "self.first = getattr(self, 'first', messages); return [*self.first, self._frame_chunk(last, last_chunk)]",
         ROUNDS,
         seed=9,
     ),

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from paramserver.server.partition.embeddings.tablestore import Parts, TableStore
+from paramserver.server.partition.embeddings.tablestore import RowGradients, TableStore
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.tensors.embeddings import Keys
@@ -25,7 +25,7 @@ class Arriving:
     chunks: dict[int, list[tuple[Keys, Array]]] = field(default_factory=dict)
     count: int = 0
     nbytes: int = 0
-    #: What is wrong with them; reported in the answer to the push.
+    #: What is wrong with the rows, if anything. It is reported in the answer to the push.
     fault: TensorError | None = None
 
     def add(self, table: int, keys: Keys, rows: Array) -> None:
@@ -39,7 +39,7 @@ class Arriving:
         chunks.append((keys, rows))
         self.count += keys.size
 
-    def parts(self, count: int) -> Parts:
+    def parts(self, count: int) -> RowGradients:
         """Return the complete rows; `count` is their number according to the push.
 
         Raises:
@@ -49,7 +49,7 @@ class Arriving:
             raise self.fault
         if self.count != count:
             raise TensorError(f"{self.count} rows of tables came, the push names {count}")
-        return {number: _joined(chunks) for number, chunks in sorted(self.chunks.items())}
+        return {number: _concatenate(chunks) for number, chunks in sorted(self.chunks.items())}
 
 
 class ArrivingRows:
@@ -61,7 +61,7 @@ class ArrivingRows:
     @property
     def nbytes(self) -> int:
         """The size of all rows."""
-        return sum(each.nbytes for each in self._arriving.values())
+        return sum(arriving.nbytes for arriving in self._arriving.values())
 
     def add(self, push: pb.PushRows, payload: memoryview, tables: TableStore) -> None:
         """Add the rows of one message for a shard that is assigned to the worker."""
@@ -71,8 +71,8 @@ class ArrivingRows:
         if arriving.fault is not None:
             return
         try:
-            held = sum(keys.size for keys, _ in arriving.chunks.get(push.table, ()))
-            if rows := tables.parse_rows(push, payload, held):
+            received_rows = sum(keys.size for keys, _ in arriving.chunks.get(push.table, ()))
+            if rows := tables.parse_rows(push, payload, received_rows):
                 arriving.add(push.table, rows.keys, rows.rows)
         except TensorError as error:
             arriving.fault = error
@@ -90,7 +90,7 @@ class ArrivingRows:
         self._arriving.clear()
 
 
-def _joined(chunks: list[tuple[Keys, Array]]) -> tuple[Keys, Array]:
+def _concatenate(chunks: list[tuple[Keys, Array]]) -> tuple[Keys, Array]:
     if len(chunks) == 1:
         return chunks[0]
     return np.concatenate([keys for keys, _ in chunks]), np.concatenate([values for _, values in chunks])

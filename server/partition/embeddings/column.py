@@ -15,7 +15,7 @@ from paramserver.wire.tensors.layout import Array
 HUGE_BYTES = 4 << 20
 
 
-class Column:
+class GrowingColumn:
     """Values of one dtype for each row of a table, shape (rows, *shape), in anonymous memory.
 
     When the column grows, Linux remaps its pages, so no value is copied. A page is allocated when it is first
@@ -28,7 +28,7 @@ class Column:
         self._row_bytes = dtype.itemsize * math.prod(shape)
         self._memory = anonymous(max(mmap.PAGESIZE, self._row_bytes))
         self.values: Array = np.empty(0, dtype)
-        #: The same rows as opaque cells.
+        #: A view of `values` in which each row is one opaque cell.
         self._cells = self.values
         self._map()
 
@@ -38,7 +38,8 @@ class Column:
             return
         # The memory cannot be resized while views refer to it.
         self.values = self._cells = np.empty(0, self._dtype)
-        pages = -(-rows * 3 // 2 * self._row_bytes // mmap.PAGESIZE)
+        capacity = math.ceil(rows * 1.5)
+        pages = math.ceil(capacity * self._row_bytes / mmap.PAGESIZE)
         self._memory = grown(self._memory, pages * mmap.PAGESIZE)
         if len(self._memory) >= HUGE_BYTES:
             prefer_huge_pages(self._memory)

@@ -22,7 +22,7 @@ MAX_LOAD = 0.5
 #: Places are int32.
 MAX_ROWS = 2**31 - 1
 
-_SMALLEST = 1024
+_MIN_SLOTS = 1024
 #: Keys inserted at once when the index grows, which bounds the temporary memory.
 _BLOCK = 1 << 20
 _EMPTY = -1
@@ -37,26 +37,28 @@ class KeyIndex:
     """
 
     def __init__(self) -> None:
-        self._slots = np.full(_SMALLEST, _EMPTY, np.int32)
+        self._slots = np.full(_MIN_SLOTS, _EMPTY, np.int32)
         # Secret, so that no client can choose keys that all collide.
         self._secret = np.frombuffer(os.urandom(8), np.uint64)
 
     def find(self, column: Array, keys: Keys) -> Places:
         """Return the place of every key, shape (n,), or −1 where it is absent."""
-        slots, mask = self._slots, self._slots.size - 1
-        slot = self._home(keys)
+        slots = self._slots
+        mask = self._slots.size - 1
+        slot = self._first_slots(keys)
         places = slots[slot].astype(np.int64)
         # Keys whose slot holds another key probe the next one. Fewer and fewer keys are left.
-        left = np.flatnonzero((places >= 0) & (column.take(places, mode="clip") != keys))
-        slot = slot[left]
+        unresolved = np.flatnonzero((places >= 0) & (column.take(places, mode="clip") != keys))
+        slot = slot[unresolved]
         step = 0
-        while left.size:
+        while unresolved.size:
             step += 1
             slot = (slot + step) & mask
             place = slots[slot].astype(np.int64)
-            places[left] = place
-            wrong = np.flatnonzero((place >= 0) & (column.take(place, mode="clip") != keys[left]))
-            left, slot = left[wrong], slot[wrong]
+            places[unresolved] = place
+            collisions = np.flatnonzero((place >= 0) & (column.take(place, mode="clip") != keys[unresolved]))
+            unresolved = unresolved[collisions]
+            slot = slot[collisions]
         return places
 
     def add(self, column: Array, start: int, stop: int) -> None:
@@ -77,10 +79,11 @@ class KeyIndex:
         self._put(column, 0, rows)
 
     def _put(self, column: Array, start: int, stop: int) -> None:
-        slots, mask = self._slots, self._slots.size - 1
+        slots = self._slots
+        mask = self._slots.size - 1
         for first in range(start, stop, _BLOCK):
             places = np.arange(first, min(first + _BLOCK, stop), dtype=np.int32)
-            slot = self._home(column[places])
+            slot = self._first_slots(column[places])
             step = 0
             while places.size:
                 step += 1
@@ -88,8 +91,9 @@ class KeyIndex:
                 slots[slot[free]] = places[free]
                 # If several keys compete for a slot, the last one wins. The others probe the next slot.
                 lost = slots[slot] != places
-                places, slot = places[lost], (slot[lost] + step) & mask
+                places = places[lost]
+                slot = (slot[lost] + step) & mask
 
-    def _home(self, keys: Keys) -> Places:
+    def _first_slots(self, keys: Keys) -> Places:
         """Return the first slot of each key. The number of slots is a power of two."""
         return (mix(keys.view(np.uint64) ^ self._secret) & np.uint64(self._slots.size - 1)).view(np.int64)

@@ -6,11 +6,12 @@ matters, rows are sorted by key.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import numpy as np
 
-from paramserver.server.partition.embeddings.column import Column
+from paramserver.server.partition.embeddings.column import GrowingColumn
 from paramserver.server.partition.embeddings.index import KeyIndex
 from paramserver.server.partition.optimizers import Optimizer, StepInfo
 from paramserver.snapshots.parameters import Contents
@@ -25,7 +26,7 @@ SWEEPS = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class EvictionLimits:
     """Limits beyond which the oldest rows of a table are removed; 0 means no limit."""
 
     #: Maximum number of rows after an update.
@@ -34,13 +35,13 @@ class Bounds:
     max_age: int = 0
 
 
-class Rows:
+class EmbeddingTable:
     """Rows by key. A row is stored from its first update on; before that it is computed from its key.
 
     Args:
         name, table, seed, dtype: determine the initial rows.
         optimizer: updates rows elementwise.
-        bounds: when rows are removed.
+        limits: when rows are removed.
 
     Source: lazy updates as in torch.optim.SparseAdam, which leave rows without a gradient unchanged.
 
@@ -55,24 +56,28 @@ class Rows:
         seed: int,
         dtype: np.dtype[np.generic],
         optimizer: Optimizer,
-        bounds: Bounds = Bounds(),
+        limits: EvictionLimits = EvictionLimits(),
     ) -> None:
-        self.name, self.table, self.dtype = name, table, dtype
+        self.name = name
+        self.table = table
+        self.dtype = dtype
         self._seed = seed
         self._optimizer = optimizer
-        self._bounds = bounds
+        self._limits = limits
         self._index = KeyIndex()
         self.count = 0
         #: Number of rows that were removed so far. A row counts each time it is removed.
         self.removed = 0
-        self._keys = Column(np.dtype(np.int64))
-        self._rows = Column(dtype, (table.dim,))
+        self._keys = GrowingColumn(np.dtype(np.int64))
+        self._rows = GrowingColumn(dtype, (table.dim,))
         self._state_type = type(optimizer.init(0, dtype))
-        self._state = [Column(dtype, (table.dim,)) for _ in self._state_type._fields]
-        forgets = bounds.max_rows > 0 or bounds.max_age > 0
+        self._state = [GrowingColumn(dtype, (table.dim,)) for _ in self._state_type._fields]
+        evicts_rows = limits.max_rows > 0 or limits.max_age > 0
         #: The version of each row's last update; None if rows are never removed.
-        self._touched = Column(np.dtype(np.int64)) if forgets else None
-        self._columns = [self._keys, self._rows, *self._state, *([self._touched] if self._touched else [])]
+        self._touched = GrowingColumn(np.dtype(np.int64)) if evicts_rows else None
+        self._columns = [self._keys, self._rows, *self._state]
+        if self._touched is not None:
+            self._columns.append(self._touched)
         self._block = max(1, BLOCK_VALUES // table.dim)
         self._scratch = np.empty((optimizer.scratch_rows, self._block * table.dim), dtype)
 
@@ -91,7 +96,7 @@ class Rows:
         return rows
 
     def insert(self, keys: Keys, rows: Array, versions: Array | None = None) -> None:
-        """Store rows, shape (n, dim), before the first update. If there are too many, see `_forget`.
+        """Store rows, shape (n, dim), before the first update. If there are too many, the oldest are evicted.
 
         `versions`, shape (n,), are those of their last updates in an earlier job, whose last version counts as 0.
         """
@@ -99,7 +104,7 @@ class Rows:
         self._rows.put(places, rows)
         if self._touched is not None:
             self._touched.values[places] = 0 if versions is None else np.minimum(versions, 0)
-            self._forget(0)
+            self._evict(0)
 
     def update(self, keys: Keys, gradient: Array, info: StepInfo) -> None:
         """Update the rows of these keys, which must be unique.
@@ -112,7 +117,8 @@ class Rows:
             chosen = places[start : start + self._block]
             block = self._rows.gather(chosen)
             state = [column.gather(chosen) for column in self._state]
-            theta, flat = block.reshape(-1), self._state_type(*(values.reshape(-1) for values in state))
+            theta = block.reshape(-1)
+            flat = self._state_type(*(values.reshape(-1) for values in state))
             gradients = gradient[start : start + chosen.size].reshape(-1)
             self._optimizer.update(theta, gradients, flat, info, self._scratch[:, : chosen.size * dim])
             self._rows.put(chosen, block)
@@ -120,7 +126,7 @@ class Rows:
                 column.put(chosen, values)
         if self._touched is not None:
             self._touched.values[places] = info.number
-            self._forget(info.number)
+            self._evict(info.number)
 
     def contents(self) -> Contents:
         """Return a copy of the whole table."""
@@ -156,7 +162,8 @@ class Rows:
         absent = np.flatnonzero(places < 0)
         if not absent.size:
             return places
-        start, stop = self.count, self.count + absent.size
+        start = self.count
+        stop = self.count + absent.size
         new = keys[absent]
         self._reserve(stop)
         self._keys.values[start:stop] = new
@@ -173,7 +180,7 @@ class Rows:
         for column in self._columns:
             column.reserve(rows)
 
-    def _forget(self, version: int) -> None:
+    def _evict(self, version: int) -> None:
         """Remove expired rows, and the oldest rows if the table is too full.
 
         One update can touch more rows than the table may hold. Among rows of the same age, those that have changed
@@ -183,25 +190,28 @@ class Rows:
         and the number of rows.
         """
         assert self._touched is not None
-        max_rows, max_age = self._bounds.max_rows, self._bounds.max_age
+        max_rows = self._limits.max_rows
+        max_age = self._limits.max_age
         is_full = 0 < max_rows < self.count
-        sweeps = max_age > 0 and version % -(-max_age // SWEEPS) == 0
-        if not is_full and not sweeps:
+        is_sweep_due = max_age > 0 and version % math.ceil(max_age / SWEEPS) == 0
+        if not is_full and not is_sweep_due:
             return
         touched = self._touched.values[: self.count]
-        kept = np.flatnonzero(touched >= version - max_age) if sweeps else np.arange(self.count)
-        if max_rows and kept.size > max_rows:
-            room, versions = max_rows - max_rows // SWEEPS, touched[kept]
-            oldest_kept = np.partition(versions, -room)[-room]
-            newer, tied = kept[versions > oldest_kept], kept[versions == oldest_kept]
+        survivors = np.flatnonzero(touched >= version - max_age) if is_sweep_due else np.arange(self.count)
+        if max_rows and survivors.size > max_rows:
+            capacity = max_rows - max_rows // SWEEPS
+            versions = touched[survivors]
+            cutoff_version = np.partition(versions, -capacity)[-capacity]
+            newer = survivors[versions > cutoff_version]
+            tied = survivors[versions == cutoff_version]
             least_first = np.lexsort((self._keys.values[tied], self._changes(tied)))
-            kept = np.sort(np.concatenate([newer, tied[least_first[newer.size - room :]]]))
-        if kept.size == self.count:
+            survivors = np.sort(np.concatenate([newer, tied[least_first[newer.size - capacity :]]]))
+        if survivors.size == self.count:
             return
         for column in self._columns:
-            column.keep(kept)
-        self.removed += self.count - int(kept.size)
-        self.count = int(kept.size)
+            column.keep(survivors)
+        self.removed += self.count - int(survivors.size)
+        self.count = int(survivors.size)
         self._index.rebuild(self._keys.values, self.count)
 
     def _changes(self, places: Array) -> Array:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.server.partition.embeddings.rows import Bounds, Rows
+from paramserver.server.partition.embeddings.rows import EmbeddingTable, EvictionLimits
 from paramserver.server.partition.norms import clip_factor, needs_norm
 from paramserver.server.partition.optimizers.groups import optimizer_of
 from paramserver.server.partition.update import CHUNK_BYTES, mean_scale, update_scalars
@@ -21,7 +21,7 @@ from paramserver.wire.tensors.layout import Array, is_finite
 from paramserver.wire.tensors.partitions import Place, partition_of
 
 #: The rows of one gradient by table number: strictly increasing keys (n,), and values (n, dim).
-Parts = dict[int, tuple[Keys, Array]]
+RowGradients = dict[int, tuple[Keys, Array]]
 
 
 class TableStore:
@@ -41,24 +41,26 @@ class TableStore:
         self._job = job
         self._total_steps = total_steps
         self.place = Place(partition, job.server.partitions)
-        bounds = Bounds(-(-job.server.table_max_rows // job.server.partitions), job.server.table_max_age)
-        self._rows: list[Rows] = []
+        partitions = job.server.partitions
+        max_rows = (job.server.table_max_rows + partitions - 1) // partitions
+        limits = EvictionLimits(max_rows, job.server.table_max_age)
+        self._rows: list[EmbeddingTable] = []
         #: Each table's learning rate divided by the job's.
         self._rates: list[float] = []
         groups = job.optimizer.groups_of(tables)
         for name, table in tables.items():
             optimizer, rate = optimizer_of(job.optimizer, groups[name])
             assert optimizer is not None
-            self._rows.append(Rows(name, table, job.train.seed, self.dtype, optimizer, bounds))
+            self._rows.append(EmbeddingTable(name, table, job.train.seed, self.dtype, optimizer, limits))
             self._rates.append(rate)
         #: Pending gradients, by shard.
-        self._held: dict[int, Parts] = {}
+        self._held: dict[int, RowGradients] = {}
         #: Sums of `sum_up` for the next `apply`, by table.
         self._summed: list[tuple[Keys, Array]] | None = None
 
     @property
     def counts(self) -> dict[str, int]:
-        """Rows of each table, by name."""
+        """The number of rows of each table, by name."""
         return {rows.name: rows.count for rows in self._rows}
 
     @property
@@ -79,18 +81,21 @@ class TableStore:
             raise TensorError(f"{payload.nbytes} bytes of keys came; 8 for each of up to {allowed} keys are expected")
         return rows.read(self._parse_keys(payload, count))
 
-    def parse_rows(self, message: pb.PushRows | pb.Initial, payload: memoryview, held: int) -> TableRows | None:
-        """Return the rows in a message that follows `held` rows; None if it is a duplicate.
+    def parse_rows(
+        self, message: pb.PushRows | pb.Initial, payload: memoryview, received_rows: int
+    ) -> TableRows | None:
+        """Return the rows in a message that follows `received_rows` earlier ones; None if it is a duplicate.
 
         Raises:
             TensorError: if the rows are out of sequence or invalid.
         """
-        number, count = message.table, message.count
+        number = message.table
+        count = message.count
         dim = self._table(number).table.dim
-        if message.offset < held:
+        if message.offset < received_rows:
             return None
-        if message.offset > held:
-            raise TensorError(f"rows of table {number} came with offset {message.offset}, {held} is expected")
+        if message.offset > received_rows:
+            raise TensorError(f"rows of table {number} came with offset {message.offset}, {received_rows} is expected")
         _, values, versions = read_rows(message, payload, dim, self.dtype)
         keys = self._parse_keys(payload, count)
         if not is_finite(values):
@@ -99,19 +104,21 @@ class TableStore:
             raise TensorError(reason, "not_finite")
         return TableRows(keys, values, versions)
 
-    def _table(self, number: int) -> Rows:
+    def _table(self, number: int) -> EmbeddingTable:
         if number >= len(self._rows):
             raise TensorError(f"table {number} does not exist; the job has {len(self._rows)}")
         return self._rows[number]
 
     def _parse_keys(self, payload: memoryview, count: int) -> Keys:
         """Return the keys of a payload, after checking that their rows are on this server."""
-        keys, place = read_keys(payload, count), self.place
+        keys = read_keys(payload, count)
+        place = self.place
         if place.partitions > 1:
             owners = partition_of(keys, place.partitions)
-            strange = np.flatnonzero(owners != place.partition)
-            if strange.size:
-                key, owner = keys[strange[0]], owners[strange[0]]
+            misplaced = np.flatnonzero(owners != place.partition)
+            if misplaced.size:
+                key = keys[misplaced[0]]
+                owner = owners[misplaced[0]]
                 raise TensorError(
                     f"the row of key {key} is on partition {owner} of {place.partitions}; this is {place}"
                 )
@@ -122,16 +129,17 @@ class TableStore:
         return self._rows[number].read(keys)
 
     def insert(self, number: int, keys: Keys, rows: Array, versions: Array | None = None) -> None:
-        """Store initial rows of a table, see `Rows.insert`; `number` is the table's index in the layout."""
+        """Store initial rows of a table, see `EmbeddingTable.insert`; `number` is the table's index in the layout."""
         self._rows[number].insert(keys, rows, versions)
 
-    def hold(self, shard: int, parts: Parts) -> None:
-        """Hold the rows of the shard's next gradient until `apply` takes them."""
+    def hold(self, shard: int, parts: RowGradients) -> None:
+        """Hold the rows of the shard's next gradient until `apply` uses them."""
         self._held[shard] = parts
 
     def switch_policy(self, job: Job, keeps_gradients: bool = False) -> None:
-        """See `Store.switch_policy`."""
-        self._job, self._summed = job, None
+        """Continue under the policy of `job`; discard pending gradients unless `keeps_gradients` is set."""
+        self._job = job
+        self._summed = None
         if not keeps_gradients:
             self._held.clear()
 
@@ -142,8 +150,9 @@ class TableStore:
             Numbers that add up exactly to the gradient's sum of squares, or to 0 if the job needs no norm.
         """
         scale = mean_scale(self._job, headers)
-        held = [self._held.pop(c.shard) for c in headers]
-        self._summed, squares = [], [0.0]
+        held = [self._held.pop(header.shard) for header in headers]
+        self._summed = []
+        squares = [0.0]
         for number, rows in enumerate(self._rows):
             summed = sum_by_key([parts[number] for parts in held if number in parts], rows.table.dim, self.dtype)
             self._summed.append(summed)
@@ -161,10 +170,10 @@ class TableStore:
         if self._summed is None:
             self.sum_up(headers)
         assert self._summed is not None
-        info, scale, freshness = update_scalars(self._job, self._total_steps, version, step, headers)
+        info, scale, staleness_factor = update_scalars(self._job, self._total_steps, version, step, headers)
         factor = 1.0 if norm is None else clip_factor(norm, self._job.optimizer.clip_norm)
         for rows, rate, (keys, gradient) in zip(self._rows, self._rates, self._summed, strict=True):
-            gradient *= scale * freshness
+            gradient *= scale * staleness_factor
             if factor != 1.0:
                 gradient *= factor
             rows.update(keys, gradient, info._replace(learning_rate=info.learning_rate * rate))
@@ -215,6 +224,6 @@ def sum_by_key(parts: Sequence[tuple[Keys, Array]], dim: int, dtype: np.dtype[np
     np.not_equal(keys[1:], keys[:-1], out=is_first[1:])
     keys = keys[is_first]
     total = np.zeros((keys.size, dim), dtype)
-    for own, values in parts:
-        total[np.searchsorted(keys, own)] += values
+    for part_keys, values in parts:
+        total[np.searchsorted(keys, part_keys)] += values
     return keys, total

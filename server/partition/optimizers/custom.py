@@ -33,4 +33,4 @@ def custom_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
         for target, array in zip(state, kept, strict=True):
             np.copyto(target, array)
 
-    return Optimizer(init, update, scratch_rows=0, takes_whole=True)
+    return Optimizer(init, update, scratch_rows=0, needs_whole_gradient=True)

@@ -52,7 +52,9 @@ def optimizer_of(
     return make_optimizer(section, fuse), rate
 
 
-def parts_by_block(section: OptimizerSection, layout: Layout, blocks: Sequence[slice], fuse: bool) -> list[list[Part]]:
+def group_ranges_by_block(
+    section: OptimizerSection, layout: Layout, blocks: Sequence[slice], fuse: bool
+) -> list[list[Part]]:
     """Return the parts of each block, or [] if all tensors have the same settings."""
     if not section.groups:
         return []

@@ -97,7 +97,7 @@ def lbfgs(has_curvature: bool) -> Optimizer:
     Warning: it needs the exact loss and gradient of all rows, and a loss without kinks. In float32 it stops before the
     minimum if features are nearly dependent.
     """
-    return Optimizer(_init, partial(_update, has_curvature), scratch_rows=0, takes_whole=True)
+    return Optimizer(_init, partial(_update, has_curvature), scratch_rows=0, needs_whole_gradient=True)
 
 
 def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:

@@ -2,7 +2,7 @@
 
 Optimizers do no I/O, keep nothing between calls and allocate no arrays.
 Every update is elementwise, so the bits do not depend on where the vector is cut into blocks.
-An optimizer that `takes_whole` is the exception: it gets the whole vector, and may allocate arrays.
+An optimizer that `needs_whole_gradient` is the exception: it gets the whole vector, and may allocate arrays.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class StepInfo(NamedTuple):
     delay: int = 0
     #: Seed of the job.
     seed: int = 0
-    #: The range of each tensor in θ. Empty unless the optimizer `takes_whole`.
+    #: The range of each tensor in θ. Empty unless the optimizer `needs_whole_gradient`.
     tensors: tuple[slice, ...] = ()
 
 
@@ -57,7 +57,7 @@ class Optimizer(NamedTuple):
     #: Whether numba has compiled it.
     is_compiled: bool = False
     #: Whether `update` gets the whole vector, in place, and not blocks of it.
-    takes_whole: bool = False
+    needs_whole_gradient: bool = False
 
 
 def state_with(**initial: float) -> Callable[[int, npt.DTypeLike], State]:

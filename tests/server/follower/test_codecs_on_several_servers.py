@@ -75,7 +75,7 @@ def test_each_partition_decodes_its_part_as_a_single_server_would(wire: dict[str
                 assert finite
                 chunks.append(values)
             assert sum(piece.nbytes for _, piece in own) == decoder.nbytes(step)
-            read.append(np.concatenate(decoder.whole(chunks, 0, step))[decoder.before :][: part.size])
+            read.append(np.concatenate(decoder.assemble(chunks, 0, step))[decoder.leading_elements :][: part.size])
         assert np.concatenate(read).tobytes() == expected.tobytes()
 
 

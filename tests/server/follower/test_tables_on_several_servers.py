@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from paramserver.server.engine.stopping import StopRule
 from paramserver.server.partition.embeddings.tablestore import exact_sum_terms
-from paramserver.server.partition.export import Piece, merge_pieces
+from paramserver.server.partition.export import TablePiece, merge_pieces
 from paramserver.wire.job.schema import Job
 from tests.support.server.in_process import at_once
 from tests.support.server.several_servers import Servers, train
@@ -71,16 +71,16 @@ def test_a_row_sent_to_the_wrong_server_is_refused(monkeypatch: pytest.MonkeyPat
         train(monkeypatch, make_job(), 2, computes={"a": at_once})
 
 
-async def in_pieces(keys: list[int], sizes: list[int]) -> AsyncIterator[Piece]:
+async def in_pieces(keys: list[int], sizes: list[int]) -> AsyncIterator[TablePiece]:
     own, start = np.array(sorted(keys), np.int64), 0
     for size in sizes or [len(keys)]:
         part = own[start:] if size == 0 else own[start : start + size]
         start += part.size
-        yield Piece(own.size, part, part[:, None] * 2.0)
+        yield TablePiece(own.size, part, part[:, None] * 2.0)
         if start == own.size:
             return
     if start < own.size:
-        yield Piece(own.size, own[start:], own[start:, None] * 2.0)
+        yield TablePiece(own.size, own[start:], own[start:, None] * 2.0)
 
 
 @pytest.mark.long
@@ -92,7 +92,7 @@ async def in_pieces(keys: list[int], sizes: list[int]) -> AsyncIterator[Piece]:
 def test_the_pieces_of_several_servers_become_one_table(keys: set[int], servers: int, sizes: list[int]) -> None:
     dealt = [[key for key in keys if key % servers == n] for n in range(servers)]
 
-    async def collect() -> list[Piece]:
+    async def collect() -> list[TablePiece]:
         return [piece async for piece in merge_pieces([in_pieces(own, sizes) for own in dealt])]
 
     pieces = asyncio.run(collect())

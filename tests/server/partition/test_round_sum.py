@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.server.partition.round_sum import Held, PendingGradients
+from paramserver.server.partition.round_sum import GradientValues, PendingGradients
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs import Origin, codec_named, round_in_place
@@ -42,7 +42,7 @@ def header(node: Node) -> GradientHeader:
 def hold(pending: PendingGradients, node: Node, values: Array) -> None:
     values = values.copy()
     values.flags.writeable = False
-    pending.hold(node, Held([values[start : start + BLOCK] for start in range(0, SIZE, BLOCK)]))
+    pending.hold(node, GradientValues([values[start : start + BLOCK] for start in range(0, SIZE, BLOCK)]))
 
 
 def summed(pending: PendingGradients, nodes: Sequence[Node]) -> Array:

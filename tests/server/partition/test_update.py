@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.server.engine.events import GradientHeader
-from paramserver.server.partition.update import CHECKED_ALONE, SWEEPS_EVERY, Updater
+from paramserver.server.partition.update import MAX_BLOCKS_CHECKED_SERIALLY, SWEEP_INTERVAL, Updater
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Layout
@@ -20,7 +20,7 @@ JOB = Job.from_dict({"task": {"use": "m"}, "data": {"source": "d"}})
 
 
 @given(
-    size=st.integers(1, 3 * CHECKED_ALONE * CHUNK),
+    size=st.integers(1, 3 * MAX_BLOCKS_CHECKED_SERIALLY * CHUNK),
     places=st.lists(st.floats(0, 1, exclude_max=True), max_size=3),
     bad=st.sampled_from([np.nan, np.inf, -np.inf]),
     large=st.booleans(),
@@ -65,8 +65,8 @@ def test_subnormal_state_is_flushed_to_zero_every_sixteenth_update(name: str, fu
     update, theta = update_of(OPTIMIZERS[name], 3 * CHUNK, fuse), np.ones(3 * CHUNK, np.float32)
     before = np.tile(np.array([SMALLEST, 2 * SMALLEST, 3 * SMALLEST, 1.0], np.float32), 3 * CHUNK // 4)
     for version, expected in (
-        (SWEEPS_EVERY - 1, before / 2),
-        (SWEEPS_EVERY, np.where(before < 2 * SMALLEST, 0, before / 2)),
+        (SWEEP_INTERVAL - 1, before / 2),
+        (SWEEP_INTERVAL, np.where(before < 2 * SMALLEST, 0, before / 2)),
     ):
         for values in update.state:
             values[:] = before

@@ -13,7 +13,15 @@ from hypothesis import strategies as st
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
-from paramserver.wire.tensors.layout import FEW, GRID, MAX_ELEMENTS, Layout, is_finite, pack, read_values
+from paramserver.wire.tensors.layout import (
+    GRID,
+    MAX_CHECKED_BY_VALUE,
+    MAX_ELEMENTS,
+    Layout,
+    is_finite,
+    pack,
+    read_values,
+)
 from paramserver.wire.tensors.partitions import divide
 
 SHAPES = st.lists(st.integers(0, 4), max_size=4).map(tuple)
@@ -123,7 +131,7 @@ def test_an_array_is_finite_only_if_every_value_is(values: list[float]) -> None:
 
 
 @pytest.mark.filterwarnings("error")
-@pytest.mark.parametrize("times", [1, FEW], ids=["a few", "many"])
+@pytest.mark.parametrize("times", [1, MAX_CHECKED_BY_VALUE], ids=["a few", "many"])
 def test_values_whose_sum_overflows_are_still_finite(times: int) -> None:
     assert is_finite(np.full(100 * times, LARGEST, np.float32))
     assert is_finite(np.array([1e308, 1e308, -1e308, -1e308] * 100 * times))

@@ -189,11 +189,11 @@ def test_closing_within_the_grace_period_suppresses_the_error() -> None:
         worker.line.close()
         # A process that is just being started elsewhere may hold the other end open for a moment more.
         async with asyncio.timeout(10):
-            while server.line._failing is None:
+            while server.line._failure_timer is None:
                 server.line.read()
                 await asyncio.sleep(0)
         server.line.close()
-        assert server.line._failing.cancelled()
+        assert server.line._failure_timer.cancelled()
 
     asyncio.run(talk())
 
@@ -323,7 +323,7 @@ def test_a_thread_that_reads_reports_a_broken_connection(fault: str, monkeypatch
 
 
 def test_messages_in_one_record_arrive_though_the_turn_ends_between_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.wire.transport.data_channel._TURN", 1)
+    monkeypatch.setattr("paramserver.wire.transport.data_channel._BYTES_PER_TURN", 1)
 
     async def talk() -> None:
         worker, server = encrypted()

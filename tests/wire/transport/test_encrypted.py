@@ -60,7 +60,7 @@ def test_data_arrives_for_any_read_and_write_sizes(parts: list[bytes], room: int
     worker, server = socket.socketpair()
     with worker, server, pytest.MonkeyPatch.context() as patch:
         patch.setattr(encrypted, "RECORD_BYTES", record)
-        patch.setattr(encrypted, "_RECORDS_A_KEY", 3)
+        patch.setattr(encrypted, "_RECORDS_PER_KEY", 3)
         worker.setblocking(False)
         server.setblocking(False)
         up, down = sealing(worker, False), sealing(server, True)

@@ -56,7 +56,7 @@ def received(asked: Job, chunks: list[Chunk], step: int, layout: Layout = LAYOUT
         decoded.append(values)
         next_offset += values.size
     assert next_offset == decoder.size(step)
-    return np.concatenate(decoder.whole(decoded, 0, step))
+    return np.concatenate(decoder.assemble(decoded, 0, step))
 
 
 ALL = [
@@ -229,7 +229,7 @@ def test_the_decoder_raises_only_its_documented_error_for_any_bytes(
     try:
         values, finite = decoder.read(memoryview(payload), offset, step, CHUNK)
         if finite and offset == 0 and values.size == decoder.size(step):
-            whole = decoder.whole([values], 0, step)
+            whole = decoder.assemble([values], 0, step)
             assert np.isfinite(np.concatenate(whole)).all()
     except TensorError:
         pass

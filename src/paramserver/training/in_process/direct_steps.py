@@ -11,7 +11,7 @@ import numpy as np
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.intake import Received
-from paramserver.server.partition.round_sum import Held
+from paramserver.server.partition.round_sum import GradientValues
 from paramserver.server.partition.worker_session import Session
 from paramserver.system.signals import SignalGuard
 from paramserver.wire.tensors.layout import Array, is_finite, pack
@@ -100,7 +100,7 @@ class DirectSteps:
             else:
                 if not is_finite(flat):
                     raise ValueError("the worker session says which value is not finite")
-                received.append(Received(header, Held(store.cut(flat))))
+                received.append(Received(header, GradientValues(store.cut(flat))))
         return received
 
     def _gradient(self, grant: ev.Grant, assignment: ev.Assignment) -> tuple[ev.GradientHeader, Array]:

@@ -31,8 +31,8 @@ MAX_TABLES = 1024
 MAX_DIM = 65_536
 
 _GAMMA = np.uint64(0x9E3779B97F4A7C15)
-_FIRST = np.uint64(0xBF58476D1CE4E5B9)
-_SECOND = np.uint64(0x94D049BB133111EB)
+_FIRST_MULTIPLIER = np.uint64(0xBF58476D1CE4E5B9)
+_SECOND_MULTIPLIER = np.uint64(0x94D049BB133111EB)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,8 @@ class TableRows(NamedTuple):
     @property
     def row_bytes(self) -> int:
         """Bytes that each row takes in a payload."""
-        return 8 + self.rows.itemsize * int(self.rows.shape[1]) + 8 * (self.versions is not None)
+        version_bytes = 0 if self.versions is None else 8
+        return 8 + self.rows.itemsize * int(self.rows.shape[1]) + version_bytes
 
     def payload(self) -> bytes:
         """Return the wire form: all keys, then all rows, then all versions."""
@@ -98,9 +99,12 @@ def read_rows(
     Raises:
         TensorError: if the payload has the wrong size.
     """
-    count, has_versions = message.count, not isinstance(message, pb.PushRows) and message.has_versions
-    end, size = count * (8 + dim * dtype.itemsize), memoryview(payload).nbytes
-    if size != (expected := end + 8 * count * has_versions):
+    count = message.count
+    has_versions = not isinstance(message, pb.PushRows) and message.has_versions
+    end = count * (8 + dim * dtype.itemsize)
+    size = memoryview(payload).nbytes
+    expected = end + 8 * count if has_versions else end
+    if size != expected:
         raise TensorError(f"{size} bytes came for {count} rows of table {message.table}, not {expected}")
     rows = np.frombuffer(payload, dtype, count * dim, 8 * count).reshape(count, dim)
     versions = np.frombuffer(payload, "<i8", count, end) if has_versions else None
@@ -125,14 +129,14 @@ def check_tables(tables: Mapping[str, Table], tensors: Iterable[str]) -> None:
     """
     if len(tables) > MAX_TABLES:
         raise RequestError(f"{len(tables)} tables; allowed are {MAX_TABLES}")
-    taken = set(tensors)
+    used_names = set(tensors)
     for name in tables:
         if not 1 <= len(name) <= MAX_NAME:
             raise RequestError(f"table name {name[:40]!r} has {len(name)} characters, allowed are 1 to {MAX_NAME}")
-        for own in (name, *tensor_names(name), versions_name(name)):
-            if own in taken:
-                raise RequestError(f"table {name!r} and a tensor of the parameters are both named {own!r}")
-            taken.add(own)
+        for tensor_name in (name, *tensor_names(name), versions_name(name)):
+            if tensor_name in used_names:
+                raise RequestError(f"table {name!r} and a tensor of the parameters are both named {tensor_name!r}")
+            used_names.add(tensor_name)
 
 
 def check_job(job: Job, tables: Iterable[str]) -> None:
@@ -141,8 +145,9 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
     Raises:
         JobError: naming the key.
     """
-    train, optimizer = job.train, job.optimizer
-    wrong = {
+    train = job.train
+    optimizer = job.optimizer
+    unsupported = {
         "privacy, which must hide the rows that a batch looks up,": job.privacy is not None,
         f"train.local_steps = {train.local_steps} with local_update = 'gradient': 'difference' is expected; this": (
             train.local_steps > 1 and train.local_update == "gradient"
@@ -155,13 +160,14 @@ def check_job(job: Job, tables: Iterable[str]) -> None:
             optimizer.uses_line_search or is_custom(optimizer.name)
         ),
     }
-    for what, is_wrong in wrong.items():
-        if is_wrong:
+    for option, is_set in unsupported.items():
+        if is_set:
             raise JobError(
-                f"{what} cannot be combined with a model that has tables, such as embeddings with sparse=True; see "
+                f"{option} cannot be combined with a model that has tables, such as embeddings with sparse=True; see "
                 "docs/job-file.md#embedding-tables"
             )
-    for name in sorted(optimizer.averaged(tables)):
+    if averaged := optimizer.averaged(tables):
+        name = min(averaged)
         raise JobError(
             f"optimizer.groups: a group with average = true matches {name!r}, but the rows of a table cannot be "
             "averaged: name only tensors in this group"
@@ -209,9 +215,9 @@ def mix(words: Words) -> Words:
     Stafford's variant 13 (the finalizer of SplitMix64).
     """
     mixed = words ^ (words >> np.uint64(30))
-    mixed *= _FIRST
+    mixed *= _FIRST_MULTIPLIER
     mixed ^= mixed >> np.uint64(27)
-    mixed *= _SECOND
+    mixed *= _SECOND_MULTIPLIER
     mixed ^= mixed >> np.uint64(31)
     return mixed
 
@@ -223,15 +229,15 @@ def initial_rows(seed: int, name: str, table: Table, keys: Keys, dtype: np.dtype
     [−scale, scale). The last `memory` columns are 0.
     """
     rows = np.zeros((keys.size, table.dim), dtype)
-    random = table.dim - table.memory
+    random_columns = table.dim - table.memory
     if not table.scale:
         return rows
     digest = hashlib.blake2b(f"{seed}/{name}".encode(), digest_size=8).digest()
-    own = np.frombuffer(digest, "<u8").astype(np.uint64)
-    counters = np.arange(1, random + 1, dtype=np.uint64) * _GAMMA
-    words = mix(mix(keys.view(np.uint64) ^ own)[:, None] + counters)
+    table_seed = np.frombuffer(digest, "<u8").astype(np.uint64)
+    counters = np.arange(1, random_columns + 1, dtype=np.uint64) * _GAMMA
+    words = mix(mix(keys.view(np.uint64) ^ table_seed)[:, None] + counters)
     # 53 bits are exact in float64: the only rounding is the last one, to the table's dtype.
-    rows[:, :random] = ((words >> np.uint64(11)) * 2.0**-52 - 1.0) * table.scale
+    rows[:, :random_columns] = ((words >> np.uint64(11)) * 2.0**-52 - 1.0) * table.scale
     return rows
 
 

@@ -24,10 +24,10 @@ def compiled(loop: Callable[..., Any], *types: Any, **options: Any) -> Callable[
 
     # Python's error model would check for division by zero, which prevents SIMD.
     options = {"nogil": True, "error_model": "numpy", **options}
-    made: Callable[..., Any]
+    kernel: Callable[..., Any]
     try:
-        made = numba.njit([types], cache=True, **options)(loop)
+        kernel = numba.njit([types], cache=True, **options)(loop)
     except Exception:
         # The cache cannot be written, or is damaged. An error in the loop itself is raised again here.
-        made = numba.njit([types], **options)(loop)
-    return made
+        kernel = numba.njit([types], **options)(loop)
+    return kernel

@@ -26,8 +26,8 @@ MAX_ELEMENTS = 2**40
 #: Block size for norms, in elements. A tensor may be split between servers at multiples of it. A power of two.
 GRID = 65_536
 
-#: See `is_finite`.
-FEW = 1024
+#: `is_finite` checks arrays of up to this size value by value.
+MAX_CHECKED_BY_VALUE = 1024
 
 
 class Tensor(NamedTuple):
@@ -44,7 +44,7 @@ class Tensor(NamedTuple):
 
     @property
     def place(self) -> slice:
-        """Its range in the flat vector."""
+        """The tensor's range in the flat vector."""
         return slice(self.offset, self.offset + self.size)
 
 
@@ -116,11 +116,11 @@ class Layout:
 
     def views(self, flat: Array) -> dict[str, Array]:
         """Return the tensors as views of a flat vector of `size` elements."""
-        return {t.name: flat[t.place].reshape(t.shape) for t in self.tensors}
+        return {tensor.name: flat[tensor.place].reshape(tensor.shape) for tensor in self.tensors}
 
     def locate(self, index: int) -> tuple[str, int]:
         """Return the name of the tensor at an index of the flat vector, and the index within the tensor."""
-        tensor = next(t for t in reversed(self.tensors) if t.offset <= index)
+        tensor = next(tensor for tensor in reversed(self.tensors) if tensor.offset <= index)
         return tensor.name, index - tensor.offset
 
     def describe_not_finite(self, offset: int, values: Array) -> str:
@@ -139,9 +139,11 @@ def pack(arrays: Mapping[str, Array], views: Mapping[str, Array], scale: float =
 
 def add_scaled(arrays: Mapping[str, Array], views: Mapping[str, Array], scale: float) -> bool:
     """Add to views of a flat vector what `pack` would write, block by block; return whether that is all finite."""
-    is_all_finite, scratch = True, np.empty(GRID, next(iter(views.values())).dtype)
+    is_all_finite = True
+    scratch = np.empty(GRID, next(iter(views.values())).dtype)
     for name, view in views.items():
-        values, total = np.ravel(arrays[name]), view.reshape(-1)
+        values = np.ravel(arrays[name])
+        total = view.reshape(-1)
         for start in range(0, total.size, GRID):
             block = total[start : start + GRID]
             scaled = np.multiply(values[start : start + GRID], scale, out=scratch[: block.size])
@@ -170,7 +172,7 @@ def is_finite(values: Array, squares: Callable[[Array], float] | None = None) ->
     A finite sum of squares proves it in one fast pass. Only if the sum overflows is every value checked. Short arrays
     are checked value by value, which is faster for them.
     """
-    if values.size <= FEW:
+    if values.size <= MAX_CHECKED_BY_VALUE:
         # Four times as fast as `all`, which is partly written in Python.
         return 0 not in np.isfinite(values).tobytes()
     # `dot` would warn of an overflow, which is harmless here.

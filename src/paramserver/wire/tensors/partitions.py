@@ -6,6 +6,7 @@ The flat vector is cut into consecutive ranges, one for each server. Embedding t
 from __future__ import annotations
 
 import itertools
+import math
 from typing import NamedTuple
 
 import numpy as np
@@ -59,7 +60,7 @@ def partition_layouts(layout: Layout, job: Job) -> list[Layout]:
 
 def _in_buckets(layout: Layout, partitions: int) -> list[Layout]:
     """Return parts that split no bucket of `int8` or `int4`, because a server needs all its values to round them."""
-    length = -(-layout.size // (partitions * BUCKET)) * BUCKET
+    length = math.ceil(layout.size / (partitions * BUCKET)) * BUCKET
     cuts = [min(number * length, layout.size) for number in range(partitions + 1)]
     parts = [_part(layout, start, stop) for start, stop in itertools.pairwise(cuts)]
     for part in parts:
@@ -79,27 +80,28 @@ def divide(layout: Layout, partitions: int) -> list[Layout]:
     if not layout.size:
         return [layout] * partitions
     ideal = [layout.size * number // partitions for number in range(1, partitions)]
-    cuts = [0, *(_on_grid(layout, place) for place in ideal), layout.size]
+    cuts = [0, *(_nearest_cut(layout, place) for place in ideal), layout.size]
     is_on_grid = all(start < stop for start, stop in itertools.pairwise(cuts))
     if not is_on_grid:
-        few = [min(number, layout.size) for number in range(partitions + 1)]
-        cuts = [0, *ideal, layout.size] if layout.size >= partitions else few
+        single_elements = [min(number, layout.size) for number in range(partitions + 1)]
+        cuts = [0, *ideal, layout.size] if layout.size >= partitions else single_elements
     parts = [_part(layout, start, stop) for start, stop in itertools.pairwise(cuts)]
     for part in parts:
         part.is_on_grid = is_on_grid
     return parts
 
 
-def _on_grid(layout: Layout, place: int) -> int:
+def _nearest_cut(layout: Layout, place: int) -> int:
     """Return the allowed cut position nearest to `place`."""
-    tensor = next(t for t in layout.tensors if t.offset + t.size > place)
+    tensor = next(tensor for tensor in layout.tensors if tensor.offset + tensor.size > place)
     return min(tensor.offset + (place - tensor.offset + GRID // 2) // GRID * GRID, tensor.offset + tensor.size)
 
 
 def _part(layout: Layout, start: int, stop: int) -> Layout:
     shapes = []
     for tensor in layout.tensors:
-        first, end = max(start, tensor.offset), min(stop, tensor.offset + tensor.size)
+        first = max(start, tensor.offset)
+        end = min(stop, tensor.offset + tensor.size)
         if first < end:
             shapes.append((tensor.name, tensor.shape if end - first == tensor.size else (end - first,)))
     part = Layout(shapes, layout.dtype, whole=layout)

@@ -1,7 +1,7 @@
 """The order in which the gradients of a round are added: a binary tree over the shard numbers.
 
 The tree depends only on the number of shards. A worker adds the subtrees whose shards it holds, and the server adds the
-rest. Every addition has the same operands wherever it is done, so the bits do not depend on how shards are dealt out.
+rest. Every addition has the same operands wherever it is done, so the bits do not depend on how shards are assigned.
 
 A range of shards is cut into p equal groups, where p is the largest prime factor of its length, and the groups are
 halved until one is left. So 12 shards are ((0-3, 4-7), 8-11), and three equal machines each hold one subtree.
@@ -46,7 +46,8 @@ class SumTree:
         first, count = node
         if count == 1:
             return
-        level += count == self.group_sizes[level]
+        if count == self.group_sizes[level]:
+            level += 1
         size = self.group_sizes[level]
         left = (count // size + 1) // 2 * size
         self.halves[node] = (first, left), (first + left, count - left)
@@ -75,7 +76,7 @@ class SumTree:
         if len(below) == 1:
             return below[0][0]
         left, right = self.halves[node]
-        on_left = [each for each in below if each[1][0] < right[0]]
+        on_left = [(position, subtree) for position, subtree in below if subtree[0] < right[0]]
         if not 0 < len(on_left) < len(below):
             return self._plan(left if on_left else right, below)
         return node, self._plan(left, on_left), self._plan(right, below[len(on_left) :])
@@ -103,8 +104,11 @@ class PartialSums(Generic[T]):
         self._waiting: dict[Node, T] = {}
 
     def pop_left_of(self, node: Node) -> T | None:
-        """Return the left half that waits for a node, for the caller to add it; None if there is none."""
-        return None if node in self.complete else self._waiting.pop(self._tree.halves[self._tree.parent[node]][0], None)
+        """Remove and return the waiting sum of a node's left sibling; None if there is none."""
+        if node in self.complete:
+            return None
+        left, _ = self._tree.halves[self._tree.parent[node]]
+        return self._waiting.pop(left, None)
 
     def pair(self, node: Node, value: T) -> tuple[T, T] | None:
         """Return the left and the right half of the node's parent if both are here; otherwise keep the value."""

@@ -113,12 +113,12 @@ def likely_cause(address: str) -> str:
     This looks up the name and tries to connect for up to a second.
     """
     if address.startswith("unix:"):
-        return "" if _exists(address.removeprefix("unix:")) else "there is no such socket on this machine"
+        return "" if _is_listening(address.removeprefix("unix:")) else "there is no such socket on this machine"
     host, port = split_address(address)
     try:
         socket.create_connection((host, port), _PROBE_S).close()
     except socket.gaierror as error:
-        return _unknown(host, error)
+        return _describe_unknown_host(host, error)
     except ConnectionRefusedError:
         if is_loopback(address):
             return (
@@ -147,7 +147,7 @@ def check_name(address: str) -> None:
         try:
             socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except socket.gaierror as error:
-            raise Unreachable(f"no server answers at {address}: {_unknown(host, error)}") from None
+            raise Unreachable(f"no server answers at {address}: {_describe_unknown_host(host, error)}") from None
 
 
 def address_for_clients(address: str) -> str:
@@ -167,7 +167,7 @@ def own_host() -> str:
         with suppress(OSError):
             addresses = {ipaddress.ip_address(entry[4][0]) for entry in socket.getaddrinfo(name, None, family)}
             # Debian gives the machine's own name a loopback address.
-            if usable := [each for each in addresses if not each.is_loopback and not each.is_link_local]:
+            if usable := [address for address in addresses if not address.is_loopback and not address.is_link_local]:
                 return str(usable[0]) if len(usable) == 1 else name
     return name
 
@@ -178,10 +178,10 @@ def is_loopback(address: str) -> bool:
     return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in entries)
 
 
-def _unknown(host: str, error: socket.gaierror) -> str:
+def _describe_unknown_host(host: str, error: socket.gaierror) -> str:
     return f"this machine does not know the name {host!r} ({error.strerror})"
 
 
-def _exists(path: str) -> bool:
+def _is_listening(path: str) -> bool:
     with unix_socket() as probe:
         return probe.connect_ex(path) == 0

@@ -12,11 +12,14 @@ from google.protobuf.message import DecodeError, Message
 from paramserver.wire import limits
 from paramserver.wire.errors import RequestError
 
-#: Whatever a message of this size holds, decoding it takes a few megabytes.
+#: Decoding a message of up to this size needs at most a few megabytes, regardless of its content.
 SMALL_BYTES = 1 << 16
 
-#: Wire types of protobuf, and the sizes of those that have a fixed one.
-_VARINT, _LENGTH_DELIMITED, _FIXED_BYTES = 0, 2, {1: 8, 5: 4}
+# Wire types of protobuf.
+_VARINT = 0
+_LENGTH_DELIMITED = 2
+#: The size of each wire type that has a fixed size.
+_FIXED_BYTES = {1: 8, 5: 4}
 
 
 class Bounds(NamedTuple):
@@ -39,7 +42,8 @@ def bounds_of(field: FieldDescriptor) -> Bounds:
         return table.get(name, table.get(field.name, default))
 
     is_counter = field.type in (field.TYPE_UINT32, field.TYPE_UINT64)
-    entries, length = find(limits.ENTRIES, limits.MOST_ENTRIES), find(limits.LENGTHS, limits.NAME)
+    entries = find(limits.ENTRIES, limits.MOST_ENTRIES)
+    length = find(limits.LENGTHS, limits.NAME)
     largest = find(limits.VALUES, limits.MOST_COUNT if is_counter else None)
     return Bounds(name, entries, length, largest, field.name in limits.SHORTENED)
 
@@ -64,10 +68,11 @@ def _check_message(message: Message) -> None:
         elif len(value) > bounds.entries:
             raise RequestError(f"{bounds.name} has {len(value):,} entries, but the limit is {bounds.entries:,}")
         elif bounds.is_shortened and isinstance(value, MutableSequence):
-            value[:] = [each[: bounds.length] for each in value]
+            value[:] = [text[: bounds.length] for text in value]
         elif bounds.entries < limits.ANY:
-            for each in (*value, *value.values()) if isinstance(value, Mapping) else value:
-                _check_value(each, bounds)
+            entries = (*value, *value.values()) if isinstance(value, Mapping) else value
+            for entry in entries:
+                _check_value(entry, bounds)
 
 
 def _check_value(value: float | str | bytes | Message, bounds: Bounds) -> None:
@@ -91,11 +96,9 @@ def check_encoding(data: bytes, kind: type[Message]) -> None:
     fields = nested = 0
     while pending:
         descriptor, position, end = pending.pop()
-        inner, most = (
-            _inner_types(descriptor),
-            limits.MOST_FIELDS if _has_long_lists(descriptor) else limits.MOST_NESTED,
-        )
-        most = min(fields + most, limits.MOST_FIELDS)
+        inner_types = _inner_types(descriptor)
+        max_fields = limits.MOST_FIELDS if _has_long_lists(descriptor) else limits.MOST_NESTED
+        max_fields = min(fields + max_fields, limits.MOST_FIELDS)
         while position < end:
             tag, position = read_varint(data, position)
             if tag & 7 in _FIXED_BYTES:
@@ -105,13 +108,14 @@ def check_encoding(data: bytes, kind: type[Message]) -> None:
             elif tag & 7 == _LENGTH_DELIMITED:
                 length, start = read_varint(data, position)
                 position = start + length
-                if (of_field := inner.get(tag >> 3)) is not None:
+                if (field_type := inner_types.get(tag >> 3)) is not None:
                     nested += 1
-                    if _inner_types(of_field) or not _has_long_lists(of_field):
-                        pending.append((of_field, start, position))
+                    if _inner_types(field_type) or not _has_long_lists(field_type):
+                        pending.append((field_type, start, position))
             else:
                 raise DecodeError(f"it has a field of wire type {tag & 7}")
-            if (fields := fields + 1) > most or nested > limits.MOST_NESTED:
+            fields += 1
+            if fields > max_fields or nested > limits.MOST_NESTED:
                 raise DecodeError("it has too many fields")
 
 
@@ -133,7 +137,9 @@ def read_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
     """
     value = shift = 0
     while (byte := data[position]) >= 0x80:
-        value, shift, position = value | (byte & 0x7F) << shift, shift + 7, position + 1
+        value |= (byte & 0x7F) << shift
+        shift += 7
+        position += 1
         if shift > 63:
             raise DecodeError("a number has more than ten bytes")
     return value | byte << shift, position + 1

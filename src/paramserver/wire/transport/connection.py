@@ -1,4 +1,4 @@
-"""A connected socket, as a data channel reads and writes it. `encrypted` has the same for other machines."""
+"""A connected socket, as a data channel reads and writes it. `EncryptedConnection` adds encryption."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ class Connection(AbstractContextManager["Connection"]):
         self.socket.close()
 
     def write(self, buffers: Sequence[bytes | memoryview]) -> int:
-        """Send bytes from the start of `buffers`, and return how many were taken.
+        """Send bytes from the start of `buffers`, and return how many were accepted.
 
         Raises:
-            BlockingIOError: if there is no room.
+            BlockingIOError: if the socket's send buffer is full.
             OSError: if the peer is gone.
         """
         return self._send(buffers) if buffers else 0
 
-    def read(self, room: memoryview) -> int:
-        """Fill `room` from its start, and return the number of bytes; 0 at the end.
+    def read(self, buffer: memoryview) -> int:
+        """Fill `buffer` from its start, and return the number of bytes; 0 at the end.
 
         Raises:
             BlockingIOError: if nothing has arrived.
             Unreachable: if the data was changed in transit.
         """
-        count = self.socket.recv_into(room)
+        count = self.socket.recv_into(buffer)
         self.received += count
         return count

@@ -36,31 +36,31 @@ _LENGTH = struct.Struct("<I")
 _LENGTH_BYTES = _LENGTH.size
 
 #: Messages longer than this get their own buffer; shorter ones are read several at a time.
-_LARGE = 1 << 15
+_MAX_SMALL_BYTES = 1 << 15
 
 #: Maximum number of bytes that are read or written before other tasks of the event loop run.
-_TURN = 1 << 22
+_BYTES_PER_TURN = 1 << 22
 
 #: The kernel reports a large message once this many bytes of it have arrived, or a quarter if that is more. Otherwise
 #: it would wake the process for every packet.
-_WORTH_READING = 1 << 20
+_MIN_READ_BYTES = 1 << 20
 
 #: Number of messages in one system call, which takes up to 1024 buffers.
-_BATCH = 64
+_MESSAGES_PER_WRITE = 64
 
 #: A thread sends answers of at least this many bytes, so that the kernel copies for several workers at once. For
 #: smaller answers the threads would mostly wait for the interpreter lock.
-_BULK = 1 << 23
+_THREADED_BYTES = 1 << 23
 
-#: The same for encryption, which releases that lock. It also applies to messages that arrive, see `DataChannel`.
-_ENCRYPTED_BULK = 1 << 22
+#: A thread encrypts or decrypts messages of at least this many bytes. Encryption releases the interpreter lock.
+_ENCRYPTED_THREADED_BYTES = 1 << 22
 
 #: How long a thread waits for a full socket before it gives way to other senders.
-_PATIENCE_MS = 5
+_SEND_WAIT_MS = 5
 
-_threads = ThreadPoolExecutor(min(4, usable_cores()), "data-channel")
-#: Separate, because a sender keeps its thread for a whole answer.
-_readers = ThreadPoolExecutor(min(4, usable_cores()), "decryption")
+_send_threads = ThreadPoolExecutor(min(4, usable_cores()), "data-channel")
+#: Reading has a separate pool, because a sender keeps its thread for a whole answer.
+_read_threads = ThreadPoolExecutor(min(4, usable_cores()), "decryption")
 
 #: After a data channel breaks, how long to wait for the gRPC stream to report the reason.
 GRACE_S = 2.0
@@ -70,7 +70,7 @@ class DataChannel:
     """Sends and receives messages over a connection, which it owns, in the running event loop.
 
     Args:
-        connection: how bytes travel.
+        connection: the plain or encrypted socket.
         on_message: called with every message that arrives.
         on_drained: called whenever everything in `outbox` has been sent.
         on_failure: called once if the peer sends an invalid message, or if it is gone for `GRACE_S` seconds.
@@ -88,23 +88,25 @@ class DataChannel:
     ) -> None:
         self._connection = connection
         self._descriptor = connection.socket.fileno()
-        self._on_message, self._on_drained, self._on_failure = on_message, on_drained, on_failure
+        self._on_message = on_message
+        self._on_drained = on_drained
+        self._on_failure = on_failure
         self._loop = asyncio.get_running_loop()
         #: Answers of one or more messages each. Call `flush` after adding one.
         self.outbox: deque[Sequence[Message]] = deque()
         #: The rest of the answer that is being sent, and how many bytes of its first message have been sent.
         self._unsent: deque[Message] = deque()
         self._sent = 0
-        self._waits_for_room = False
+        self._waits_until_writable = False
         #: A thread is sending `_unsent`.
         self._thread_sends = False
-        self._bulk = _ENCRYPTED_BULK if connection.is_encrypted else _BULK
+        self._threaded_bytes = _ENCRYPTED_THREADED_BYTES if connection.is_encrypted else _THREADED_BYTES
         self._reads_in_threads = reads_in_threads and connection.is_encrypted
         #: A thread is filling `_large`.
         self._thread_reads = False
         #: Small messages are read to this buffer, of which the first `_filled` bytes are in use.
-        self._buffer = memoryview(bytearray(_LENGTH_BYTES + _LARGE))
-        #: Also counts the bytes of `_large`, while there is one.
+        self._buffer = memoryview(bytearray(_LENGTH_BYTES + _MAX_SMALL_BYTES))
+        #: Number of bytes received into `_buffer`, or into `_large` while a large message is arriving.
         self._filled = 0
         #: A large message that is arriving, and the memory that receives the rest of it.
         self._large: tuple[Data, memoryview] | None = None
@@ -113,7 +115,7 @@ class DataChannel:
         #: The kernel wakes this process once this many bytes have arrived.
         self._low_water_mark = 1
         self._stopped_reading = self._is_paused = False
-        self._failing: asyncio.TimerHandle | None = None
+        self._failure_timer: asyncio.TimerHandle | None = None
         #: None unless one of the ends has begun to send pings.
         self._pings: Pings | None = None
         self.closed = False
@@ -164,7 +166,7 @@ class DataChannel:
 
     def flush(self) -> None:
         """Send as much as the socket takes now; the rest is sent in the background."""
-        if self._waits_for_room or self._thread_sends or self.closed:
+        if self._waits_until_writable or self._thread_sends or self.closed:
             return
         try:
             while not self.is_drained:
@@ -172,16 +174,18 @@ class DataChannel:
                     self._unsent.extend(self.outbox.popleft())
                     if self._send_small():
                         continue
-                if sum(map(len, self._unsent)) >= self._bulk:
+                if sum(map(len, self._unsent)) >= self._threaded_bytes:
                     self._thread_sends = True
-                    self._loop.run_in_executor(_threads, self._send_in_thread).add_done_callback(self._on_thread_done)
+                    self._loop.run_in_executor(_send_threads, self._send_in_thread).add_done_callback(
+                        self._on_send_done
+                    )
                     return
-                self._count_sent(self._connection.write(self._next_buffers()))
+                self._record_sent(self._connection.write(self._next_buffers()))
         except BlockingIOError:
-            self._wait_for_room()
+            self._wait_until_writable()
             return
         except OSError:
-            self._give_up()
+            self._drop_unsent()
         self._on_drained()
 
     def _send_small(self) -> bool:
@@ -196,16 +200,16 @@ class DataChannel:
         self._sent = 0
         return True
 
-    def _wait_for_room(self) -> None:
-        self._waits_for_room = True
-        self._loop.add_writer(self._descriptor, self._on_room)
+    def _wait_until_writable(self) -> None:
+        self._waits_until_writable = True
+        self._loop.add_writer(self._descriptor, self._on_writable)
 
-    def _on_room(self) -> None:
+    def _on_writable(self) -> None:
         self._loop.remove_writer(self._descriptor)
-        self._waits_for_room = False
+        self._waits_until_writable = False
         self.flush()
 
-    def _give_up(self) -> None:
+    def _drop_unsent(self) -> None:
         """Drop what is unsent: the peer is gone."""
         self.outbox.clear()
         self._unsent.clear()
@@ -220,9 +224,9 @@ class DataChannel:
         """
         while (self._unsent or self._connection.unsent) and not self.closed:
             try:
-                self._count_sent(self._send_first(self._unsent[0]) if self._unsent else self._connection.write([]))
+                self._record_sent(self._send_first(self._unsent[0]) if self._unsent else self._connection.write([]))
             except BlockingIOError:
-                if not wait_for_room(self._descriptor, _PATIENCE_MS):
+                if not wait_for_room(self._descriptor, _SEND_WAIT_MS):
                     raise
 
     def _send_first(self, message: Message) -> int:
@@ -231,32 +235,32 @@ class DataChannel:
         with message.lock:
             return self._connection.write(_skip(_parts(message), self._sent))
 
-    def _on_thread_done(self, sending: asyncio.Future[None]) -> None:
+    def _on_send_done(self, sending: asyncio.Future[None]) -> None:
         self._thread_sends = False
         if self.closed:
             self._release()
             return
         error = sending.exception()
         if isinstance(error, BlockingIOError):
-            self._wait_for_room()
+            self._wait_until_writable()
         elif error is None:
             self.flush()
         else:
-            self._give_up()
+            self._drop_unsent()
             self._on_drained()
 
     def _next_buffers(self) -> list[bytes | memoryview]:
-        """Return the unsent bytes of the next messages, up to about `_TURN`."""
+        """Return the unsent bytes of the next messages, up to about `_BYTES_PER_TURN`."""
         parts: list[bytes | memoryview] = []
         size = -self._sent
-        for message in islice(self._unsent, _BATCH):
+        for message in islice(self._unsent, _MESSAGES_PER_WRITE):
             parts += _parts(message)
             size += len(message)
-            if size >= _TURN:
+            if size >= _BYTES_PER_TURN:
                 break
         return _skip(parts, self._sent)
 
-    def _count_sent(self, count: int) -> None:
+    def _record_sent(self, count: int) -> None:
         self._sent += count
         while self._unsent and self._sent >= (size := _LENGTH_BYTES + len(self._unsent[0])):
             self._sent -= size
@@ -266,16 +270,20 @@ class DataChannel:
         """Read what has arrived. The event loop calls this too."""
         total = 0
         # The event loop would not report what is left of a record.
-        while (total < _TURN or self._connection.has_leftover) and not (self._stopped_reading or self._thread_reads):
+        while (total < _BYTES_PER_TURN or self._connection.has_leftover) and not (
+            self._stopped_reading or self._thread_reads
+        ):
             if self._is_paused:
                 return
             target = self._buffer if self._large is None else self._large[1]
-            if self._reads_in_threads and len(target) >= _ENCRYPTED_BULK:
+            if self._reads_in_threads and len(target) >= _ENCRYPTED_THREADED_BYTES:
                 self._thread_reads = True
                 self._loop.remove_reader(self._descriptor)
-                self._loop.run_in_executor(_readers, self._read_in_thread, target).add_done_callback(self._on_read)
+                self._loop.run_in_executor(_read_threads, self._read_in_thread, target).add_done_callback(
+                    self._on_read_done
+                )
                 return
-            room = len(target) - self._filled
+            free_bytes = len(target) - self._filled
             try:
                 count = self._connection.read(target[self._filled :])
             except BlockingIOError:
@@ -293,8 +301,8 @@ class DataChannel:
             if self._large is None:
                 self._deliver_small_messages()
             elif self._filled == len(target):
-                self._end_large()
-            if count < room and not self._connection.is_encrypted:
+                self._deliver_large()
+            if count < free_bytes and not self._connection.is_encrypted:
                 # The socket is most likely empty. If not, the event loop calls again.
                 break
         if not (self._stopped_reading or self._thread_reads):
@@ -313,7 +321,7 @@ class DataChannel:
                 raise ConnectionError
             self._filled += count
 
-    def _on_read(self, reading: asyncio.Future[None]) -> None:
+    def _on_read_done(self, reading: asyncio.Future[None]) -> None:
         self._thread_reads = False
         error = reading.exception()
         if self._stopped_reading:
@@ -321,7 +329,7 @@ class DataChannel:
             return
         self._loop.add_reader(self._descriptor, self.read)
         if error is None:
-            self._end_large()
+            self._deliver_large()
             self.read()
         elif isinstance(error, BlockingIOError):
             self._set_low_water_mark()
@@ -330,9 +338,11 @@ class DataChannel:
         else:
             self._on_peer_gone()
 
-    def _end_large(self) -> None:
+    def _deliver_large(self) -> None:
         assert self._large is not None
-        message, self._large, self._filled = self._large[0], None, 0
+        message = self._large[0]
+        self._large = None
+        self._filled = 0
         self._on_message(message)
 
     def _set_low_water_mark(self) -> None:
@@ -341,14 +351,15 @@ class DataChannel:
             mark = self._connection.missing
         elif self._large is not None:
             size = len(self._large[1])
-            mark = min(max(_WORTH_READING, size // 4), size - self._filled)
+            mark = min(max(_MIN_READ_BYTES, size // 4), size - self._filled)
         if mark != self._low_water_mark:
             self._low_water_mark = mark
             wake_after(self._connection.socket, mark)
 
     def _deliver_small_messages(self) -> None:
-        """Take the complete messages out of the buffer, and move the beginning of the next one to its front."""
-        buffer, start = self._buffer, 0
+        """Deliver the complete messages in the buffer, and move the beginning of the next one to its front."""
+        buffer = self._buffer
+        start = 0
         while self._filled - start >= _LENGTH_BYTES:
             begin = start + _LENGTH_BYTES
             (length,) = _LENGTH.unpack_from(buffer, start)
@@ -356,7 +367,7 @@ class DataChannel:
                 self.fail(ProtocolError(f"received a message of {length} bytes; the maximum is {MAX_BYTES}"))
                 return
             if begin + length > self._filled:
-                if length > _LARGE:
+                if length > _MAX_SMALL_BYTES:
                     self._begin_large(buffer[begin : self._filled], length)
                     return
                 break
@@ -387,9 +398,9 @@ class DataChannel:
     def _on_peer_gone(self) -> None:
         """Stop reading, and fail after `GRACE_S` unless the owner, who may learn the reason by gRPC, closes first."""
         self._stop_reading()
-        if self._failing is None:
+        if self._failure_timer is None:
             error = Unreachable("the data channel's connection broke")
-            self._failing = self._loop.call_later(GRACE_S, self._on_failure, error)
+            self._failure_timer = self._loop.call_later(GRACE_S, self._on_failure, error)
 
     def _stop_reading(self) -> None:
         self._stopped_reading = True
@@ -401,8 +412,8 @@ class DataChannel:
             return
         self.closed = True
         self._stop_reading()
-        if self._failing is not None:
-            self._failing.cancel()
+        if self._failure_timer is not None:
+            self._failure_timer.cancel()
         if self._pings is not None:
             self._pings.stop()
         self._loop.remove_writer(self._descriptor)
@@ -431,4 +442,4 @@ def _parts(message: Message) -> list[bytes | memoryview]:
     length = _LENGTH.pack(len(message))
     if isinstance(message, SplitMessage):
         return [length + message.head, message.payload]
-    return [length + message] if len(message) <= _LARGE else [length, message]
+    return [length + message] if len(message) <= _MAX_SMALL_BYTES else [length, message]

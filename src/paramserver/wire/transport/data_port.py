@@ -46,15 +46,15 @@ def is_safe_token(token: bytes, server: str) -> bool:
 class DataPort:
     """Issues tokens and hands over the connections that present them. Belongs to the event loop.
 
-    It listens on `host` at `port`, or at any free port if `port` is 0. `most_strangers` replaces
+    It listens on `host` at `port`, or at any free port if `port` is 0. `max_unauthenticated` replaces
     `MAX_UNAUTHENTICATED`.
 
     Raises:
         RequestError: if the port cannot be opened.
     """
 
-    def __init__(self, host: str, port: int, most_strangers: int = 0) -> None:
-        self._most_strangers = most_strangers or MAX_UNAUTHENTICATED
+    def __init__(self, host: str, port: int, max_unauthenticated: int = 0) -> None:
+        self._max_unauthenticated = max_unauthenticated or MAX_UNAUTHENTICATED
         try:
             self._listeners = _listen(host, port)
         except OSError as error:
@@ -85,9 +85,9 @@ class DataPort:
 
     def revoke(self, token: bytes) -> None:
         """Invalidate a token, and close its connection if it was not handed over."""
-        shown = self._expected.pop(token[:TOKEN_BYTES], None)
-        if shown is not None and shown.done() and not shown.cancelled():
-            shown.result().close()
+        arrival = self._expected.pop(token[:TOKEN_BYTES], None)
+        if arrival is not None and arrival.done() and not arrival.cancelled():
+            arrival.result().close()
 
     def close(self) -> None:
         """Stop listening."""
@@ -112,10 +112,10 @@ class DataPort:
                 # There are no descriptors left, or the peer has disconnected.
                 await asyncio.sleep(0.1)
                 continue
-            if len(self._unauthenticated) == self._most_strangers:
+            if len(self._unauthenticated) == self._max_unauthenticated:
                 oldest = next(iter(self._unauthenticated))
                 del self._unauthenticated[oldest]
-                # Its task then closes it.
+                # The shutdown wakes the connection's task, which closes the socket.
                 with contextlib.suppress(OSError):
                     oldest.shutdown(socket.SHUT_RDWR)
             self._unauthenticated[connection] = None
@@ -135,9 +135,9 @@ class DataPort:
                     if not data:
                         raise ConnectionError
                     token += data
-            shown = self._expected.get(token)
-            if shown is not None and not shown.done():
-                shown.set_result(connection)
+            arrival = self._expected.get(token)
+            if arrival is not None and not arrival.done():
+                arrival.set_result(connection)
                 return
         except (OSError, TimeoutError):
             pass
@@ -155,14 +155,19 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     Raises:
         OSError: if no address can be bound.
     """
-    is_everywhere = host in ("0.0.0.0", "::")
-    has_both = is_everywhere and socket.has_dualstack_ipv6()
-    host = "::" if has_both else "0.0.0.0" if is_everywhere else host
+    is_wildcard = host in ("0.0.0.0", "::")
+    is_dual_stack = is_wildcard and socket.has_dualstack_ipv6()
+    if is_dual_stack:
+        host = "::"
+    elif is_wildcard:
+        host = "0.0.0.0"
     listeners: list[socket.socket] = []
     for family, _, _, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
         try:
             where = (address[0], port, *address[2:])
-            listener = socket.create_server(where, family=family, backlog=MAX_UNAUTHENTICATED, dualstack_ipv6=has_both)
+            listener = socket.create_server(
+                where, family=family, backlog=MAX_UNAUTHENTICATED, dualstack_ipv6=is_dual_stack
+            )
         except OSError as error:
             failure = error
             continue

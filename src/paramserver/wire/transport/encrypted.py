@@ -28,7 +28,7 @@ _TAG_BYTES = 16
 #: Maximum data per record: small enough that one record is encrypted while the previous one is in transit.
 RECORD_BYTES = 1 << 20
 #: Number of records per key. That is 64 GiB at most, far below the limits of GCM.
-_RECORDS_A_KEY = 1 << 16
+_RECORDS_PER_KEY = 1 << 16
 
 
 class EncryptedConnection(Connection):
@@ -41,25 +41,25 @@ class EncryptedConnection(Connection):
         self._send_keys = _Keys(secret, b"from the server" if is_server else b"from the worker")
         self._receive_keys = _Keys(secret, b"from the worker" if is_server else b"from the server")
         #: The record that is being sent, and what is left of it.
-        self._out = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
-        self._left = self._out[:0]
+        self._send_record = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
+        self._unsent_record = self._send_record[:0]
         #: The record that is being received, and how many of its bytes have arrived.
-        self._in = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
-        self._count = 0
+        self._receive_record = memoryview(bytearray(_LENGTH.size + RECORD_BYTES + _TAG_BYTES))
+        self._filled = 0
         #: Decrypted data that did not fit in the reader's buffer.
         self._decrypted = memoryview(b"")
 
     @property
     def unsent(self) -> int:  # type: ignore[override]
         """Number of unsent bytes of the current record."""
-        return len(self._left)
+        return len(self._unsent_record)
 
     @property
     def missing(self) -> int:  # type: ignore[override]
         """Number of missing bytes of the current record; 1 if its length is unknown."""
-        if self._count < _LENGTH.size:
+        if self._filled < _LENGTH.size:
             return 1
-        return _LENGTH.size + int(_LENGTH.unpack_from(self._in)[0]) + _TAG_BYTES - self._count
+        return _LENGTH.size + int(_LENGTH.unpack_from(self._receive_record)[0]) + _TAG_BYTES - self._filled
 
     @property
     def has_leftover(self) -> bool:  # type: ignore[override]
@@ -67,27 +67,29 @@ class EncryptedConnection(Connection):
         return bool(self._decrypted)
 
     def write(self, buffers: Sequence[Buffer]) -> int:
-        """Encrypt bytes from the start of `buffers` and send what there is room for; return how many were taken.
+        """Encrypt bytes from the start of `buffers` and send as many as fit; return how many were accepted.
 
         Raises:
-            BlockingIOError: if there is no room, not even for the rest of the previous record.
+            BlockingIOError: if the socket cannot even accept the rest of the previous record.
             OSError: if nobody reads any more.
         """
-        while self._left:
-            self._left = self._left[self.socket.send(self._left) :]
+        while self._unsent_record:
+            self._unsent_record = self._unsent_record[self.socket.send(self._unsent_record) :]
         data = _first_bytes(buffers, RECORD_BYTES)
         if data:
-            _LENGTH.pack_into(self._out, 0, len(data))
+            _LENGTH.pack_into(self._send_record, 0, len(data))
             end = _LENGTH.size + len(data) + _TAG_BYTES
             cipher, nonce = self._send_keys.next()
-            cipher.encrypt_into(nonce, data, bytes(self._out[: _LENGTH.size]), self._out[_LENGTH.size : end])
-            self._left = self._out[:end]
+            cipher.encrypt_into(
+                nonce, data, bytes(self._send_record[: _LENGTH.size]), self._send_record[_LENGTH.size : end]
+            )
+            self._unsent_record = self._send_record[:end]
             with contextlib.suppress(BlockingIOError):
-                self._left = self._left[self.socket.send(self._left) :]
+                self._unsent_record = self._unsent_record[self.socket.send(self._unsent_record) :]
         return len(data)
 
-    def read(self, room: memoryview) -> int:
-        """Fill `room` from its start once a whole record has arrived, and return the number of bytes; 0 at the end.
+    def read(self, buffer: memoryview) -> int:
+        """Fill `buffer` from its start once a whole record has arrived, and return the number of bytes; 0 at the end.
 
         Raises:
             BlockingIOError: if no whole record has arrived.
@@ -97,17 +99,17 @@ class EncryptedConnection(Connection):
             size = self._receive()
             if size == 0:
                 return 0
-            ciphertext = self._in[_LENGTH.size : size]
+            ciphertext = self._receive_record[_LENGTH.size : size]
             length = len(ciphertext) - _TAG_BYTES
             # Large tensors are decrypted directly into their destination.
-            out = room[:length] if length <= len(room) else memoryview(bytearray(length))
+            out = buffer[:length] if length <= len(buffer) else memoryview(bytearray(length))
             self._decrypt(ciphertext, out)
-            self._count = 0
-            if length <= len(room):
+            self._filled = 0
+            if length <= len(buffer):
                 return length
             self._decrypted = out
-        count = min(len(room), len(self._decrypted))
-        room[:count] = self._decrypted[:count]
+        count = min(len(buffer), len(self._decrypted))
+        buffer[:count] = self._decrypted[:count]
         self._decrypted = self._decrypted[count:]
         return count
 
@@ -115,22 +117,22 @@ class EncryptedConnection(Connection):
         """Read one record whole and return its size; 0 at the end."""
         size = _LENGTH.size
         while True:
-            if self._count >= _LENGTH.size:
-                (length,) = _LENGTH.unpack_from(self._in)
+            if self._filled >= _LENGTH.size:
+                (length,) = _LENGTH.unpack_from(self._receive_record)
                 if not 0 < length <= RECORD_BYTES:
                     raise Unreachable(f"received an encrypted record of {length} bytes; allowed: 1 to {RECORD_BYTES}")
                 size = _LENGTH.size + length + _TAG_BYTES
-            if self._count == size:
+            if self._filled == size:
                 return size
-            count = super().read(self._in[self._count : size])
+            count = super().read(self._receive_record[self._filled : size])
             if not count:
                 return 0
-            self._count += count
+            self._filled += count
 
     def _decrypt(self, ciphertext: memoryview, out: memoryview) -> None:
         cipher, nonce = self._receive_keys.next()
         try:
-            cipher.decrypt_into(nonce, ciphertext, bytes(self._in[: _LENGTH.size]), out)
+            cipher.decrypt_into(nonce, ciphertext, bytes(self._receive_record[: _LENGTH.size]), out)
         except InvalidTag:
             raise Unreachable("an encrypted record was changed in transit or belongs to another connection") from None
 
@@ -139,12 +141,13 @@ class _Keys:
     """The keys of one direction, in the order of its records."""
 
     def __init__(self, secret: bytes, direction: bytes) -> None:
-        self._secret, self._direction = secret, direction
+        self._secret = secret
+        self._direction = direction
         self._records = 0
 
     def next(self) -> tuple[AESGCM, bytes]:
         """Return cipher and nonce of the next record."""
-        generation, number = divmod(self._records, _RECORDS_A_KEY)
+        generation, number = divmod(self._records, _RECORDS_PER_KEY)
         if number == 0:
             info = self._direction + generation.to_bytes(8, "little")
             self._cipher = AESGCM(HKDF(SHA256(), 16, None, info).derive(self._secret))
@@ -152,16 +155,16 @@ class _Keys:
         return self._cipher, number.to_bytes(12, "little")
 
 
-def _first_bytes(buffers: Sequence[Buffer], most: int) -> Buffer:
-    """Return up to `most` leading bytes as one buffer, without a copy if the first buffer is long enough."""
+def _first_bytes(buffers: Sequence[Buffer], max_bytes: int) -> Buffer:
+    """Return up to `max_bytes` leading bytes as one buffer, without a copy if the first buffer is long enough."""
     first = buffers[0] if buffers else b""
-    if len(first) >= most:
-        return memoryview(first)[:most]
+    if len(first) >= max_bytes:
+        return memoryview(first)[:max_bytes]
     if len(buffers) < 2:
         return first
     joined = bytearray()
     for buffer in buffers:
-        joined += memoryview(buffer)[: most - len(joined)]
-        if len(joined) == most:
+        joined += memoryview(buffer)[: max_bytes - len(joined)]
+        if len(joined) == max_bytes:
             break
     return bytes(joined)

@@ -56,7 +56,9 @@ def _optional_keys(section: str) -> list[str]:
 
 
 def _feature(key: str, value: str) -> str:
-    return f"{key}={'own' if is_custom(value) else value}" if key in _BY_VALUE else key
+    if key not in _BY_VALUE:
+        return key
+    return f"{key}=own" if is_custom(value) else f"{key}={value}"
 
 
 def _features_of(section: str, name: str) -> list[str]:
@@ -65,7 +67,9 @@ def _features_of(section: str, name: str) -> list[str]:
         return [key]
     field = SECTIONS[section].model_fields[name]
     values = [value for value in get_args(field.annotation) if value != field.default]
-    return [f"{key}={value}" for value in (*values, *(["own"] if key == "wire.push" else ()))]
+    if key == "wire.push":
+        values.append("own")
+    return [f"{key}={value}" for value in values]
 
 
 _OPTIONAL = [(section, name) for section in _WITHOUT_FEATURE for name in _optional_keys(section)]
@@ -76,10 +80,14 @@ FEATURES = (*(feature for key in _OPTIONAL for feature in _features_of(*key)), "
 
 def required_features(job: Job, has_tables: bool = False) -> list[str]:
     """Return the features that a worker needs for a job."""
-    given = job.non_defaults()
+    settings = job.non_defaults()
     features = [
-        _feature(f"{section}.{name}", given[section][name])
+        _feature(f"{section}.{name}", settings[section][name])
         for section, name in _OPTIONAL
-        if name in given.get(section, ())
+        if name in settings.get(section, ())
     ]
-    return features + ["privacy"] * (job.privacy is not None) + [TABLES] * has_tables
+    if job.privacy is not None:
+        features.append("privacy")
+    if has_tables:
+        features.append(TABLES)
+    return features

@@ -26,9 +26,9 @@ _LENGTH_DELIMITED = 2
 #: In bytes. numpy is several times slower on unaligned values.
 _ALIGNMENT = 8
 #: Minimum size of a payload that is aligned by a filler.
-_ALIGNED_FROM = 1024
+_MIN_ALIGNED_BYTES = 1024
 #: Payloads of at least this size are kept apart from their header. Smaller ones are cheaper to copy.
-_SPLIT_FROM = 1 << 16
+_MIN_SPLIT_BYTES = 1 << 16
 #: The `filler` field (14, wire type 2) for each gap of 0, 1, 2, … bytes. Some are `_ALIGNMENT` bytes longer.
 _FILLERS = [b"", *(bytes([0x72, n]) + bytes(n) for n in (7, 8, 1, 2, 3, 4, 5))]
 
@@ -87,10 +87,10 @@ def frame(header: TrainRequest | TrainResponse, payload: np.ndarray | None = Non
     if payload is None or not size:
         return head
     length = _varint(size)
-    if size >= _ALIGNED_FROM:
+    if size >= _MIN_ALIGNED_BYTES:
         head += _FILLERS[-(len(head) + 1 + len(length)) % _ALIGNMENT]
     head += _PAYLOAD_TAG_BYTE + length
-    return SplitMessage(head, payload.data.cast("B")) if size >= _SPLIT_FROM else b"".join((head, payload.data))
+    return SplitMessage(head, payload.data.cast("B")) if size >= _MIN_SPLIT_BYTES else b"".join((head, payload.data))
 
 
 def encode(header: TrainRequest | TrainResponse, payload: np.ndarray | None = None) -> bytes:
@@ -110,10 +110,10 @@ def decode_server_message(data: Data) -> tuple[TrainResponse, memoryview]:
     return _decode(data, TrainResponse)
 
 
-def find_payload(begun: memoryview, size: int) -> tuple[int, int] | None:
+def find_payload(beginning: memoryview, size: int) -> tuple[int, int] | None:
     """Return where the payload field and its content start in a message of `size` bytes, given its beginning."""
     try:
-        return _find_payload(begun, size)
+        return _find_payload(beginning, size)
     except (DecodeError, IndexError):
         return None
 
@@ -147,7 +147,8 @@ def _find_payload(data: bytes | memoryview, size: int) -> tuple[int, int] | None
         # These messages have only one-byte tags and length-delimited fields. Protobuf decodes anything else.
         if tag & 0x87 != _LENGTH_DELIMITED:
             return None
-        length, start = data[position + 1], position + 2
+        length = data[position + 1]
+        start = position + 2
         if length > 0x7F:
             length, start = read_varint(data, position + 1)
             if start > position + 6:

@@ -20,7 +20,7 @@ from paramserver.wire.security.keys import own_certificate
 Options = Sequence[tuple[str, Any]]
 
 #: `http_proxy` in the environment is meant for web pages. A web proxy cannot carry this traffic.
-_ALWAYS = (("grpc.enable_http_proxy", 0),)
+_NO_PROXY = (("grpc.enable_http_proxy", 0),)
 
 #: Pings reveal a peer that has vanished without closing its connection. They are sent only while nothing arrives.
 PINGS = (
@@ -39,7 +39,7 @@ PINGS = (
 )
 
 
-def most_connections() -> int:
+def max_connections() -> int:
     """Raise this process's limit of open files, and return how many connections a gRPC port may accept."""
     # The other half is for files and for the data port.
     return min(raise_descriptor_limit() // 2, CONNECTIONS)
@@ -52,7 +52,7 @@ def port_options() -> Options:
         ("grpc.so_reuseport", 0),
         # A connection without a TLS handshake costs a descriptor. By default gRPC keeps it for two minutes.
         ("grpc.server_handshake_timeout_ms", 5_000),
-        ("grpc.max_allowed_incoming_connections", most_connections()),
+        ("grpc.max_allowed_incoming_connections", max_connections()),
     )
 
 
@@ -75,7 +75,7 @@ def _skip_destructors_of_calls() -> None:
     A daemon thread of gRPC handles the end of a cancelled call, even after its channel is closed, and holds the call's
     lock meanwhile. At exit, Python stops that thread wherever it is. The call's destructor would wait for the lock.
     """
-    call_types = [each for each in grpc.Future.__subclasses__() if issubclass(each, grpc.RpcError)]
+    call_types = [subclass for subclass in grpc.Future.__subclasses__() if issubclass(subclass, grpc.RpcError)]
     for referrer in gc.get_referrers(*call_types):
         if type(referrer) in call_types:
             # A call is also an exception. Its traceback must not keep the program's objects alive, such as open files.
@@ -111,38 +111,40 @@ def add_port(server: grpc.Server | grpc.aio.Server, address: str, key_of: str = 
 
 
 def _bind(server: grpc.Server | grpc.aio.Server, address: str, key_of: str) -> int:
-    own = own_certificate(key_of)
-    if own is None:
+    certificate = own_certificate(key_of)
+    if certificate is None:
         return server.add_insecure_port(address)
-    last = own
+    last = certificate
 
     def changed() -> grpc.ServerCertificateConfiguration | None:
-        """Return what has changed since the last handshake, or None."""
+        """Return the new configuration if the key has changed since the last handshake; otherwise None."""
         nonlocal last
         try:
-            now = own_certificate(key_of)
+            current = own_certificate(key_of)
         except RequestError:
             # If the key file is unusable, the server continues with the last key.
             return None
-        if now is None or now == last:
+        if current is None or current == last:
             return None
-        last = now
-        return _configuration(now)
+        last = current
+        return _configuration(current)
 
     # The stubs do not know that None is allowed.
-    credentials = grpc.dynamic_ssl_server_credentials(_configuration(own), changed, True)  # type: ignore[arg-type]
+    credentials = grpc.dynamic_ssl_server_credentials(_configuration(certificate), changed, True)  # type: ignore[arg-type]
     return server.add_secure_port(address, credentials)
 
 
-def _configuration(own: Certificate) -> grpc.ServerCertificateConfiguration:
-    return grpc.ssl_server_certificate_configuration([(own.private_key, own.certificate)], own.authority)
+def _configuration(certificate: Certificate) -> grpc.ServerCertificateConfiguration:
+    return grpc.ssl_server_certificate_configuration(
+        [(certificate.private_key, certificate.certificate)], certificate.authority
+    )
 
 
 def _credentials(address: str, options: Options) -> tuple[grpc.ChannelCredentials | None, Options]:
-    own = own_certificate(address)
-    options = (*_ALWAYS, *options)
-    if own is None:
+    certificate = own_certificate(address)
+    options = (*_NO_PROXY, *options)
+    if certificate is None:
         return None, options
-    credentials = grpc.ssl_channel_credentials(own.authority, own.private_key, own.certificate)
+    credentials = grpc.ssl_channel_credentials(certificate.authority, certificate.private_key, certificate.certificate)
     # Certificates carry one fixed name; a peer is authenticated by its key, not by its address.
     return credentials, (*options, ("grpc.ssl_target_name_override", TLS_NAME))

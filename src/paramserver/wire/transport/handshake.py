@@ -22,19 +22,20 @@ def check_key(address: str) -> None:
     Raises:
         RequestError: if the server has a different key, or if only one side uses `--insecure`.
     """
-    own = own_certificate(address)
-    context = ssl.create_default_context(cadata="" if own is None else own.authority.decode())
+    certificate = own_certificate(address)
+    context = ssl.create_default_context(cadata="" if certificate is None else certificate.authority.decode())
     context.set_alpn_protocols(["h2"])
-    if own is None:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    if certificate is None:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     with contextlib.suppress(OSError), _connect(address) as connection:
         try:
             context.wrap_socket(connection, server_hostname=TLS_NAME).close()
         except ssl.SSLCertVerificationError:
-            if (named := _user_key_name(own)) is not None:
+            if (key_name := _user_key_name(certificate)) is not None:
                 raise RequestError(
-                    f"the server at {address} has a different key than the one that has made your key {named}. Check "
-                    "the address, or ask an admin of that server for a new key"
+                    f"the server at {address} has a different key than the one that has made your key {key_name}. "
+                    "Check the address, or ask an admin of that server for a new key"
                 ) from None
             raise RequestError(
                 f"the server at {address} has a different key. If it is your server, run `paramserver key` on its "
@@ -43,24 +44,24 @@ def check_key(address: str) -> None:
             ) from None
         except ssl.SSLError as error:
             # Anything else may be a server that is shutting down.
-            if own is None or error.reason != "WRONG_VERSION_NUMBER":
+            if certificate is None or error.reason != "WRONG_VERSION_NUMBER":
                 return
             raise RequestError(
                 f"the server at {address} runs without encryption, so it cannot prove that it has your key. If it "
                 "is your server, restart it without --insecure. To connect anyway, use --insecure here too"
             ) from None
-        if own is None:
+        if certificate is None:
             raise RequestError(
                 f"the server at {address} accepts only connections with its key. Connect without --insecure. If the "
                 f"server is on another machine, also set {KEY_VARIABLE} to the key that `paramserver key` prints there"
             )
 
 
-def _user_key_name(own: Certificate | None) -> str | None:
+def _user_key_name(certificate: Certificate | None) -> str | None:
     """Return the name of the user's key, if it is a named one and has this certificate."""
     # The process of a run may have no key of the user.
     with contextlib.suppress(RequestError):
-        if (key := named_key()) is not None and key.certificate == own:
+        if (key := named_key()) is not None and key.certificate == certificate:
             return key.holder.name
     return None
 

@@ -18,8 +18,10 @@ def own_hosts() -> list[str]:
 
     entries = [entry for interface in psutil.net_if_addrs().values() for entry in interface]
     families = socket.AF_INET, socket.AF_INET6
-    addresses = [ipaddress.ip_address(each.address) for family in families for each in entries if each.family == family]
-    return list(dict.fromkeys(str(each) for each in addresses if not (each.is_loopback or each.is_link_local)))
+    addresses = [
+        ipaddress.ip_address(entry.address) for family in families for entry in entries if entry.family == family
+    ]
+    return list(dict.fromkeys(str(ip) for ip in addresses if not (ip.is_loopback or ip.is_link_local)))
 
 
 def host_towards(host: str, port: int) -> str:

@@ -20,7 +20,7 @@ MAX_UNANSWERED = 4
 
 
 class Channel(Protocol):
-    """What pings use of a `DataChannel`."""
+    """The part of a `DataChannel` that `Pings` uses."""
 
     @property
     def received(self) -> int: ...
@@ -59,13 +59,13 @@ class Pings:
         channel.read()
         if not channel.is_open:
             return
-        hears = channel.received > self._received
+        has_received = channel.received > self._received
         self._received = channel.received
-        self._unanswered = 0 if hears else self._unanswered + 1
+        self._unanswered = 0 if has_received else self._unanswered + 1
         if self._expects_answers and self._unanswered == MAX_UNANSWERED:
             silence_s = PING_S * MAX_UNANSWERED
             channel.fail(Unreachable(f"nothing has arrived on the data channel for {silence_s:g} s"))
             return
-        if channel.is_drained and (hears or self._expects_answers):
+        if channel.is_drained and (has_received or self._expects_answers):
             channel.send(b"")
         self._timer = asyncio.get_running_loop().call_later(PING_S, self._ping)

@@ -31,7 +31,7 @@ PAGE_BYTES = 4096
 HEADER_BYTES = PAGE_BYTES
 
 #: More packets than a socket holds. The limit keeps a peer that never stops sending from occupying the event loop.
-_MOST_SKIPPED = 1024
+_MAX_SKIPPED = 1024
 
 #: Changing a vector takes up to a second. If a change is unfinished after this time, the owner must have died.
 STUCK_S = 2.0
@@ -87,16 +87,18 @@ class SharedVector:
         return SharedVectorWriter(size, dtype).finish()
 
     @classmethod
-    def of_parent(cls, where: Location, writes: bool) -> SharedVector:
+    def of_parent(cls, location: Location, writes: bool) -> SharedVector:
         """Map a vector of the process that has started this one.
 
         Raises:
             PeerGone: if it no longer exists.
         """
         try:
-            vector = _map(memory_files.reopen(where.pid, where.descriptor), where.size, np.dtype(where.dtype), writes)
+            vector = _map(
+                memory_files.reopen(location.pid, location.descriptor), location.size, np.dtype(location.dtype), writes
+            )
         except OSError as error:
-            raise PeerGone(f"process {where.pid} has no shared memory {where.descriptor}: {error}") from None
+            raise PeerGone(f"process {location.pid} has no shared memory {location.descriptor}: {error}") from None
         vector.close()
         return vector
 
@@ -117,16 +119,18 @@ class SharedVector:
         Raises:
             PeerGone: if the owner does not finish a change, most likely because it was killed.
         """
-        stuck, since = -1, 0.0
+        odd_sequence = -1
+        odd_since = 0.0
         while True:
             before = int(self.sequence[0])
             if before % 2 == 0:
                 np.copyto(out, self.values)
                 if int(self.sequence[0]) == before:
                     return before // 2
-            elif before != stuck:
-                stuck, since = before, time.monotonic()
-            elif time.monotonic() - since > STUCK_S:
+            elif before != odd_sequence:
+                odd_sequence = before
+                odd_since = time.monotonic()
+            elif time.monotonic() - odd_since > STUCK_S:
                 raise PeerGone(f"the owner of shared memory stopped during its change {before // 2 + 1}")
             give_way()
 
@@ -142,7 +146,8 @@ class SharedVectorWriter:
     """
 
     def __init__(self, size: int, dtype: np.dtype[Any]) -> None:
-        self._size, self._dtype = size, dtype
+        self._size = size
+        self._dtype = dtype
         self._length = HEADER_BYTES + size * dtype.itemsize
         #: Number of elements written.
         self.written = 0
@@ -169,7 +174,8 @@ class SharedVectorWriter:
         memory = self._memory
         if memory is None:
             memory = memory_files.seal(self._descriptor, self._length, owner_writes_only)
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         return SharedVector(descriptor, memory, self._size, self._dtype)
 
     def __del__(self) -> None:
@@ -195,7 +201,8 @@ class MemorySocket:
 
     def __init__(self, connected: socket.socket) -> None:
         connected.setblocking(False)
-        self._socket, self._numbers = connected, itertools.count(1)
+        self._socket = connected
+        self._numbers = itertools.count(1)
         finalize(self, connected.close)
 
     @classmethod
@@ -203,17 +210,18 @@ class MemorySocket:
         """Connect to a `MemoryOffer`; None if it is on another machine, in another container or not this user's."""
         with contextlib.suppress(OSError):
             if AVAILABLE and secret:
-                own = cls(memory_files.new_socket())
-                own._socket.connect(_address(secret, scope))
-                if memory_files.is_same_user(own._socket):
-                    own._socket.send(secret)
-                    return own
+                memory_socket = cls(memory_files.new_socket())
+                memory_socket._socket.connect(_address(secret, scope))
+                if memory_files.is_same_user(memory_socket._socket):
+                    memory_socket._socket.send(secret)
+                    return memory_socket
         return None
 
     def send(self, vector: SharedVector) -> int:
         """Send a vector and return its number; 0 if the other process is gone or has too many left to receive."""
         with contextlib.suppress(OSError):
-            memory_files.send(self._socket, number := next(self._numbers), vector.descriptor)
+            number = next(self._numbers)
+            memory_files.send(self._socket, number, vector.descriptor)
             return number
         return 0
 
@@ -225,7 +233,7 @@ class MemorySocket:
         """
         try:
             with contextlib.suppress(BlockingIOError):
-                for _ in range(_MOST_SKIPPED):
+                for _ in range(_MAX_SKIPPED):
                     arrived, descriptor = memory_files.receive(self._socket)
                     if arrived == number:
                         return _map(descriptor, size, dtype, writes)
@@ -250,15 +258,19 @@ class MemoryOffer:
             if AVAILABLE:
                 self._listener = memory_files.new_socket()
                 finalize(self, self._listener.close)
-                self._listener.bind(_address(secret := os.urandom(32), scope))
+                secret = os.urandom(32)
+                self._listener.bind(_address(secret, scope))
                 self._listener.listen(memory_files.BACKLOG)
                 self.secret = secret
 
     def accept(self) -> MemorySocket | None:
-        """Return the socket to that process, if it has connected by now. The offer ends when it is dropped."""
-        for _ in range(memory_files.BACKLOG + 1 if self.secret else 0):
+        """Return the socket of the process with the secret, if it has connected. The offer ends when it is dropped."""
+        if not self.secret:
+            return None
+        for _ in range(memory_files.BACKLOG + 1):
             with contextlib.suppress(OSError):
-                accepted = MemorySocket(connected := self._listener.accept()[0])
+                connected, _ = self._listener.accept()
+                accepted = MemorySocket(connected)
                 if memory_files.is_same_user(connected) and hmac.compare_digest(connected.recv(32), self.secret):
                     return accepted
         return None

@@ -85,15 +85,18 @@ async def connect(server: str, port: int, token: bytes) -> Connection:
     raise failure
 
 
-def explain_fallback(who: str, server: str, port: int, error: OSError | None = None) -> str:
-    """Return why `who` has no data channel to a server, and what helps. `error` is that of `connect`, if any."""
+def explain_fallback(peer_name: str, server: str, port: int, error: OSError | None = None) -> str:
+    """Return why `peer_name` has no data channel to a server, and what helps. `error` is that of `connect`, if any."""
     if error is None:
-        why = "the server did not receive the connection"
+        reason = "the server did not receive the connection"
+    elif error.errno and error.errno > 0:
+        reason = os.strerror(error.errno)
     else:
-        why = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error) or "no answer"
+        reason = str(error) or "no answer"
     return (
-        f"{who} cannot reach port {port} of the server at {server} ({why}) and uses gRPC, which is about half as fast "
-        "for large models: choose that port with `paramserver serve --data-port PORT`, and open or forward it too"
+        f"{peer_name} cannot reach port {port} of the server at {server} ({reason}) and uses gRPC, which is about "
+        "half as fast for large models: choose that port with `paramserver serve --data-port PORT`, and open or "
+        "forward it too"
     )
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.server.partition.embeddings import arriving
 from paramserver.server.partition.embeddings.arriving import ArrivingRows
-from paramserver.server.partition.embeddings.tablestore import Parts, TableStore
+from paramserver.server.partition.embeddings.tablestore import RowGradients, TableStore
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.job.schema import Job
@@ -35,7 +35,7 @@ def send(
     rows.add(message, memoryview(payload), TABLES)
 
 
-def claim(rows: ArrivingRows, count: int, step: int = 3) -> Parts:
+def claim(rows: ArrivingRows, count: int, step: int = 3) -> RowGradients:
     return rows.claim(shard=1, term=2, step=step).parts(count)
 
 

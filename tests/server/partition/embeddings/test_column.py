@@ -8,7 +8,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.partition.embeddings.column import HUGE_BYTES, Column
+from paramserver.server.partition.embeddings.column import HUGE_BYTES, GrowingColumn
 
 
 def resident_bytes() -> int:
@@ -17,7 +17,7 @@ def resident_bytes() -> int:
 
 @given(st.lists(st.integers(1, 5000), min_size=1, max_size=6), st.sampled_from([(), (3,)]))
 def test_values_are_unchanged_when_a_column_grows(sizes: list[int], shape: tuple[int, ...]) -> None:
-    column, count = Column(np.dtype(np.float32), shape), 0
+    column, count = GrowingColumn(np.dtype(np.float32), shape), 0
     for size in sizes:
         count += size
         column.reserve(count)
@@ -30,7 +30,7 @@ def test_values_are_unchanged_when_a_column_grows(sizes: list[int], shape: tuple
 
 def test_compaction_moves_kept_rows_to_the_front_across_blocks() -> None:
     rows = HUGE_BYTES // 8 * 2 + 17
-    column = Column(np.dtype(np.int64))
+    column = GrowingColumn(np.dtype(np.int64))
     column.reserve(rows)
     column.values[:rows] = np.arange(rows)
     kept = np.flatnonzero(np.random.default_rng(0).random(rows) < 0.7)
@@ -39,7 +39,7 @@ def test_compaction_moves_kept_rows_to_the_front_across_blocks() -> None:
 
 
 def test_unwritten_capacity_takes_no_memory() -> None:
-    column = Column(np.dtype(np.float64), (16,))
+    column = GrowingColumn(np.dtype(np.float64), (16,))
     before = resident_bytes()
     column.reserve(1 << 20)
     assert column.values.nbytes >= 128 << 20

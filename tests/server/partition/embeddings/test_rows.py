@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.server.partition.embeddings import rows as rows_module
-from paramserver.server.partition.embeddings.rows import SWEEPS, Bounds, Rows
+from paramserver.server.partition.embeddings.rows import SWEEPS, EmbeddingTable, EvictionLimits
 from paramserver.server.partition.optimizers import StepInfo, make_optimizer
 from paramserver.server.partition.optimizers.optimizer import Array
 from paramserver.wire.job.optimizer_section import OptimizerSection
@@ -30,14 +30,14 @@ DTYPE = np.dtype(np.float32)
 TABLE = Table(3, 0.5)
 
 
-def make(section: dict[str, Any], bounds: Bounds = Bounds()) -> Rows:  # noqa: B008
-    return Rows("t", TABLE, 7, DTYPE, make_optimizer(OptimizerSection(**section)), bounds)
+def make(section: dict[str, Any], bounds: EvictionLimits = EvictionLimits()) -> EmbeddingTable:  # noqa: B008
+    return EmbeddingTable("t", TABLE, 7, DTYPE, make_optimizer(OptimizerSection(**section)), bounds)
 
 
 class Naive:
     """Rows in a dict; an update is one call of the optimizer for each row."""
 
-    def __init__(self, section: dict[str, Any], bounds: Bounds = Bounds()) -> None:  # noqa: B008
+    def __init__(self, section: dict[str, Any], bounds: EvictionLimits = EvictionLimits()) -> None:  # noqa: B008
         self.optimizer = make_optimizer(OptimizerSection(**section), fuse=False)
         self.bounds = bounds
         self.rows: dict[int, tuple[Array, Any]] = {}
@@ -80,7 +80,7 @@ UPDATES = st.lists(
 )
 
 
-def run(table: Rows, naive: Naive, updates: list[tuple[set[int], int]]) -> None:
+def run(table: EmbeddingTable, naive: Naive, updates: list[tuple[set[int], int]]) -> None:
     for number, (chosen, seed) in enumerate(updates, start=1):
         keys = sorted(chosen)
         gradient = np.random.default_rng(seed).standard_normal((len(keys), 3)).astype(DTYPE)
@@ -105,7 +105,7 @@ def test_updates_give_the_bits_of_rows_updated_one_at_a_time(
 def test_a_row_follows_the_scalar_formulas_over_the_updates_that_include_it(case: str) -> None:
     """Each of 100 updates includes about half of the rows. Adam's step count includes the other updates too."""
     section, table = OptimizerSection(**CASES[case]), Table(2, 0.5)
-    rows = Rows("t", table, 7, np.dtype(np.float64), make_optimizer(section))
+    rows = EmbeddingTable("t", table, 7, np.dtype(np.float64), make_optimizer(section))
     keys, rng = np.arange(-3, 9), np.random.default_rng(4)
     first = rows.read(keys)
     gradients = rng.normal(size=(100, keys.size, 2))
@@ -127,7 +127,7 @@ def test_a_row_follows_the_scalar_formulas_over_the_updates_that_include_it(case
 def test_eviction_removes_the_same_rows_as_the_reference(
     updates: list[tuple[set[int], int]], max_rows: int, max_age: int
 ) -> None:
-    bounds = Bounds(max_rows, max_age)
+    bounds = EvictionLimits(max_rows, max_age)
     table = make({"name": "adagrad"}, bounds)
     run(table, Naive({"name": "adagrad"}, bounds), updates)
     assert not max_rows or table.count <= max_rows
@@ -147,7 +147,7 @@ def test_reading_creates_no_row_and_the_first_update_starts_from_the_value_read(
 def test_a_table_begins_with_given_rows_up_to_its_bound() -> None:
     keys = np.arange(100) * 3
     given = np.random.default_rng(1).standard_normal((100, 3)).astype(DTYPE)
-    free, full = make({"name": "adam"}), make({"name": "adam"}, Bounds(max_rows=40))
+    free, full = make({"name": "adam"}), make({"name": "adam"}, EvictionLimits(max_rows=40))
     for table in (free, full):
         for start in range(0, 100, 10):
             table.insert(keys[start : start + 10], given[start : start + 10])
@@ -166,7 +166,7 @@ def test_neither_arrival_order_nor_copying_changes_any_bit(monkeypatch: pytest.M
     rng = np.random.default_rng(3)
     keys = np.unique(rng.integers(-1000, 1000, 500))
     gradient = rng.standard_normal((keys.size, 3)).astype(DTYPE)
-    bounds, section = Bounds(max_rows=300), {"name": "adam"}
+    bounds, section = EvictionLimits(max_rows=300), {"name": "adam"}
     at_once, one_by_one = make(section, bounds), make(section, bounds)
     at_once.update(keys[:250], gradient[:250].copy(), StepInfo(1, 0.1))
     for place in rng.permutation(250):
@@ -189,7 +189,9 @@ def test_neither_arrival_order_nor_copying_changes_any_bit(monkeypatch: pytest.M
 
 
 def test_an_embedding_table_takes_at_most_1_6_times_the_memory_of_its_rows() -> None:
-    table = Rows("t", Table(16, 0.1), 0, DTYPE, make_optimizer(OptimizerSection()), Bounds(max_age=10**6))
+    table = EmbeddingTable(
+        "t", Table(16, 0.1), 0, DTYPE, make_optimizer(OptimizerSection()), EvictionLimits(max_age=10**6)
+    )
     for size in (10_000, 40_000, 47_000, 90_000):
         keys = np.arange(table.count, size)
         table.update(keys, np.zeros((keys.size, 16), DTYPE), StepInfo(1, 0.1))

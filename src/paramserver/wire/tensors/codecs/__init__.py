@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import numpy as np
@@ -40,7 +41,9 @@ def codec_named(name: str) -> Codec | None:
 def pull_codecs(job: Job, part: Layout) -> tuple[Codec | None, Changes | None]:
     """Return the codec for the values of a part of θ, and the one for its changes. A job has at most one of them."""
     codec = codec_named(job.wire.pull)
-    return (None, Changes(job, part, codec)) if codec and job.wire.pulls_changes else (codec, None)
+    if codec is not None and job.wire.pulls_changes:
+        return None, Changes(job, part, codec)
+    return codec, None
 
 
 def vector_codec(job: Job, methods: Methods, layout: Layout) -> CustomCompressor | None:
@@ -53,21 +56,26 @@ def covering(part: Layout, codec: Codec | None) -> slice:
 
     Blocks are the same for any number of servers. A block that two servers share is sent to both.
     """
-    start, stop = part.start, part.start + part.size
+    start = part.start
+    stop = part.start + part.size
     if codec is None or not part.size:
         return slice(start, stop)
-    return slice(start // codec.block * codec.block, min(-(-stop // codec.block) * codec.block, part.whole.size))
+    aligned_start = start // codec.block * codec.block
+    aligned_stop = math.ceil(stop / codec.block) * codec.block
+    return slice(aligned_start, min(aligned_stop, part.whole.size))
 
 
 def round_in_place(codec: Codec, values: Array, origin: Origin) -> bool:
     """Change values to those that a message would deliver, and return whether all are finite."""
-    encoded, is_finite = np.empty(codec.nbytes(min(GRID, values.size)), np.uint8), True
+    encoded = np.empty(codec.nbytes(min(GRID, values.size)), np.uint8)
+    is_finite = True
     for start in range(0, values.size, GRID):
         block = values[start : start + GRID]
         data = encoded[: codec.nbytes(block.size)]
         codec.encode(block, data, origin._replace(offset=origin.offset + start))
         try:
-            is_finite = codec.decode(data.data, block) and is_finite
+            if not codec.decode(data.data, block):
+                is_finite = False
         except TensorError:
             is_finite = False
     return is_finite

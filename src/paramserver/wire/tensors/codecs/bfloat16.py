@@ -68,7 +68,8 @@ def _round_in_blocks(bits: Array, out: Array) -> int:
     scratch = np.empty(min(BLOCK, bits.size), np.uint32)
     for start in range(0, bits.size, BLOCK):
         block = bits[start : start + BLOCK]
-        rounded, target = scratch[: block.size], out[start : start + BLOCK]
+        rounded = scratch[: block.size]
+        target = out[start : start + BLOCK]
         # Round to nearest, ties to even: add 0x7FFF, and 1 more if the last bit that remains is odd.
         np.right_shift(block, 16, out=rounded)
         np.bitwise_and(rounded, 1, out=rounded)
@@ -97,34 +98,35 @@ _NUMPY = Kernels(_round_in_blocks, _widen)
 def _compiled() -> Kernels:
     import numba  # an extra, and slow to import
 
-    u = np.uint32
+    u32 = np.uint32
 
     # numba adds 32-bit numbers as 64-bit ones. Converting back each time lets more fit in a register.
     def round_bits(bits: Array, out: Array) -> Any:
-        largest: Any = u(0)
+        largest: Any = u32(0)
         for i in range(bits.size):
             value = bits[i]
-            upper = u(value >> u(16))
-            rounded = u(u(u(value + u(0x7FFF)) + u(upper & u(1))) >> u(16))
-            if u(value & u(0x7FFF_FFFF)) > u(INFINITY << 16):
-                rounded = u(upper | u(0x40))
+            upper = u32(value >> u32(16))
+            rounded = u32(u32(u32(value + u32(0x7FFF)) + u32(upper & u32(1))) >> u32(16))
+            if u32(value & u32(0x7FFF_FFFF)) > u32(INFINITY << 16):
+                rounded = u32(upper | u32(0x40))
             out[i] = rounded
-            largest = max(largest, u(rounded & u(0x7FFF)))
+            largest = max(largest, u32(rounded & u32(0x7FFF)))
         return largest
 
     def widen(bits: Array, out: Array) -> Any:
-        largest: Any = u(0)
+        largest: Any = u32(0)
         for i in range(bits.size):
-            value = u(bits[i])
-            out[i] = u(value << u(16))
-            largest = max(largest, u(value & u(0x7FFF)))
+            value = u32(bits[i])
+            out[i] = u32(value << u32(16))
+            largest = max(largest, u32(value & u32(0x7FFF)))
         return largest
 
-    def vector(of: Any, readonly: bool = False) -> Any:
+    def vector(element_type: Any, readonly: bool = False) -> Any:
         # A kernel for read-only arrays accepts writeable ones too.
-        return numba.types.Array(of, 1, "C", readonly=readonly)
+        return numba.types.Array(element_type, 1, "C", readonly=readonly)
 
-    half, word = numba.uint16, numba.uint32
+    half = numba.uint16
+    word = numba.uint32
     return Kernels(
         compiled(round_bits, vector(word, readonly=True), vector(half)),
         compiled(widen, vector(half, readonly=True), vector(word)),

@@ -1,4 +1,4 @@
-"""`wire.pull` with 8 or 4 bits. They are too few for θ, but enough for the change that one update makes.
+"""Sends the change of θ in one update with 8 or 4 bits per value (`wire.pull`). θ itself would need more bits.
 
 The server rounds its own update, so θ is the same on the server and on every worker. A worker that has the previous
 version receives the encoded change. All others receive θ in full precision, or read it in shared memory.
@@ -14,8 +14,9 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs.codec import Codec, Origin
 from paramserver.wire.tensors.layout import GRID, Array, Layout
 
-#: Takes the place of the shards in an `Origin`, so that no gradient has the same random numbers.
-_SHARD, _SHARDS = 2**16 - 1, 2**16
+# The `Origin` of a change has these shard numbers, so that no gradient has the same random numbers.
+_SHARD = 2**16 - 1
+_SHARDS = 2**16
 
 
 class Changes:
@@ -25,7 +26,9 @@ class Changes:
     """
 
     def __init__(self, job: Job, part: Layout, codec: Codec) -> None:
-        self._seed, self._part, self._codec = job.train.seed, part, codec
+        self._seed = job.train.seed
+        self._part = part
+        self._codec = codec
         self.nbytes = part.size // GRID * codec.nbytes(GRID) + codec.nbytes(part.size % GRID)
 
     @np.errstate(over="ignore", invalid="ignore")
@@ -54,6 +57,7 @@ class Changes:
             theta[place] += change
 
     def _ranges(self, coded: Array) -> Iterator[tuple[slice, Array]]:
-        length, size = self._codec.nbytes(GRID), self._part.size
+        length = self._codec.nbytes(GRID)
+        size = self._part.size
         for number, start in enumerate(range(0, size, GRID)):
             yield slice(start, min(start + GRID, size)), coded[number * length : (number + 1) * length]

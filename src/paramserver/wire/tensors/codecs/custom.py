@@ -20,7 +20,9 @@ class CustomCompressor:
     """
 
     def __init__(self, layout: Layout, method: Compressor, name: str) -> None:
-        self._name, self._method, self._count = name, method, layout.size
+        self._name = name
+        self._method = method
+        self._count = layout.size
         #: Number of elements of the encoded vector.
         self.size = self._encoded(np.zeros(layout.size, np.float32), Origin(0, 0, 0, 0)).size
         if not 0 < self.size <= max(1, layout.size):
@@ -34,21 +36,21 @@ class CustomCompressor:
 
     def decode(self, coded: Array, out: Array, origin: Origin) -> None:
         """Decode a vector to `out`."""
-        what = f"{self._name}.decode"
-        with method_errors(what):
+        method_name = f"{self._name}.decode"
+        with method_errors(method_name):
             decoded = np.asarray(self._method.decode(coded, self._count, _generator(origin)), out.dtype)
-        _check_overflow(coded, decoded, what)
-        out[:] = checked_result(decoded, out.shape, out.dtype, what)
+        _check_overflow(coded, decoded, method_name)
+        out[:] = checked_result(decoded, out.shape, out.dtype, method_name)
 
     def _encoded(self, flat: Array, origin: Origin) -> Array:
         with method_errors(f"{self._name}.encode"):
             return np.asarray(self._method.encode(flat, _generator(origin)), np.float32).reshape(-1)
 
 
-def _check_overflow(given: Array, result: Array, what: str) -> None:
+def _check_overflow(argument: Array, result: Array, method_name: str) -> None:
     """Report an overflow as a divergence of the training, which is not a fault of the method."""
-    if not is_finite(result) and (largest := np.abs(given).max()) > _HUGE:
-        raise NotFinite(f"{what} overflowed on a value of {largest:.3g}")
+    if not is_finite(result) and (largest := np.abs(argument).max()) > _HUGE:
+        raise NotFinite(f"{method_name} overflowed on a value of {largest:.3g}")
 
 
 def _generator(origin: Origin) -> np.random.Generator:

@@ -10,6 +10,8 @@ Warning: the error of a value is up to scale / 7. The warnings of `int8` apply a
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 
 from paramserver.wire.tensors.codecs.codec import Origin
@@ -29,7 +31,7 @@ class Int4:
 
     def nbytes(self, count: int) -> int:
         """Return the encoded length of `count` values."""
-        return _scale_bytes(count) + -(-count // 2)
+        return _scale_bytes(count) + math.ceil(count / 2)
 
     def encode(self, values: Array, out: Array, origin: Origin) -> bool:
         """Write scales and levels; return whether all scales are finite."""
@@ -45,9 +47,10 @@ class Int4:
         pairs = np.frombuffer(payload[scales.nbytes :], np.int8)
         levels = np.empty(2 * pairs.size, np.int8)
         # Shifting a signed number to the right extends its sign.
-        levels[::2], levels[1::2] = (pairs << 4) >> 4, pairs >> 4
+        levels[::2] = (pairs << 4) >> 4
+        levels[1::2] = pairs >> 4
         return restore(scales, levels[: out.size], out, BUCKET, LEVELS)
 
 
 def _scale_bytes(count: int) -> int:
-    return 4 * -(-count // BUCKET)
+    return 4 * math.ceil(count / BUCKET)

@@ -16,6 +16,8 @@ that this adds to the gradient does not shrink as training converges at a fixed 
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 
 from paramserver.wire.errors import TensorError
@@ -41,24 +43,24 @@ class Int8:
 
     def nbytes(self, count: int) -> int:
         """Return the encoded length of `count` values."""
-        return 4 * -(-count // BUCKET) + count
+        return 4 * math.ceil(count / BUCKET) + count
 
     def encode(self, values: Array, out: Array, origin: Origin) -> bool:
         """Write scales and levels; return whether all scales are finite."""
-        buckets = -(-values.size // BUCKET)
+        buckets = math.ceil(values.size / BUCKET)
         return quantize(
             values, out[: 4 * buckets].view("<f4"), out[4 * buckets :].view(np.int8), origin, BUCKET, LEVELS
         )
 
     def decode(self, payload: memoryview, out: Array) -> bool:
         """Write level · scale / 127; return whether all values are finite."""
-        buckets = -(-out.size // BUCKET)
+        buckets = math.ceil(out.size / BUCKET)
         scales = np.frombuffer(payload[: 4 * buckets], "<f4")
         return restore(scales, np.frombuffer(payload[4 * buckets :], np.int8), out, BUCKET, LEVELS)
 
 
-def quantize(values: Array, scales: Array, levels: Array, origin: Origin, bucket: int, highest: int) -> bool:
-    """Write each bucket's scale, and each value's level from −`highest` to `highest`; return whether all are finite."""
+def quantize(values: Array, scales: Array, levels: Array, origin: Origin, bucket: int, max_level: int) -> bool:
+    """Write each bucket's scale, and each value's level within ±`max_level`; return whether all are finite."""
     draws = uniform(origin, values.size)
     for start in range(0, values.size, _BLOCK):
         block = values[start : start + _BLOCK]
@@ -68,14 +70,15 @@ def quantize(values: Array, scales: Array, levels: Array, origin: Origin, bucket
         largest[largest == 0] = 1
         # Divide first: the quotient is at most 1 for every scale.
         with np.errstate(invalid="ignore"):
-            ratio = block / np.repeat(largest, bucket)[: block.size] * np.float32(highest)
+            ratio = block / np.repeat(largest, bucket)[: block.size] * np.float32(max_level)
             below = np.floor(ratio)
-            below += draws[start : start + _BLOCK] < ratio - below
+            rounds_up = draws[start : start + _BLOCK] < ratio - below
+            below += rounds_up
             np.copyto(levels[start : start + _BLOCK], below, casting="unsafe")
     return bool(np.isfinite(scales).all())
 
 
-def restore(scales: Array, levels: Array, out: Array, bucket: int, highest: int) -> bool:
+def restore(scales: Array, levels: Array, out: Array, bucket: int, max_level: int) -> bool:
     """Write the values that `quantize` has rounded to; return whether all are finite.
 
     Raises:
@@ -83,15 +86,15 @@ def restore(scales: Array, levels: Array, out: Array, bucket: int, highest: int)
     """
     if not (scales >= 0).all():
         raise TensorError(f"a scale is {scales[~(scales >= 0)][0]}; it must be 0 or more")
-    if levels.min() < -highest:
-        raise TensorError(f"a level is {levels.min()}; allowed are {-highest} to {highest}")
-    step = scales / np.float32(highest)
+    if levels.min() < -max_level:
+        raise TensorError(f"a level is {levels.min()}; allowed are {-max_level} to {max_level}")
+    step = scales / np.float32(max_level)
     whole = out.size - out.size % bucket
     rows = out[:whole].reshape(-1, bucket)
     with np.errstate(over="ignore", invalid="ignore"):
         np.multiply(levels[:whole].reshape(rows.shape), step[: len(rows), None], out=rows)
         np.multiply(levels[whole:], step[-1], out=out[whole:])
-        return bool(np.isfinite(step * np.float32(highest)).all())
+        return bool(np.isfinite(step * np.float32(max_level)).all())
 
 
 def uniform(origin: Origin, count: int) -> Array:
@@ -106,7 +109,7 @@ def uniform(origin: Origin, count: int) -> Array:
     )
     # A counter gives four words, which are eight numbers.
     philox = np.random.Philox(key=key, counter=np.array([origin.offset // 8, 0, 0, 0], dtype=np.uint64))
-    words = philox.random_raw(-(-count // 2)).astype("<u8", copy=False).view("<u4")[:count]
+    words = philox.random_raw(math.ceil(count / 2)).astype("<u8", copy=False).view("<u4")[:count]
     np.right_shift(words, 8, out=words)
     numbers: Array = np.multiply(words, np.float32(2.0**-24), dtype=np.float32)
     return numbers
