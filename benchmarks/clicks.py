@@ -22,7 +22,7 @@ import numpy as np
 
 from benchmarks.page import ROOT, environment, number, table, write_between
 from paramserver import train
-from paramserver.client.connection.client import Update
+from paramserver.client.connection.updates import Update
 
 FEATURES, VALUES, TEST_ROWS = 20, 50_000, 50_000
 

@@ -17,12 +17,12 @@ from contextlib import contextmanager, nullcontext
 from bokeh.client.session import pull_session
 
 from benchmarks.rounds import constant_job
-from paramserver.client.connection.client import Client
 from paramserver.client.progress.view import View
 from paramserver.dashboard.process import dashboard_of
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.launch.local.processes import START_S
 from paramserver.system.processes import start_command
+from paramserver.training.client import Client
 
 VIEWERS = {
     "browser": "Chromium draws the page on this machine, so it competes with the job for the cores",

@@ -8,7 +8,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from benchmarks.machines import Machine, Process
-from paramserver.client.connection.client import Client, Update
+from paramserver.client.connection.updates import Update
+from paramserver.training.client import Client
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.address import DEFAULT_PORT

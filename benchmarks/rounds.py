@@ -18,9 +18,10 @@ import typer
 from benchmarks import constant
 from benchmarks.page import ROOT
 from benchmarks.sockets import time_sockets
-from paramserver.client.connection.client import Client, Point
+from paramserver.client.connection.updates import Point
 from paramserver.launch.local.cluster import LocalCluster, check_counts, check_transport
 from paramserver.system.temporary import TemporaryFolder
+from paramserver.training.client import Client
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job.schema import Job, WireSection
 from paramserver.wire.tensors.layout import MAX_ELEMENTS

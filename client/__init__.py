@@ -1,1 +1,1 @@
-"""The client: fills in a job's defaults, submits it to a server, watches it and fetches its parameters."""
+"""The client: submits a job to a server, watches it and fetches its parameters."""

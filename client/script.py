@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.client.connection.client import ENDED, Client
+from paramserver.client.connection.client import ENDED, ControlClient
 from paramserver.client.project import why_protected
 from paramserver.models.files.archive import unpack, unpack_results
 from paramserver.models.loading.imported_files import sources_of
@@ -74,7 +74,7 @@ def script_job_id(job: Job, address: str, project: str = "") -> str:
     return hmac.new(own_key(address) or b"", text.encode(), "sha256").hexdigest()[:12]
 
 
-def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker: bool = False) -> None:
+def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own_worker: bool = False) -> None:
     """Submit a script unless it is waiting or running, show its output until it ends, and fetch its files.
 
     Ctrl-C stops the job once it has saved its state. With `has_own_worker`, so does SIGTERM, and a command that has
@@ -117,13 +117,13 @@ def run_script(client: Client, job: Job, *, detach: bool = False, has_own_worker
         log.warning("%s%s", reason, where if job.project else "")
 
 
-def _look_up(client: Client, job_id: str) -> pb.ReadOutputResponse | None:
+def _look_up(client: ControlClient, job_id: str) -> pb.ReadOutputResponse | None:
     with suppress(JobLost):
         return client.output(job_id)
     return None
 
 
-def _choose_id(client: Client, job: Job) -> str:
+def _choose_id(client: ControlClient, job: Job) -> str:
     """Return the id of the command, unless its job has other files and has yet to deliver its results."""
     now = unpack(job.archive)
     usual, other = script_job_id(job, client.address), script_job_id(job, client.address, now.version)
@@ -149,7 +149,7 @@ def _choose_id(client: Client, job: Job) -> str:
     return other
 
 
-def fetch_results(client: Client, job_id: str, folder: Path, unless_fetched: bool = False) -> list[Path]:
+def fetch_results(client: ControlClient, job_id: str, folder: Path, unless_fetched: bool = False) -> list[Path]:
     """Write the files that a job has returned below a folder, and return their paths.
 
     Raises:
@@ -169,7 +169,7 @@ def fetch_results(client: Client, job_id: str, folder: Path, unless_fetched: boo
         raise RequestError(f"the job's files cannot be written: {error}. Fetch them with: {again}") from None
 
 
-def _follow(client: Client, job: Job, job_id: str, after: int) -> pb.ReadOutputResponse:
+def _follow(client: ControlClient, job: Job, job_id: str, after: int) -> pb.ReadOutputResponse:
     """Show the output of a job, and return the reply that says how it has ended."""
     assert job.script is not None
     has_waited = False

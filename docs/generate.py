@@ -21,10 +21,10 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 from pydantic.fields import FieldInfo
 
 from docs.generate_cli import CLI_PAGE, cli_page
-from paramserver.client.defaults import complete
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.loading.access import Access
 from paramserver.training.settings.arguments import SECTION_OF
+from paramserver.training.settings.defaults import complete
 from paramserver.wire.job.privacy import PrivacySection
 from paramserver.wire.job.schema import SECTIONS, Job
 from paramserver.wire.job.section import Section

@@ -14,36 +14,29 @@ import pytest
 ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "src/paramserver"
 
-_CORE = {"v1", "wire", "snapshots", "system", "models", "server", "worker"}
-_TRAINING = _CORE | {"tabular", "client", "launch", "dashboard", "training"}
+_BASE = {"v1", "system", "wire"}
+_CORE = _BASE | {"snapshots", "models", "server", "worker"}
 #: What each package may import of the others.
 ALLOWED = {
     "v1": set(),
     "system": set(),
     "wire": {"v1", "system"},
-    "models": {"v1", "system", "wire"},
-    "snapshots": {"v1", "system", "wire"},
-    "server": {"v1", "system", "wire", "snapshots"},
-    "worker": {"v1", "system", "wire", "models"},
-    "tabular": _CORE,
-    "client": _CORE | {"tabular"},
-    "pull_push": _CORE | {"client"},
+    "snapshots": _BASE,
+    "models": _BASE,
+    "server": _BASE | {"snapshots"},
+    "worker": _BASE | {"models"},
+    "client": _BASE | {"snapshots", "models"},
+    "tabular": _BASE | {"models", "server", "worker"},
+    "pull_push": _BASE | {"models", "worker", "client"},
     "launch": _CORE | {"client"},
-    "dashboard": _CORE | {"client", "launch"},
-    "training": _TRAINING,
-    "torch": _TRAINING,
-    "jax": _TRAINING,
-    "lab": _TRAINING,
-    "cli": _TRAINING | {"lab"},
-}
-
-#: The estimators are built on `train`. They may import any package, and no package imports them.
-ESTIMATORS = "paramserver.tabular.estimators"
-
-#: The only imports against the layers.
-UPWARD = {
-    # `train` hands a PyTorch module over to the folder that knows PyTorch.
-    ("paramserver.training.train_call", "paramserver.torch.on_server"),
+    "dashboard": _BASE | {"server", "client", "launch"},
+    "training": _CORE | {"client", "tabular", "launch", "dashboard"},
+    "torch": _BASE | {"models", "worker", "client", "tabular", "launch", "training"},
+    "api": _BASE | {"models", "launch", "dashboard", "training", "torch"},
+    "jax": _BASE | {"models", "training", "api"},
+    "estimators": _BASE | {"models", "tabular", "training", "api"},
+    "lab": _CORE | {"client", "tabular", "launch", "training", "api"},
+    "cli": _BASE | {"models", "worker", "client", "tabular", "launch", "dashboard", "training", "api", "lab"},
 }
 
 #: The subpackages of the server from top to bottom. Each imports only from those below it.
@@ -107,16 +100,14 @@ def test_a_package_imports_only_the_layers_below_it(package: str) -> None:
     wrong = [
         f"{module_of(path)} imports {module}"
         for path in sources(package)
-        if module_of(path) != ESTIMATORS
         for module in imports(path)
-        if module.startswith("paramserver.")
-        and (module_of(path), module) not in UPWARD
-        and (module == ESTIMATORS or module.split(".")[1] not in {package, *ALLOWED[package]})
+        if module.startswith("paramserver.") and module.split(".")[1] not in {package, *ALLOWED[package]}
     ]
     assert not wrong, "\n".join(sorted({*wrong}))
 
 
 def test_imports_have_no_cycle() -> None:
+    TopologicalSorter(ALLOWED).prepare()
     TopologicalSorter({name: {*imports(path)} & MODULES.keys() for name, path in MODULES.items()}).prepare()
 
 

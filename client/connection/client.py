@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import logging
-import math
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Self, cast
 
 import grpc
 
+from paramserver.client.connection.ownership import warn_of_other_key
 from paramserver.client.connection.pulled import assemble
 from paramserver.client.connection.retry import ABSENT_S, RetryPolicy, meter_from, open_channel, replies
 from paramserver.client.connection.status import JobSummary, Status
-from paramserver.client.defaults import complete
-from paramserver.client.evaluate import evaluate, in_data_units, open_test, scores_of_sites
+from paramserver.client.connection.updates import Update, as_update
 from paramserver.client.project import with_project
 from paramserver.models.files.archive import joined, pieces
-from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.repartition import repartition
@@ -39,10 +36,9 @@ from paramserver.wire.errors import (
     RequestError,
     Unreachable,
 )
-from paramserver.wire.job.names import is_same_user, user_and_host
+from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
-from paramserver.wire.logs import warn_once
 from paramserver.wire.security.keys import own_certificate, own_name
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.printable import make_printable, printable
@@ -64,99 +60,6 @@ _CLOSE_S = 1.0
 ENDED = frozenset({"done", "failed", "stopped"})
 
 
-class Point(NamedTuple):
-    """The state of the job when every shard had finished `step` steps.
-
-    Attributes:
-        step: number of steps that every shard has finished.
-        version: number of updates of θ.
-        seconds: time since training began.
-        loss: mean over this step's examples from all shards; NaN in private training.
-        samples: examples in all gradients applied so far.
-        epoch: passes over the data so far.
-    """
-
-    step: int
-    version: int
-    seconds: float
-    loss: float
-    samples: int
-    epoch: float = 0.0
-
-
-class Validation(NamedTuple):
-    """The scores of the parameters on the validation data, after `step` steps."""
-
-    step: int
-    #: The version of θ that was scored.
-    version: int
-    #: Time since training began.
-    seconds: float
-    #: Passes over the data so far.
-    epoch: float
-    #: Mean over the validation data; NaN if it is not finite.
-    loss: float
-    #: The model's metrics by name, such as `accuracy`.
-    metrics: dict[str, float]
-
-    @property
-    def scores(self) -> dict[str, float]:
-        """The loss and the metrics."""
-        return {"loss": self.loss, **{name: value for name, value in self.metrics.items() if name != "loss"}}
-
-    def record(self) -> dict[str, Any]:
-        """Return a dict for JSON: the scores are under `validation`, and null if they are not finite."""
-        scores = {name: value if math.isfinite(value) else None for name, value in self.scores.items()}
-        position = {"step": self.step, "version": self.version, "seconds": self.seconds, "epoch": self.epoch}
-        return {**position, "validation": scores}
-
-
-@dataclass(frozen=True, eq=False, repr=False)
-class Update:
-    """The progress of a job, which `train` passes to its `progress` callback several times a second."""
-
-    #: The complete status of the server, as returned by `Client.status`.
-    status: Status
-    #: The points of the history since the last update.
-    points: list[Point]
-    #: The validations since the last update.
-    validations: Sequence[Validation] = ()
-
-    @property
-    def state(self) -> str:
-        """`waiting`, `statistics` and `initialise` before training, `train`, then `done`, `stopped` or `failed`."""
-        return self.status.state
-
-    @property
-    def step(self) -> int:
-        """Number of steps that all shards have finished."""
-        return min(self.status.clock, default=0)
-
-    @property
-    def total_steps(self) -> int:
-        """Number of steps of the job; 0 until it is known."""
-        return self.status.total_steps
-
-    @property
-    def epoch(self) -> float:
-        """Number of passes over the data."""
-        return self.step / self.status.steps_per_epoch if self.status.steps_per_epoch else 0.0
-
-    @property
-    def loss(self) -> float | None:
-        """The training loss of the last finished step; None before the first."""
-        return self.status.loss if self.status.HasField("loss") else None
-
-    @property
-    def seconds(self) -> float:
-        """Duration of training so far."""
-        return self.status.seconds
-
-    def __repr__(self) -> str:
-        loss = "" if self.loss is None else f", loss {self.loss:.6g}"
-        return f"Update({self.state}, step {self.step} of {self.total_steps or '?'}{loss})"
-
-
 class Checkpoint(NamedTuple):
     """A snapshot on the server's disk: the version and hash of θ, and the file.
 
@@ -168,45 +71,11 @@ class Checkpoint(NamedTuple):
     file: str
 
 
-class Client(AbstractContextManager["Client"]):
-    """A connection to the server at `address`, which is `host:port` or `unix:PATH`.
+class ControlClient:
+    """The calls of a server's `ControlService`, with retries. `paramserver.Client` documents the arguments.
 
-    A client submits a job, watches it and fetches its parameters. The job belongs to the server: it continues if the
-    client is closed or dies, and another client can `follow` it.
-
-    If the server may move, `address` is `@FILE`, a file that contains the address, or a function that returns it. Both
-    are read again whenever the server does not answer. If several servers share θ, the first address is used.
-
-    Use it as a context manager, or close it. If the server does not answer, every call retries its request for up to
-    `timeout_s` seconds, so you do not notice if the server restarts within that time. `check` is called before each
-    retry and may raise to stop waiting. A call may take longer if the server writes a snapshot before it answers.
-    If the server is frozen, the call fails after about 30 s.
-
-    Once the server has answered, or after `follow`, the calls `watch`, `pull` and `timeline` wait up to `absent_s`
-    seconds, so that the server's machine can reboot. They log why they are waiting.
-
-    The server runs one job at a time, and the others wait in order. Calls refer to the job that this client has
-    submitted or that you name with `follow`, and otherwise to the server's current job. `status` describes the current
-    job unless you name another.
-
-    Example:
-        >>> import paramserver as ps
-        >>> job = ps.Job.from_dict({
-        ...     "task": {"use": "linear_regression"},
-        ...     "data": {"source": "builtin:linear"},
-        ...     "train": {"steps": 5},
-        ... })
-        >>> with ps.LocalCluster(workers=1) as cluster, ps.Client(cluster.address) as client:
-        ...     job_id = client.submit(job)
-        ...     updates = list(client.watch())
-        ...     theta, version = client.pull()
-        >>> updates[-1].state, sorted(theta)
-        ('done', ['b', 'w'])
-
-    Raises:
-        RequestError: if the address is malformed.
-        Unreachable: if there is no address within `timeout_s`. Every call also raises this if no server answers in
-            time, and the first call if the host name is unknown.
+    This class knows nothing about models or data: it submits a job as it is, and returns parameters as the server holds
+    them. `paramserver.Client` adds the defaults of a model, the units of the data, and scoring.
     """
 
     #: Seconds to wait for a server that is known to exist; 10 minutes unless you set it.
@@ -234,6 +103,9 @@ class Client(AbstractContextManager["Client"]):
         #: The name of the key with which it was sent.
         self._sent_as = ""
         self._connect()
+
+    def __enter__(self) -> Self:
+        return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None or issubclass(kind, Exception):
@@ -277,7 +149,7 @@ class Client(AbstractContextManager["Client"]):
     def submit(self, job: Job, job_id: str | None = None, *, name: str = "") -> str:
         """Submit a job and return its id. It starts when the jobs before it have ended, even if this client is gone.
 
-        Keys that you have not set get the same defaults as in `train`.
+        With `paramserver.Client`, keys that you have not set get the same defaults as in `train`.
 
         Args:
             job_id: by default a random one. Submitting the same id again does not start a second job.
@@ -289,7 +161,7 @@ class Client(AbstractContextManager["Client"]):
             Busy: if too many jobs are waiting.
         """
         job_id = job_id or new_job_id()
-        job = complete(self.send_files(job, job_id), Access.unrestricted(job.folder))
+        job = self._prepare(job, job_id)
         request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), name=name, user=user_and_host())
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
         before, self._job_id = (self._job_id, self._sent), request.job_id
@@ -324,7 +196,7 @@ class Client(AbstractContextManager["Client"]):
         """
         snapshots, text = [], ""
         if job is not None:
-            job = complete(self.send_files(job, job_id, self.absent_s), Access.unrestricted(job.folder))
+            job = self._prepare(job, job_id, self.absent_s)
             snapshots, text = [] if state is None else newest_snapshots(state), job.to_json()
             snapshots = repartition(snapshots, job.server.partitions) if snapshots else []
         first = pb.ResumeRequest(
@@ -351,6 +223,10 @@ class Client(AbstractContextManager["Client"]):
         except (RequestError, Busy):
             self._job_id, self._sent = before
             raise
+
+    def _prepare(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
+        """Return the job as the server gets it from `submit` and `resume`. `paramserver.Client` extends this step."""
+        return self.send_files(job, job_id, absent_s)
 
     def send_files(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
         """Send the files that travel with a job, and return the job that refers to them."""
@@ -431,21 +307,6 @@ class Client(AbstractContextManager["Client"]):
         self._job_id = job
         self._is_known = True
 
-    def result(self, job: str = "") -> tuple[Status, dict[str, Array], int]:
-        """Return the status of a job, the parameters that `train` would return for it now, and their version.
-
-        Without a name or id, this is the job of this client, or else the current job.
-
-        Raises:
-            RequestError: if that current job is somebody else's. Name it to get its parameters.
-            NotReady, JobLost: as `pull`.
-        """
-        status = self.status(job := job or self._job_id)
-        check_choice(job, status, self.address)
-        best = bool(status.job_json) and Job.from_json(status.job_json).returns_best
-        theta, version, status = self._pull(status.job_id, best)
-        return status, in_data_units(status, theta), version
-
     def watch(self, check: Callable[[], None] | None = None) -> Iterator[Update]:
         """Yield the progress of the job from its time in the queue to its end. The last update has the final state.
 
@@ -509,19 +370,9 @@ class Client(AbstractContextManager["Client"]):
                     raise Unreachable(str(error)) from None
 
     def pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
-        """Return the parameters by name, and their version.
-
-        With `best`, return those with the best validation score. Before the first validation, return the current
-        ones. An embedding table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`,
-        shape (n, dim). The parameters of a built-in linear model apply to the data as it is, without scaling.
-
-        Raises:
-            NotReady: if the parameters are not initialised yet.
-            JobLost: if the server no longer has the job.
-            ProtocolError: if the answer is incomplete or malformed.
-        """
-        theta, version, status = self._pull(self._job_id, best)
-        return in_data_units(status, theta), version
+        """Return the parameters by name and their version; with `best`, those with the best validation score."""
+        theta, version, _ = self._pull(self._job_id, best)
+        return theta, version
 
     def _pull(self, job_id: str, best: bool) -> tuple[dict[str, Array], int, Status]:
         """Return the parameters as the server holds them, their version, and a status of their job."""
@@ -531,40 +382,10 @@ class Client(AbstractContextManager["Client"]):
         # A server without a state directory may already have forgotten the job for the next one.
         is_known = self._watched.job_id == job_id and self._watched.HasField("stats")
         status = self._watched if is_known else self._status(job_id, retry)
-        _warn_of_other_key(status, self.address)
+        warn_of_other_key(status, self.address)
         if status.state == "waiting":
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
         return theta, version, status
-
-    def evaluate(self, base: str | Path | None = None) -> dict[str, float]:
-        """Return the metrics of the parameters on the job's test data. Their names start with `test_`.
-
-        The parameters are those with the best validation score, or the current ones if there was no validation yet.
-
-        Args:
-            base: directory that relative paths in the job start from; by default the working directory. If this client
-                did not submit the job, code is loaded only if you pass `base`, and only from there.
-
-        Raises:
-            RequestError: if the job has no test data, or the data or the model are not found on this machine.
-            NotReady: if the parameters are not initialised yet.
-        """
-        status = self._status(self._job_id, self._retry(self.absent_s))
-        if not status.job_id:
-            raise NotReady(f"the server at {self.address} has no job")
-        if status.state == "waiting":
-            raise NotReady(f"job {status.name} is waiting for its turn: {status.reason}")
-        sent = self._sent.get(status.job_id)
-        job = sent or Job.from_json(status.job_json)
-        if not job.data.test:
-            raise RequestError("the job has no test data: set data.test")
-        if job.data.sites:
-            if not status.test:
-                raise NotReady("the test data stays at the sites, which score the result when the job is done")
-            return scores_of_sites(status)
-        theta, _, status = self._pull(status.job_id, best=True)
-        access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
-        return evaluate(job, theta, open_test(job, status, access), access)
 
     def set_policy(
         self,
@@ -709,28 +530,6 @@ class Client(AbstractContextManager["Client"]):
         return assemble(chunks())
 
 
-def check_choice(named: str, job: Status | pb.JobSummary, server: str) -> None:
-    """Before a result is fetched, warn if the job belongs to another key.
-
-    Raises:
-        RequestError: if the job is somebody else's, and the user has not `named` it.
-    """
-    # Anybody can state any user name, but the server has checked the key.
-    is_own_key = job.key in ("", own_name(server))
-    owner = ", ".join(filter(None, (job.submitted_by, f"key {job.key}")))
-    if not named and not (is_own_key and is_same_user(job.submitted_by, user_and_host())):
-        raise RequestError(
-            f"the current job of the server belongs to {owner}. If you mean this job, name it: {job.name}. "
-            "`paramserver jobs` lists all jobs"
-        )
-    _warn_of_other_key(job, server)
-
-
-def _warn_of_other_key(job: Status | pb.JobSummary, server: str) -> None:
-    if job.key not in ("", own_name(server)):
-        warn_once(log, f"job {job.name} ({job.job_id}) belongs to the key {job.key}")
-
-
 def new_job_id() -> str:
     """Return a random id for a job."""
     return uuid.uuid4().hex[:12]
@@ -748,30 +547,3 @@ def _wait_for_address(server: Server, timeout_s: float, check: Callable[[], None
         if check is not None:
             check()
         time.sleep(_POLL_S)
-
-
-def as_update(
-    status: Status,
-    points: Iterable[pb.Point],
-    validations: Iterable[pb.Validation],
-    after_step: int = 0,
-    after_validation: int = 0,
-) -> Update:
-    """Build an update from messages. Keep points after `after_step` and validations after `after_validation`."""
-    # The length of an epoch is unknown until the workers have read the data.
-    per_epoch = status.steps_per_epoch or math.inf
-    return Update(
-        status,
-        [
-            Point(point.step, point.version, point.seconds, point.loss, point.samples, point.step / per_epoch)
-            for point in points
-            if point.step > after_step
-        ],
-        [as_validation(each) for each in validations if each.version > after_validation],
-    )
-
-
-def as_validation(message: pb.Validation) -> Validation:
-    """Convert a protobuf message to a `Validation`."""
-    metrics = {metric.name: metric.value for metric in message.metrics}
-    return Validation(message.step, message.version, message.seconds, message.epoch, message.loss, metrics)

@@ -44,7 +44,7 @@ _OPTIONS = (
     # Despite its name, this limits the time of one attempt. A handshake on a busy, slow link takes seconds.
     ("grpc.min_reconnect_backoff_ms", 5000),
     ("grpc.max_reconnect_backoff_ms", 250),
-    # Pings detect a dead or frozen server even during calls that have no deadline, see `Client._call`.
+    # Pings detect a dead or frozen server even during calls that have no deadline, see `ControlClient._call`.
     *PINGS,
     # Otherwise the first call after a pause could find a dead connection, and wait for its ping.
     ("grpc.keepalive_permit_without_calls", 1),

@@ -11,7 +11,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from paramserver.client.connection.client import ENDED, Update
+from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_workers
 from paramserver.client.progress.view import NOTABLE_S, Row, View
 from paramserver.client.progress.words import ranges, short_seconds, size, time_span

@@ -1,17 +1,15 @@
-"""Shows progress on stderr: a live view on a terminal, otherwise lines of text."""
+"""Shows progress on stderr as lines of text."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from time import monotonic
 from typing import TypeAlias
 
-from paramserver.client.connection.client import Update
+from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_workers
 from paramserver.client.progress.view import View
-from paramserver.tabular.training_data import TrainingData
 
 #: Called with every update of a job; returns True to stop it.
 Progress: TypeAlias = Callable[[Update], object]
@@ -22,46 +20,6 @@ _SOONEST_S = 1.0
 _LATEST_S = 10.0
 #: Shorter waits are not reported.
 _NOTABLE_WAIT_S = 2.0
-
-
-@contextmanager
-def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Iterator[Progress]:
-    """Yield a function that shows updates, until the block ends.
-
-    `server` is the address of a running server. If it lacks workers, the view says how to start one.
-    Without `is_live`, a terminal also gets lines of text.
-    """
-    if is_live and sys.stderr.isatty():
-        from rich.console import Console
-
-        from paramserver.client.progress.live import live_view
-
-        with live_view(Console(stderr=True), server or "") as live:
-            yield WithNotes(live.show)
-    else:
-        yield WithNotes(PlainLines(server=server or "").show)
-
-
-class WithNotes:
-    """Wraps a view to also print a description of the data and the notes about it. Otherwise, the notes are logged."""
-
-    def __init__(self, show: Progress) -> None:
-        self._show = show
-        #: Number of notes in the dataset statistics, and the lines that were printed.
-        self._notes = -1
-        self._printed: set[str] = set()
-
-    def __call__(self, update: Update) -> None:
-        """Show an update."""
-        stats = update.status.stats
-        if update.status.HasField("stats") and len(stats.notes) > self._notes:
-            self._notes = len(stats.notes)
-            data = TrainingData.of(update.status)
-            for line in (str(data), *(f"warning: {note}" for note in data.notes)):
-                if line not in self._printed:
-                    self._printed.add(line)
-                    _print(line)
-        self._show(update)
 
 
 class PlainLines:

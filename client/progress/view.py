@@ -16,8 +16,8 @@ from functools import cached_property
 from statistics import median_low
 from typing import Any, NamedTuple, Self
 
-from paramserver.client.connection.client import as_validation
 from paramserver.client.connection.status import Status, WorkerStatus
+from paramserver.client.connection.updates import as_validation
 from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.client.progress.words import counted, listed, natural_order, rounded, scores_text, time_span
 from paramserver.wire.errors import RequestError

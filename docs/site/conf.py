@@ -60,7 +60,8 @@ class Public(SphinxDirective):
         if issubclass(value, Exception):
             return self.parse_text_to_nodes(f".. autoexception:: {name}\n   :show-inheritance:")
         signature = "()" if name.removeprefix("paramserver.") in _WITHOUT_SIGNATURE.split() else ""
-        return self.parse_text_to_nodes(f".. autoclass:: {name}{signature}\n   :members:")
+        inherited = "\n   :inherited-members:" if name == "paramserver.Client" else ""
+        return self.parse_text_to_nodes(f".. autoclass:: {name}{signature}\n   :members:{inherited}")
 
 
 def skip_generated(_app: Sphinx, _kind: str, name: str, *_: object) -> bool | None:

@@ -1,10 +1,12 @@
 # The public names. Editors and type checkers read this file, and so does `__init__.py`.
 
-from paramserver.client.connection.client import Client as Client
-from paramserver.client.connection.client import Update as Update
-from paramserver.client.connection.client import Validation as Validation
+from paramserver.api.train import train as train
+from paramserver.client.connection.updates import Update as Update
+from paramserver.client.connection.updates import Validation as Validation
 from paramserver.client.privacy import Privacy as Privacy
 from paramserver.client.privacy import noise_for as noise_for
+from paramserver.estimators.scikit_learn import Classifier as Classifier
+from paramserver.estimators.scikit_learn import Regressor as Regressor
 from paramserver.lab.comparing.compare import compare as compare
 from paramserver.lab.comparing.comparison import Comparison as Comparison
 from paramserver.lab.planner.planning import Plan as Plan
@@ -21,13 +23,11 @@ from paramserver.models.model import Model as Model
 from paramserver.pull_push.connect import connect as connect
 from paramserver.pull_push.connection import Connection as Connection
 from paramserver.pull_push.read import read as read
-from paramserver.tabular.estimators import Classifier as Classifier
-from paramserver.tabular.estimators import Regressor as Regressor
+from paramserver.training.client import Client as Client
 from paramserver.training.results.result import Result as Result
 from paramserver.training.results.trained_model import TrainedModel as TrainedModel
 from paramserver.training.results.trained_model import load as load
 from paramserver.training.runs.resume import resume as resume
-from paramserver.training.train_call import train as train
 from paramserver.wire.errors import DataError as DataError
 from paramserver.wire.errors import JobError as JobError
 from paramserver.wire.errors import JobFailed as JobFailed

@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 import paramserver as ps
-from paramserver.client.connection.client import Update
+from paramserver.client.connection.updates import Update
 from tests.browser.stage import FAULTS, job, proxy_to, staged, start_worker, submit
 from tests.support.dashboard.process import start_dashboard
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until

@@ -11,8 +11,8 @@ from typing import Annotated
 import typer
 
 from paramserver.cli.output import print_json
-from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.training.directory.files import RUNS, new_run
+from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.wire.job.schema import Job
 from tests.chaos.faults import ChaosReport, run_chaos
 

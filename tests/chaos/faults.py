@@ -16,13 +16,13 @@ from unittest.mock import patch
 
 import psutil
 
-from paramserver.client.connection.client import Update
+from paramserver.api.train import train
+from paramserver.client.connection.updates import Update
 from paramserver.client.progress.terminal import Progress
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.system.supervisor import LocalProcess
 from paramserver.training.results.result import Result
 from paramserver.training.settings.private_calls import refuse_repeats
-from paramserver.training.train_call import train
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from tests.chaos.message_proxy import LOSE, REPEAT

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import psutil
 
-from paramserver.client.connection.client import Client
 from paramserver.server.storage.loop_states import LOOPS
 from paramserver.torch.loop.state.digest import digest
 from paramserver.torch.loop.state.state_file import loads
+from paramserver.training.client import Client
 from paramserver.training.directory.files import STATE
 from paramserver.training.runs.launch import ADDRESS
 from paramserver.wire.errors import JobFailed, ParamserverError

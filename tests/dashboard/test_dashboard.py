@@ -16,10 +16,11 @@ import numpy as np
 import pytest
 
 import paramserver as ps
-from paramserver.client.connection.client import Client, Update
+from paramserver.client.connection.updates import Update
 from paramserver.dashboard.diagnosis import diagnose
 from paramserver.dashboard.poller import Poller
 from paramserver.dashboard.web import MOST_UNAUTHENTICATED
+from paramserver.training.client import Client
 from paramserver.wire.errors import RequestError
 from paramserver.wire.transport.address import split_address
 from tests.support.dashboard.process import start_dashboard

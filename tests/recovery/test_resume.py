@@ -12,8 +12,8 @@ import pytest
 
 import paramserver as ps
 from paramserver import Client
-from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.snapshots.files import folders_of, newest_state
+from paramserver.training.runs.snapshot_copy import SnapshotCopier
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobLost, RequestError
 from paramserver.wire.job.schema import Job

@@ -14,8 +14,8 @@ import pytest
 from safetensors.numpy import load_file
 
 from paramserver import Client, RequestError
-from paramserver.client.connection.client import Point
 from paramserver.client.connection.status import Status
+from paramserver.client.connection.updates import Point
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.processes.cluster import DEADLINE_S, Cluster

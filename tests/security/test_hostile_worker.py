@@ -11,8 +11,8 @@ import grpc
 import numpy as np
 import pytest
 
-from paramserver.client.connection.client import Client
 from paramserver.client.connection.status import Status
+from paramserver.training.client import Client
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.features import PROTOCOL
 from tests.support.processes.cluster import Array, Cluster, Control, until

@@ -17,11 +17,11 @@ import numpy as np
 import pytest
 
 from paramserver import Client
-from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.client.script import script_job
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.transfer import chunks
+from paramserver.training.runs.snapshot_copy import SnapshotCopier
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import JobError, NotAllowed

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 from scipy.sparse import csr_array
 
-from paramserver.client.evaluate import evaluate
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.scoring import open_test
 from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.training_data import TrainingData
+from paramserver.training.results.evaluate import evaluate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job

@@ -11,10 +11,10 @@ import pytest
 from safetensors.numpy import load_file
 
 import paramserver as ps
-from paramserver.client.evaluate import evaluate, open_test
 from paramserver.models.loading.access import Access
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.training.results.evaluate import evaluate, open_test
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import Job

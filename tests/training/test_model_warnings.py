@@ -10,7 +10,7 @@ import pytest
 
 import paramserver as ps
 from paramserver.client.connection.status import Status
-from paramserver.client.progress.terminal import progress_on_stderr
+from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
 
 

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from paramserver.cli.local_commands import report, train
-from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.launch.local.cluster import MOST_PROCESSES
 from paramserver.launch.ranks.environment import find_group
 from paramserver.system.supervisor import MAX_RESTARTS
+from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.wire.errors import RequestError, ScriptFailed
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import RUN_VARIABLE, own_key, use_no_key

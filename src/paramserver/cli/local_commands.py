@@ -12,10 +12,10 @@ import typer
 
 from paramserver.cli.output import print_answer, print_json, print_result, print_submitted
 from paramserver.cli.server_commands import AsJson, Server
-from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.dashboard.process import check_installed
 from paramserver.system.new_files import PRIVATE, write_text
 from paramserver.system.signals import exit_now
+from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import JobFailed, RequestError, Unreachable
 from paramserver.wire.job.schema import Job
@@ -110,10 +110,10 @@ def train(
 
     After an interruption, the same command continues.
     """
+    from paramserver.api.train import train as train_job
     from paramserver.training.directory.files import RESULT, new_run
     from paramserver.training.runs.same_job import unfinished_run
     from paramserver.training.train_call import submit
-    from paramserver.training.train_call import train as train_job
 
     if server and transport != "auto":
         raise RequestError(

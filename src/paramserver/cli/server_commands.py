@@ -15,10 +15,12 @@ import typer
 from paramserver.cli.output import describe_state, print_answer, print_jobs, print_json, print_status
 from paramserver.cli.status_json import job_summary, summary
 from paramserver.client.connection.backup import back_up
-from paramserver.client.connection.client import ENDED, Client, check_choice
+from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.ownership import check_choice
 from paramserver.client.connection.status import Status
-from paramserver.client.progress.terminal import progress_on_stderr
 from paramserver.client.script import fetch_results
+from paramserver.training.client import Client
+from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
 from paramserver.wire.security.printable import printable

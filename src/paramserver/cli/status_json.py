@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from paramserver.client.connection.client import as_validation
 from paramserver.client.connection.status import JobSummary, Status, WorkerStatus
+from paramserver.client.connection.updates import as_validation
 from paramserver.client.privacy import Privacy
 from paramserver.client.progress.advice import idle_workers
 from paramserver.client.progress.view import View

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from paramserver.client.connection.client import Client
+from paramserver.client.connection.client import ControlClient
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.dashboard.overview import OpenedJob, Overview, with_answer, with_error, with_job
 from paramserver.v1 import paramserver_pb2 as pb
@@ -46,7 +46,7 @@ class Poller:
         self._timeout_s = timeout_s
         #: The newest view. It is replaced, never changed.
         self.view = Overview(server=server)
-        self._client: Client | None = None
+        self._client: ControlClient | None = None
         self._jobs_at = -math.inf
         #: When a page last asked for each job. The thread of the web server writes to it.
         self._asked_at: dict[str, float] = {}
@@ -69,7 +69,7 @@ class Poller:
                 del self._asked_at[job_id]
         self._opened = {job_id: self._opened.get(job_id, OpenedJob()) for job_id in self._asked_at.copy()}
         try:
-            self._client = client = self._client or Client(self.view.server, self._timeout_s)
+            self._client = client = self._client or ControlClient(self.view.server, self._timeout_s)
             client.absent_s = self._timeout_s
             status, timeline = client.overview(max(LEAST_ROUNDS * shards, min(ROUNDS * shards, MOST_SPANS)), POINTS)
             self.view = with_answer(self.view, status, timeline, self._jobs(client, status), time.monotonic())
@@ -94,7 +94,7 @@ class Poller:
             self._client.close()
         self._client, self._jobs_at = None, -math.inf
 
-    def _jobs(self, client: Client, status: Status) -> Sequence[JobSummary]:
+    def _jobs(self, client: ControlClient, status: Status) -> Sequence[JobSummary]:
         before, now = self.view.status, time.monotonic()
         is_same = all(getattr(before, name) == getattr(status, name) for name in ("job_id", "state", "waiting_jobs"))
         if is_same and now < self._jobs_at + JOBS_EVERY_S:
@@ -102,7 +102,7 @@ class Poller:
         self._jobs_at = now
         return client.jobs()
 
-    def _details(self, client: Client, job_id: str) -> OpenedJob:
+    def _details(self, client: ControlClient, job_id: str) -> OpenedJob:
         opened, is_current = self._opened[job_id], job_id == self.view.status.job_id
         if (summary := next((each for each in self.view.jobs if each.job_id == job_id), None)) is None:
             return OpenedJob()
@@ -117,7 +117,7 @@ class Poller:
         return opened
 
 
-def _with_new_output(opened: OpenedJob, client: Client, job_id: str) -> OpenedJob:
+def _with_new_output(opened: OpenedJob, client: ControlClient, job_id: str) -> OpenedJob:
     for _ in range(_MOST_ANSWERS):
         try:
             pieces = client.output(job_id, opened.last_piece).output

@@ -11,12 +11,12 @@ from collections.abc import Callable
 from numbers import Real
 from typing import Any
 
-from paramserver.client.defaults import OPTAX_DEFAULTS
+from paramserver.api.train import train as _train
 from paramserver.training.results.result import Result
+from paramserver.training.settings.defaults import OPTAX_DEFAULTS
 from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.given_shards import refuse_shards
 from paramserver.training.settings.private_calls import PrivateCall, check_separate
-from paramserver.training.train_call import train as _train
 from paramserver.wire.errors import RequestError
 
 try:

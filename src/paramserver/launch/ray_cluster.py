@@ -15,7 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Self
 
-from paramserver.client.connection.client import Client
+from paramserver.client.connection.client import ControlClient
 from paramserver.client.project import with_project
 from paramserver.client.script import run_script, script_job
 from paramserver.launch.local.cluster import check_counts
@@ -103,7 +103,7 @@ class RayCluster:
         Raises:
             JobFailed: if the script fails.
         """
-        with Client(self) as client:
+        with ControlClient(self) as client:
             run_script(client, with_project(script_job(str(script), arguments)))
 
     def __enter__(self) -> Self:
@@ -173,7 +173,7 @@ class RayCluster:
             resize(folder / "state", leader.partitions, method_loader(Access.unrestricted(base)))
         self.servers = leader.partitions
         leader.start(is_for_one_job=False)
-        with Client(leader.address, START_S, leader.check) as client:
+        with ControlClient(leader.address, START_S, leader.check) as client:
             leader.open(client)
         self._address.set_result(leader.address)
         wait_until(self._is_closed.is_set, leader.check)

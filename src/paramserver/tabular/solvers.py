@@ -1,6 +1,7 @@
 """How each built-in model is trained where the user has chosen nothing: optimizer, epochs and local steps.
 
-`recipes` defines the problem that is solved. `client.defaults` adds what all models need, such as shards and batches.
+`recipes` defines the problem that is solved.
+`training.settings.defaults` adds what all models need, such as shards and batches.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ _SMALL_BYTES = 1 << 24
 def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, earlier: Job | None) -> str:
     """Apply the recipe of a model, choose L-BFGS if it suits, and return the name of the model that is trained.
 
-    For the arguments, see `client.defaults.fill_in`. Any name but that of a built-in model stands for the user's own.
+    For the arguments, see `training.settings.defaults.fill_in`.
+    Any name but that of a built-in model stands for the user's own.
 
     Raises:
         JobError: if the model cannot be trained privately.

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from paramserver.client.connection.client import Point
+from paramserver.client.connection.updates import Point
 from paramserver.lab.demo.regression import closed_form, round_ms
 
 

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 from scipy.sparse import csr_array
 
-from paramserver.client.evaluate import evaluate
 from paramserver.models.batches import Batch
 from paramserver.models.embeddings import declared_tables, keys_of
 from paramserver.models.loading.access import Access
@@ -19,6 +18,7 @@ from paramserver.models.model import loss_and_gradient, metrics
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.models.sparse import sum_rows
 from paramserver.tabular.shards.scoring import open_test
+from paramserver.training.results.evaluate import evaluate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import Job

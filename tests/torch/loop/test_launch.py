@@ -13,8 +13,8 @@ import psutil
 import pytest
 
 from paramserver.cli.status_json import summary
-from paramserver.client.connection.client import Client
 from paramserver.client.progress.view import View
+from paramserver.training.client import Client
 from paramserver.wire.errors import RequestError
 from tests.support.processes.cluster import Cluster, listens, subprocess_env, until
 from tests.support.scripts.held_steps import POINTS

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from paramserver import Job
-from paramserver.client.connection.client import Point
+from paramserver.client.connection.updates import Point
 from paramserver.models.loading import session_objects
 from paramserver.training.directory.files import new_run, result_entry
 from paramserver.training.directory.run_directory import RunDirectory

@@ -27,7 +27,7 @@ from paramserver import (
     resume,
     train,
 )
-from paramserver.client.connection.client import Point
+from paramserver.client.connection.updates import Point
 from paramserver.lab.demo import show
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.system.signals import Terminated

@@ -9,9 +9,9 @@ from typing import Any
 import psutil
 import pytest
 
-from paramserver.client.connection.client import Client
 from paramserver.models.loading.access import Access
 from paramserver.system.supervisor import MAX_RESTARTS
+from paramserver.training.client import Client
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.processes.cluster import Cluster, Control, job_process, until

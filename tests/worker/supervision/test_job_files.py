@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from paramserver.client.connection.client import Client
 from paramserver.client.project import with_project
+from paramserver.training.client import Client
 from paramserver.wire.job.schema import Job
 from tests.support.processes import forked
 from tests.support.processes.cluster import Cluster, Control, until

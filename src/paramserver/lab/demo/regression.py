@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.client.connection.client import Point
+from paramserver.client.connection.updates import Point
 from paramserver.client.progress.terminal import Progress
 from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access

@@ -7,13 +7,15 @@ from statistics import mean
 from rich.console import Console
 from rich.table import Table
 
-from paramserver.client.connection.client import ENDED, Client, Point
+from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.updates import Point
 from paramserver.client.progress.live import live_view
 from paramserver.client.progress.view import View
 from paramserver.lab.demo import paced
 from paramserver.lab.demo.regression import RATE, STEPS, compare, demo_job, exact_line, print_demo
 from paramserver.launch.local.cluster import LocalCluster, check_counts
 from paramserver.system.processes import kill
+from paramserver.training.client import Client
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job.schema import Job
 

@@ -9,8 +9,7 @@ from dataclasses import dataclass
 from textwrap import indent
 from typing import Any
 
-from paramserver.client.connection.client import ENDED, Client
-from paramserver.client.defaults import complete
+from paramserver.client.connection.client import ENDED
 from paramserver.lab.planner.recipes import RECIPES, as_toml, for_workers, with_changes
 from paramserver.lab.planner.set_ups import SetUp, choose, note, relative_steps, step_seconds, target_of
 from paramserver.lab.trials.runner import in_real_time
@@ -20,6 +19,8 @@ from paramserver.launch.local.cluster import check_counts
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.system.cores import usable_cores
+from paramserver.training.client import Client
+from paramserver.training.settings.defaults import complete
 from paramserver.training.settings.private_calls import refuse_repeats
 from paramserver.wire.errors import Busy, NotFinite, NotReady, RequestError
 from paramserver.wire.job.schema import Job

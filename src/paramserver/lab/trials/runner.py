@@ -7,12 +7,12 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from paramserver.client.connection.client import Update
+from paramserver.api.train import train
+from paramserver.client.connection.updates import Update
 from paramserver.lab.simulation import Moment, simulate, simulated_arguments
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.training.in_process.client import likely_steps
 from paramserver.training.progress.callbacks import asks_to_stop
-from paramserver.training.train_call import train
 from paramserver.wire.errors import JobFailed, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.watched import Watched

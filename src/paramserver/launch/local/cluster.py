@@ -7,7 +7,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Self
 
-from paramserver.client.connection.client import Client
+from paramserver.client.connection.client import ControlClient
 from paramserver.launch.local.processes import START_S, ServerProcess, stop_processes, wait_until
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
@@ -139,7 +139,7 @@ class LocalCluster:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def wait_for_workers(self, client: Client) -> None:
+    def wait_for_workers(self, client: ControlClient) -> None:
         """Wait until the workers have joined the server, for `START_S` seconds at most.
 
         Workers that have died too often do not count.

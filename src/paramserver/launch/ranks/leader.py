@@ -14,7 +14,7 @@ from typing import Self
 
 import grpc
 
-from paramserver.client.connection.client import Client
+from paramserver.client.connection.client import ControlClient
 from paramserver.launch.local.processes import START_S, ServerProcess, local_host, stop_processes, wait_until
 from paramserver.launch.ranks import rendezvous
 from paramserver.launch.ranks.rank import SERVERS, disk_of, worker_name
@@ -134,7 +134,7 @@ class Leader:
         use_key_for(self.address, self.key)
         self.stack.callback(use_key_for, self.address, "")
 
-    def open(self, client: Client, shards: int | None = None) -> None:
+    def open(self, client: ControlClient, shards: int | None = None) -> None:
         """Let the ranks start their workers, and wait for them. Otherwise, the first would read all the data."""
 
         def joined() -> set[str]:

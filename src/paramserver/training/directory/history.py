@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from paramserver.client.connection.client import Point, Validation
+from paramserver.client.connection.updates import Point, Validation
 from paramserver.training.directory.files import HISTORY
 
 log = logging.getLogger(__name__)

@@ -16,9 +16,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from paramserver.client.connection.client import Update, as_update
 from paramserver.client.connection.status import Status
-from paramserver.client.evaluate import in_data_units
+from paramserver.client.connection.updates import Update, as_update
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
 from paramserver.server.controller.controller import Controller
@@ -33,6 +32,7 @@ from paramserver.system.sockets import new_event_loop
 from paramserver.training.in_process.direct_steps import DirectSteps
 from paramserver.training.in_process.speed import seconds_saved
 from paramserver.training.in_process.state import InProcessState
+from paramserver.training.results.evaluate import in_data_units
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
 from paramserver.wire.job.schema import Job

@@ -9,7 +9,8 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from paramserver.client.connection.client import ENDED, Update
+from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.updates import Update
 from paramserver.client.progress.terminal import PlainLines, Progress, phrases
 from paramserver.client.progress.view import View
 from paramserver.client.progress.words import short_seconds

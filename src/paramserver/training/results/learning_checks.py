@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.client.connection.client import Point, Validation
 from paramserver.client.connection.status import Status
+from paramserver.client.connection.updates import Point, Validation
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import with_rows
 from paramserver.models.loading.access import Access

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.client.connection.client import Point, Validation
+from paramserver.client.connection.updates import Point, Validation
 from paramserver.wire.job.schema import Job
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from paramserver.client.connection.client import Point, Validation
+from paramserver.client.connection.updates import Point, Validation
 from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.client.progress.words import scores_text, short_seconds
 from paramserver.models.model import Model

@@ -19,8 +19,6 @@ import numpy as np
 from google.protobuf.json_format import MessageToDict
 from numpy.typing import NDArray
 
-from paramserver.client.connection.client import Client
-from paramserver.client.evaluate import score
 from paramserver.client.privacy import Privacy, privacy_of
 from paramserver.client.progress.view import View
 from paramserver.models.batches import Batch
@@ -43,9 +41,11 @@ from paramserver.tabular.shards.scoring import batch_without_labels, read_test
 from paramserver.tabular.source import EmptyCell, Source
 from paramserver.tabular.sparse import hashed
 from paramserver.tabular.training_data import encoding_of, predicts_classes
+from paramserver.training.client import Client
 from paramserver.training.directory.files import job_text
 from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_record, write_origin
 from paramserver.training.directory.saved_run import latest_model
+from paramserver.training.results.evaluate import score
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.key_search import key_search

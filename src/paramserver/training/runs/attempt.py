@@ -9,11 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-from paramserver.client.connection.client import ENDED, Client, Point, Update, new_job_id
+from paramserver.client.connection.client import ENDED, new_job_id
 from paramserver.client.connection.status import Status
-from paramserver.client.evaluate import evaluate, open_test, scores_of_sites
+from paramserver.client.connection.updates import Point, Update
 from paramserver.client.privacy import check_accountant
-from paramserver.client.progress.terminal import Progress, WithNotes
+from paramserver.client.progress.terminal import Progress
 from paramserver.client.progress.view import View
 from paramserver.client.progress.words import platform_text
 from paramserver.dashboard.process import dashboard_of
@@ -34,11 +34,14 @@ from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.tabular.linear_units import to_training_units
 from paramserver.tabular.training_data import TrainingData, encoding_of
+from paramserver.training.client import Client
 from paramserver.training.directory.files import STATE, is_full
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.progress.callbacks import asks_to_stop
+from paramserver.training.progress.stderr import WithNotes
 from paramserver.training.results import learning_checks
+from paramserver.training.results.evaluate import evaluate, open_test, scores_of_sites
 from paramserver.training.results.result import Result, read_result
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.wire.errors import (

@@ -7,20 +7,20 @@ from contextlib import ExitStack
 from functools import cache, partial
 from pathlib import Path
 
-from paramserver.client.connection.client import Client
-from paramserver.client.defaults import complete
 from paramserver.client.progress.terminal import Progress
 from paramserver.launch.local.processes import START_S
 from paramserver.launch.ranks.rank import SERVERS
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.snapshots.repartition import check_divisible, with_partitions
+from paramserver.training.client import Client
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.runs.launch import Launch, follow, invite, leading
 from paramserver.training.runs.same_job import finished_result, is_finished, open_run
 from paramserver.training.runs.server_attempt import ServerAttempt
 from paramserver.training.settings.arguments import Arguments
+from paramserver.training.settings.defaults import complete
 from paramserver.training.train_call import check_model, warn_of_idle_workers
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job

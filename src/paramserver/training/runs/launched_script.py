@@ -8,7 +8,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
-from paramserver.client.connection.client import Client
 from paramserver.client.project import with_project
 from paramserver.client.script import run_script, script_job_id
 from paramserver.launch.local.processes import START_S
@@ -18,6 +17,7 @@ from paramserver.server.storage.state_directory import keep_only_snapshots
 from paramserver.system.cores import usable_cores, visible_gpus
 from paramserver.system.disk import FOLDER_LOCK
 from paramserver.tabular.saved_model import JOB
+from paramserver.training.client import Client
 from paramserver.training.directory.files import job_text, read_text
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.runs.launch import Launch, follow, invite, leading, write_run_key

@@ -7,18 +7,20 @@ import re
 from collections.abc import Generator
 from contextlib import suppress
 
-from paramserver.client.connection.client import Client, Update
-from paramserver.client.connection.snapshot_copy import SnapshotCopier
 from paramserver.client.connection.status import Status
+from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_sites
-from paramserver.client.progress.terminal import Progress, WithNotes
+from paramserver.client.progress.terminal import Progress
 from paramserver.client.progress.view import View
 from paramserver.models.loading.access import Access
 from paramserver.system.signals import Terminated
+from paramserver.training.client import Client
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.in_process.client import InProcessClient
+from paramserver.training.progress.stderr import WithNotes
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import CONTINUE, TrainingAttempt
+from paramserver.training.runs.snapshot_copy import SnapshotCopier
 from paramserver.wire.errors import (
     Busy,
     JobFailed,

@@ -13,7 +13,6 @@ from typing import Any, Self
 
 import numpy as np
 
-from paramserver.client.defaults import fill_in, fill_in_for_all_modes
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.examples import Examples
 from paramserver.models.loading import session_objects
@@ -30,6 +29,7 @@ from paramserver.training.directory.files import DATA_FOLDER
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel, write_saved
 from paramserver.training.settings.custom_code import name_for_remote_workers
+from paramserver.training.settings.defaults import fill_in, fill_in_for_all_modes
 from paramserver.training.settings.digests import examples_digest, object_digest, table_digest
 from paramserver.training.settings.framework_names import FAMILIAR_NAMES
 from paramserver.training.settings.given_shards import is_list_of_shards, joined, keys_for

@@ -2,7 +2,7 @@
 
 These classes are the only definition of a job's keys: their types, defaults, bounds and, in the `#:` comments, their
 descriptions. After a change, `python -m docs.generate` updates docs/job-file.md and the keywords of `train`.
-Defaults that depend on the model or the data are filled in by `client.defaults`.
+Defaults that depend on the model or the data are filled in by `training.settings.defaults`.
 
 A job names the code of its model, and never contains it.
 """

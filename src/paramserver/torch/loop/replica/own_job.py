@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import grpc
 
-from paramserver.client.connection.client import Client
+from paramserver.client.connection.client import ControlClient
 from paramserver.client.connection.retry import ABSENT_S, open_channel
 from paramserver.client.script import script_job_id
 from paramserver.torch.loop.replica.peers import FellBehind
@@ -34,7 +34,7 @@ class OwnJob:
     def __init__(self, server: Server, job: Job, name: str, fail: Callable[[ParamserverError], None]) -> None:
         assert job.script is not None
         self._job, self._job_name, self._fail = job, job.script.name, fail
-        self._client = Client(server, ABSENT_S)
+        self._client = ControlClient(server, ABSENT_S)
         self.job_id = script_job_id(job, self._client.address)
         self._client.submit(job, self.job_id, name=self._job_name)
         self._report = pb.ReportRequest(worker=name, host=socket.gethostname(), planned=1)

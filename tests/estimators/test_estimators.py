@@ -236,7 +236,7 @@ def test_early_stopping_holds_out_a_tenth_of_the_rows(estimator: Any, monkeypatc
         found.append((arguments[1], validation))
         return ps.train(*arguments, validation=validation, **settings)
 
-    monkeypatch.setattr("paramserver.tabular.estimators.train", train)
+    monkeypatch.setattr("paramserver.estimators.scikit_learn.train", train)
     x = np.random.default_rng(0).normal(size=(200, 2))
     # Class 2 is rare, and the only row of class 3 must be learnt.
     y = np.select([np.arange(200) < 100, np.arange(200) < 180, np.arange(200) < 199], [0, 1, 2], 3)

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from paramserver.client.connection import snapshot_copy
-from paramserver.client.connection.snapshot_copy import CopyBudget, SnapshotCopier
 from paramserver.client.connection.status import Status
+from paramserver.training.runs import snapshot_copy
+from paramserver.training.runs.snapshot_copy import CopyBudget, SnapshotCopier
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job

@@ -11,8 +11,8 @@ import pytest
 
 import paramserver as ps
 from paramserver.cli import main
-from paramserver.client.defaults import complete
 from paramserver.models.loading.access import Access
+from paramserver.training.settings.defaults import complete
 from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS, RATES
 
 DATA = {"source": "builtin:breast_cancer/train", "test": "builtin:breast_cancer/test"}

@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 
-from paramserver.client.connection.client import ENDED, Client
+from paramserver.client.connection.client import ENDED
 from paramserver.client.connection.retry import replies
 from paramserver.client.connection.status import Status
 from paramserver.server.storage.run_state import replace_state
@@ -21,6 +21,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_reader import remove_segments
 from paramserver.snapshots.files import folders_of, newest_snapshots, stored_partitions
 from paramserver.snapshots.snapshot import Snapshot
+from paramserver.training.client import Client
 from paramserver.wire.errors import Busy, JobLost, NotReady, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import Job
 

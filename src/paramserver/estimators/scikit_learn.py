@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 
+from paramserver.api.train import train
 from paramserver.models.loading.access import Access
 from paramserver.tabular.models.mlp import Mlp
 from paramserver.tabular.readers.formats import open_data
@@ -23,7 +24,6 @@ from paramserver.training.results.trained_model import TrainedModel
 from paramserver.training.runs import attempt
 from paramserver.training.settings.arguments import Arguments
 from paramserver.training.settings.held_out import hold_out
-from paramserver.training.train_call import train
 from paramserver.wire.errors import DataError, RequestError
 from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.logs import warn_once

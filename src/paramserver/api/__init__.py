@@ -1,0 +1,1 @@
+"""The function `train`, which chooses between `training` and `torch` by the kind of model."""

@@ -1,0 +1,131 @@
+"""The public `Client`: the calls of `ControlClient`, and those that need to know the model and the data.
+
+The code for tables is imported by the methods that use it, so a program that only watches jobs starts quickly.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from paramserver.client.connection.client import ControlClient
+from paramserver.client.connection.ownership import check_choice
+from paramserver.client.connection.status import Status
+from paramserver.models.loading.access import Access
+from paramserver.wire.errors import NotReady, RequestError
+from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array
+
+
+class Client(ControlClient):
+    """A connection to the server at `address`, which is `host:port` or `unix:PATH`.
+
+    A client submits a job, watches it and fetches its parameters. The job belongs to the server: it continues if the
+    client is closed or dies, and another client can `follow` it.
+
+    If the server may move, `address` is `@FILE`, a file that contains the address, or a function that returns it. Both
+    are read again whenever the server does not answer. If several servers share θ, the first address is used.
+
+    Use it as a context manager, or close it. If the server does not answer, every call retries its request for up to
+    `timeout_s` seconds, so you do not notice if the server restarts within that time. `check` is called before each
+    retry and may raise to stop waiting. A call may take longer if the server writes a snapshot before it answers.
+    If the server is frozen, the call fails after about 30 s.
+
+    Once the server has answered, or after `follow`, the calls `watch`, `pull` and `timeline` wait up to `absent_s`
+    seconds, so that the server's machine can reboot. They log why they are waiting.
+
+    The server runs one job at a time, and the others wait in order. Calls refer to the job that this client has
+    submitted or that you name with `follow`, and otherwise to the server's current job. `status` describes the current
+    job unless you name another.
+
+    Example:
+        >>> import paramserver as ps
+        >>> job = ps.Job.from_dict({
+        ...     "task": {"use": "linear_regression"},
+        ...     "data": {"source": "builtin:linear"},
+        ...     "train": {"steps": 5},
+        ... })
+        >>> with ps.LocalCluster(workers=1) as cluster, ps.Client(cluster.address) as client:
+        ...     job_id = client.submit(job)
+        ...     updates = list(client.watch())
+        ...     theta, version = client.pull()
+        >>> updates[-1].state, sorted(theta)
+        ('done', ['b', 'w'])
+
+    Raises:
+        RequestError: if the address is malformed.
+        Unreachable: if there is no address within `timeout_s`. Every call also raises this if no server answers in
+            time, and the first call if the host name is unknown.
+    """
+
+    def _prepare(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
+        """Send the job's files, and fill in the defaults of its model."""
+        from paramserver.training.settings.defaults import complete
+
+        return complete(super()._prepare(job, job_id, absent_s), Access.unrestricted(job.folder))
+
+    def pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
+        """Return the parameters by name, and their version.
+
+        With `best`, return those with the best validation score. Before the first validation, return the current
+        ones. An embedding table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`,
+        shape (n, dim). The parameters of a built-in linear model apply to the data as it is, without scaling.
+
+        Raises:
+            NotReady: if the parameters are not initialised yet.
+            JobLost: if the server no longer has the job.
+            ProtocolError: if the answer is incomplete or malformed.
+        """
+        from paramserver.training.results.evaluate import in_data_units
+
+        theta, version, status = self._pull(self._job_id, best)
+        return in_data_units(status, theta), version
+
+    def result(self, job: str = "") -> tuple[Status, dict[str, Array], int]:
+        """Return the status of a job, the parameters that `train` would return for it now, and their version.
+
+        Without a name or id, this is the job of this client, or else the current job.
+
+        Raises:
+            RequestError: if that current job is somebody else's. Name it to get its parameters.
+            NotReady, JobLost: as `pull`.
+        """
+        from paramserver.training.results.evaluate import in_data_units
+
+        job = job or self._job_id
+        status = self.status(job)
+        check_choice(job, status, self.address)
+        best = bool(status.job_json) and Job.from_json(status.job_json).returns_best
+        theta, version, status = self._pull(status.job_id, best)
+        return status, in_data_units(status, theta), version
+
+    def evaluate(self, base: str | Path | None = None) -> dict[str, float]:
+        """Return the metrics of the parameters on the job's test data. Their names start with `test_`.
+
+        The parameters are those with the best validation score, or the current ones if there was no validation yet.
+
+        Args:
+            base: directory that relative paths in the job start from; by default the working directory. If this client
+                did not submit the job, code is loaded only if you pass `base`, and only from there.
+
+        Raises:
+            RequestError: if the job has no test data, or the data or the model are not found on this machine.
+            NotReady: if the parameters are not initialised yet.
+        """
+        from paramserver.training.results.evaluate import evaluate, open_test, scores_of_sites
+
+        status = self._status(self._job_id, self._retry(self.absent_s))
+        if not status.job_id:
+            raise NotReady(f"the server at {self.address} has no job")
+        if status.state == "waiting":
+            raise NotReady(f"job {status.name} is waiting for its turn: {status.reason}")
+        sent = self._sent.get(status.job_id)
+        job = sent or Job.from_json(status.job_json)
+        if not job.data.test:
+            raise RequestError("the job has no test data: set data.test")
+        if job.data.sites:
+            if not status.test:
+                raise NotReady("the test data stays at the sites, which score the result when the job is done")
+            return scores_of_sites(status)
+        theta, _, status = self._pull(status.job_id, best=True)
+        access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
+        return evaluate(job, theta, open_test(job, status, access), access)

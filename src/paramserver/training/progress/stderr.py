@@ -1,0 +1,51 @@
+"""Shows the data and the progress of a job on stderr: a live view on a terminal, otherwise lines of text."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from paramserver.client.connection.updates import Update
+from paramserver.client.progress.terminal import PlainLines, Progress
+from paramserver.tabular.training_data import TrainingData
+
+
+@contextmanager
+def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Iterator[Progress]:
+    """Yield a function that shows updates, until the block ends.
+
+    `server` is the address of a running server. If it lacks workers, the view says how to start one.
+    Without `is_live`, a terminal also gets lines of text.
+    """
+    if is_live and sys.stderr.isatty():
+        from rich.console import Console
+
+        from paramserver.client.progress.live import live_view
+
+        with live_view(Console(stderr=True), server or "") as live:
+            yield WithNotes(live.show)
+    else:
+        yield WithNotes(PlainLines(server=server or "").show)
+
+
+class WithNotes:
+    """Wraps a view to also print a description of the data and the notes about it. Otherwise, the notes are logged."""
+
+    def __init__(self, show: Progress) -> None:
+        self._show = show
+        #: Number of notes in the dataset statistics, and the lines that were printed.
+        self._notes = -1
+        self._printed: set[str] = set()
+
+    def __call__(self, update: Update) -> None:
+        """Show an update."""
+        stats = update.status.stats
+        if update.status.HasField("stats") and len(stats.notes) > self._notes:
+            self._notes = len(stats.notes)
+            data = TrainingData.of(update.status)
+            for line in (str(data), *(f"warning: {note}" for note in data.notes)):
+                if line not in self._printed:
+                    self._printed.add(line)
+                    print(line, file=sys.stderr, flush=True)
+        self._show(update)
