@@ -21,7 +21,7 @@ from paramserver.server.rpc.caller import AbortOnError, Context, meter_of, named
 from paramserver.server.rpc.permissions import check_role
 from paramserver.server.rpc.time_slices import slice_of
 from paramserver.server.storage.key_list import KeyList
-from paramserver.system.linux.progress import End, connections, disconnect
+from paramserver.system.linux.progress import Endpoint, connections, disconnect
 from paramserver.wire.errors import ParamserverError, RequestError, Unreachable, status_code
 from paramserver.wire.limits import LARGE_CALLS, OPEN_CALLS, OPEN_LARGE_CALLS
 from paramserver.wire.logs import warn_once
@@ -69,7 +69,7 @@ class Guard(grpc.aio.ServerInterceptor):
 
         A revoked key still passes the handshake. So if half of the connections are taken, those without a call end.
         """
-        idle: set[End] = set()
+        idle: set[Endpoint] = set()
         while self._server_keys:
             await asyncio.sleep(_LOOK_S)
             self._read_server_keys()

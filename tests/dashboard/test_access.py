@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from paramserver.dashboard.access import Access
+from paramserver.dashboard.access import RequestFilter
 
 
 @pytest.mark.parametrize(
@@ -26,4 +26,4 @@ from paramserver.dashboard.access import Access
     ],
 )
 def test_only_the_page_and_its_proxy_are_answered(host: str, origin: str | None, is_allowed: bool) -> None:
-    assert (not Access("s", {"localhost"}, {"hub.example"}).refusal(host, origin, "s")) == is_allowed
+    assert (not RequestFilter("s", {"localhost"}, {"hub.example"}).refusal(host, origin, "s")) == is_allowed

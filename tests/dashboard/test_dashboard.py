@@ -19,7 +19,7 @@ import paramserver as ps
 from paramserver.client.connection.updates import Update
 from paramserver.dashboard.diagnosis import diagnose
 from paramserver.dashboard.poller import Poller
-from paramserver.dashboard.web import MOST_UNAUTHENTICATED
+from paramserver.dashboard.web import MAX_UNAUTHENTICATED
 from paramserver.training.client import Client
 from paramserver.wire.errors import RequestError
 from paramserver.wire.transport.address import split_address
@@ -167,7 +167,7 @@ def test_nothing_is_served_or_logged_without_the_secret(cluster: Cluster) -> Non
             connection.sendall(b"POST / HTTP/1.1\r\nHost: localhost\r\n" + headers + b"\r\n\r\n")
             assert connection.recv(11) == b"HTTP/1.1 40"
     with ExitStack() as stack:
-        idle = [stack.enter_context(socket.create_connection(address, 40)) for _ in range(MOST_UNAUTHENTICATED + 1)]
+        idle = [stack.enter_context(socket.create_connection(address, 40)) for _ in range(MAX_UNAUTHENTICATED + 1)]
         assert idle[0].recv(1) == b""
         assert get(link)[0] == 200
     assert cluster.logs() == logged

@@ -12,7 +12,7 @@ from paramserver.dashboard import panels
 from paramserver.dashboard.curve import curve
 from paramserver.dashboard.diagnosis import diagnose
 from paramserver.dashboard.overview import OpenedJob
-from paramserver.dashboard.workers_panel import Turn, turns, workers
+from paramserver.dashboard.workers_panel import BusySpan, busy_spans, workers
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.support.dashboard.scenes import seen, status, worker
 
@@ -49,7 +49,10 @@ def test_the_bottleneck_is_named_only_while_the_job_runs() -> None:
 def test_the_shards_of_one_step_are_merged_and_the_current_step_is_drawn() -> None:
     spans = [pb.Span(start=0, end=1), pb.Span(shard=1, start=1, end=2), pb.Span(step=1, start=2, end=3, lost=True)]
     timeline = pb.TimelineResponse(workers=["a", "b"], spans=spans, unfinished=[pb.Span(worker=1, start=1, end=4)])
-    assert turns(timeline) == ({"a": [Turn(0, 0.5, False), Turn(0.5, 0.75, True)], "b": [Turn(0.25, 1, False)]}, 4)
+    assert busy_spans(timeline) == (
+        {"a": [BusySpan(0, 0.5, False), BusySpan(0.5, 0.75, True)], "b": [BusySpan(0.25, 1, False)]},
+        4,
+    )
 
 
 def test_all_jobs_are_listed_and_the_running_one_is_first() -> None:

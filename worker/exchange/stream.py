@@ -13,7 +13,7 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
-from paramserver.system.cores import give_way
+from paramserver.system.cores import yield_core
 from paramserver.system.linux.progress import limit_unsent
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
@@ -332,7 +332,7 @@ class Stream:
         began = now = time.monotonic()
         while self._data_channel is not None and not self._arrived and now >= self._polls_from:
             self._data_channel.read()
-            give_way()
+            yield_core()
             before, now = now, time.monotonic()
             if not self._arrived and (now - before > YIELD_S or now - began > SPIN_S):
                 self._polls_from = now + PAUSE_S

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from paramserver.system.processes import kill_family
+from paramserver.system.processes import kill_process_group
 from paramserver.system.supervisor import Supervised
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -66,7 +66,7 @@ class Piped(Supervised):
         if not self._is_collected and self.process.poll() is not None:
             self._is_collected = True
             # The workers of a DataLoader would keep the connection to the server open.
-            kill_family(self.process)
+            kill_process_group(self.process)
             read_pipes(self._pipes, 0)
             self._take_lines([self._partial] if self._partial else [])
             for key in [key for key in self._pipes.get_map().values() if key.data[0] is self]:
@@ -80,7 +80,7 @@ class Piped(Supervised):
         """Kill the process and its group, even if it is stopped."""
         if not self._is_collected:
             self._why_killed = reason
-            kill_family(self.process)
+            kill_process_group(self.process)
             # A process that hangs again and again must use up its restarts, however long it has lived.
             self.started_at = float("inf")
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 
-class Access(NamedTuple):
+class RequestFilter(NamedTuple):
     """What a request must match. Host names are in lower case."""
 
     secret: str

@@ -30,7 +30,7 @@ OVERDUE_FACTOR, OVERDUE_S = 10, 10.0
 DIED_S = 60.0
 
 #: The loss is compared between groups of at least this many points.
-LEAST_POINTS = 5
+MIN_POINTS = 5
 
 Level = Literal["fault", "warning", "note", "good"]
 
@@ -155,7 +155,7 @@ def loss_rise(losses: Sequence[float]) -> tuple[float, float] | None:
     value of its best period.
     """
     losses = [each for each in losses if math.isfinite(each)]
-    size = max(LEAST_POINTS, len(losses) // 20)
+    size = max(MIN_POINTS, len(losses) // 20)
     earlier = [losses[start : start + size] for start in range(0, len(losses) - 2 * size + 1, size)]
     if not earlier:
         return None

@@ -20,7 +20,7 @@ from paramserver.dashboard.overview import OpenedJob, Overview
 from paramserver.wire.security.printable import printable
 
 #: The page shows this many findings below the first one.
-MOST_OTHERS = 2
+MAX_OTHERS = 2
 
 #: Commands for a terminal, such as colours.
 _ESCAPE_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -62,7 +62,7 @@ def banner(findings: Sequence[Finding]) -> str:
     """Return the first finding in full, and the headlines of the next ones."""
     first, *others = findings
     remedy = f"<p><b>What to do:</b> {escape(first.remedy)}</p>" if first.remedy else ""
-    more = "".join(f'<p class="also"><b>Also:</b> {escape(each.headline)}</p>' for each in others[:MOST_OTHERS])
+    more = "".join(f'<p class="also"><b>Also:</b> {escape(each.headline)}</p>' for each in others[:MAX_OTHERS])
     return (
         f'<section class="banner {first.level}"><span class="sign">{_SIGNS[first.level]}</span><div>'
         f'<h2>{escape(first.headline)}</h2><p class="evidence">{escape(first.evidence)}</p>{remedy}{more}'

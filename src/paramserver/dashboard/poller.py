@@ -20,8 +20,8 @@ TIMEOUT_S = 5.0
 #: The last poll delays the end of the dashboard by at most this time.
 _LAST_TIMEOUT_S = 0.5
 
-#: The timeline covers about this many steps of each shard, but at least `LEAST_ROUNDS` and otherwise `MOST_SPANS`.
-ROUNDS, LEAST_ROUNDS, MOST_SPANS = 10, 2, 600
+#: The timeline covers about this many steps of each shard, but at least `MIN_ROUNDS` and otherwise `MAX_SPANS`.
+ROUNDS, MIN_ROUNDS, MAX_SPANS = 10, 2, 600
 
 #: Maximum number of points of the loss curve.
 POINTS = 300
@@ -33,7 +33,7 @@ JOBS_EVERY_S = 15.0
 OUTPUT_BYTES = 50_000
 
 #: This many answers hold all the output that a server keeps. A job may print faster than the dashboard reads.
-_MOST_ANSWERS = 5
+_MAX_ANSWERS = 5
 
 #: The details of a job are dropped when no page has shown them for this time.
 _OPEN_S = 10.0
@@ -71,7 +71,7 @@ class Poller:
         try:
             self._client = client = self._client or ControlClient(self.view.server, self._timeout_s)
             client.absent_s = self._timeout_s
-            status, timeline = client.overview(max(LEAST_ROUNDS * shards, min(ROUNDS * shards, MOST_SPANS)), POINTS)
+            status, timeline = client.overview(max(MIN_ROUNDS * shards, min(ROUNDS * shards, MAX_SPANS)), POINTS)
             self.view = with_answer(self.view, status, timeline, self._jobs(client, status), time.monotonic())
             self._opened = {job_id: self._details(client, job_id) for job_id in self._opened}
         except ParamserverError as error:
@@ -118,7 +118,7 @@ class Poller:
 
 
 def _with_new_output(opened: OpenedJob, client: ControlClient, job_id: str) -> OpenedJob:
-    for _ in range(_MOST_ANSWERS):
+    for _ in range(_MAX_ANSWERS):
         try:
             pieces = client.output(job_id, opened.last_piece).output
         except NotAllowed:

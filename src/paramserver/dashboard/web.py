@@ -22,7 +22,7 @@ from tornado.iostream import IOStream
 from tornado.netutil import bind_sockets
 from tornado.web import OutputTransform, RedirectHandler, RequestHandler
 
-from paramserver.dashboard.access import Access
+from paramserver.dashboard.access import RequestFilter
 from paramserver.dashboard.page import REFRESH_MS, Page
 from paramserver.dashboard.poller import Poller
 from paramserver.system.sockets import new_event_loop
@@ -33,7 +33,7 @@ from paramserver.wire.transport.address import address_fault, join_address, spli
 POLL_EVERY_S = 1.0
 
 #: Maximum number of connections that have not sent the secret. Beyond that, the oldest is closed.
-MOST_UNAUTHENTICATED = 100
+MAX_UNAUTHENTICATED = 100
 
 #: Even if a name from the server became HTML, it could reach no other host. Bokeh needs inline and generated scripts.
 _POLICY = "default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:; frame-ancestors 'none'; form-action 'none'"
@@ -64,7 +64,7 @@ class _Headers(OutputTransform):
 class _Application(BokehTornado):
     """Serves the page below its secret. All its links are relative, so a proxy can serve it under any path."""
 
-    def __init__(self, poller: Poller, access: Access) -> None:
+    def __init__(self, poller: Poller, access: RequestFilter) -> None:
         def fill(document: Document) -> None:
             job_id = cast(Any, document.session_context).request.arguments.get("job", [b""])[0].decode(errors="replace")
             Page(document, lambda: poller.view_of(job_id))
@@ -101,7 +101,7 @@ class _Server(HTTPServer):
     def handle_stream(self, stream: IOStream, address: Any) -> None:
         streams = cast(_Application, self.request_callback).unauthenticated
         streams[:] = [each for each in (*streams, stream) if not each.closed()]
-        if len(streams) > MOST_UNAUTHENTICATED:
+        if len(streams) > MAX_UNAUTHENTICATED:
             streams.pop(0).close()
         super().handle_stream(stream, address)
 
@@ -126,7 +126,7 @@ def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[st
             f"the dashboard cannot listen on {listen}: {error.strerror}; choose another address with --listen"
         ) from None
     own_names = {"localhost", socket.gethostname().lower(), host.lower()}
-    poller, access = Poller(server), Access(secrets.token_hex(16), own_names, {name.lower() for name in names})
+    poller, access = Poller(server), RequestFilter(secrets.token_hex(16), own_names, {name.lower() for name in names})
     loop = new_event_loop()
 
     async def start() -> None:

@@ -18,7 +18,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.timing import Seconds
 
 #: With more workers than this, only the `SLOWEST` have a row. The others share one, with a thin line for each.
-MOST_ROWS, SLOWEST = 8, 4
+MAX_ROWS, SLOWEST = 8, 4
 
 #: The timeline has this many units from left to right.
 _WIDTH = 1000
@@ -26,7 +26,7 @@ _WIDTH = 1000
 _LEGEND = "".join(f'<span><i class="{name}"></i>{name}</span>' for name in ("computing", "transfer", "waiting"))
 
 
-class Turn(NamedTuple):
+class BusySpan(NamedTuple):
     """A worker was busy with one step of its shards. The times are shares of the timeline, from 0 to 1."""
 
     start: float
@@ -34,8 +34,8 @@ class Turn(NamedTuple):
     lost: bool
 
 
-def turns(timeline: pb.TimelineResponse) -> tuple[dict[str, list[Turn]], float]:
-    """Return the turns of each worker, and the length of the timeline in seconds."""
+def busy_spans(timeline: pb.TimelineResponse) -> tuple[dict[str, list[BusySpan]], float]:
+    """Return the spans of each worker, and the length of the timeline in seconds."""
     spans = [*timeline.spans, *timeline.unfinished]
     if not timeline.spans:
         return {}, 0.0
@@ -45,13 +45,13 @@ def turns(timeline: pb.TimelineResponse) -> tuple[dict[str, list[Turn]], float]:
     length = max(each.end for each in spans) - left
     if not length > 0:
         return {}, 0.0
-    by_worker: dict[str, list[Turn]] = {}
+    by_worker: dict[str, list[BusySpan]] = {}
     last: dict[int, pb.Span] = {}
     for span in spans:
         row, before = by_worker.setdefault(timeline.workers[span.worker], []), last.get(span.worker)
         continues = before is not None and (before.end, before.step, before.lost) == (span.start, span.step, span.lost)
         start = row.pop().start if continues else (span.start - left) / length
-        row.append(Turn(start, (span.end - left) / length, span.lost))
+        row.append(BusySpan(start, (span.end - left) / length, span.lost))
         last[span.worker] = span
     return by_worker, length
 
@@ -62,8 +62,8 @@ def workers(view: Overview, blamed: Collection[str]) -> str:
     rows = view.rows
     if not rows:
         return f'<div class="workers">{caption}<p class="empty">No worker is connected.</p></div>'
-    by_name, length_s = turns(view.timeline)
-    count = len(rows) if len(rows) <= MOST_ROWS else SLOWEST
+    by_name, length_s = busy_spans(view.timeline)
+    count = len(rows) if len(rows) <= MAX_ROWS else SLOWEST
     lines = [_row([each], by_name, each.worker.name in blamed) for each in rows[:count]]
     if rows[count:]:
         lines.append(_row(rows[count:], by_name, is_blamed=False))
@@ -75,7 +75,7 @@ def workers(view: Overview, blamed: Collection[str]) -> str:
     return f'<div class="workers">{caption}{table}</div>'
 
 
-def _row(rows: Sequence[Row], by_name: Mapping[str, Sequence[Turn]], is_blamed: bool) -> str:
+def _row(rows: Sequence[Row], by_name: Mapping[str, Sequence[BusySpan]], is_blamed: bool) -> str:
     """Return the row of one worker, or of several."""
     worker, seconds = rows[0].worker, Seconds()
     for each in rows:
@@ -105,8 +105,8 @@ def _shares(seconds: Seconds) -> str:
     return f'<div class="shares">{"".join(bars)}</div>'
 
 
-def _timeline(rows: Sequence[Row], by_name: Mapping[str, Sequence[Turn]]) -> str:
-    """Return a line for each worker. The server times only whole turns, so the worker's averages divide them."""
+def _timeline(rows: Sequence[Row], by_name: Mapping[str, Sequence[BusySpan]]) -> str:
+    """Return a line for each worker. The server times only whole spans, so the worker's averages divide them."""
     paths: dict[str, list[str]] = {"transfer": [], "computing": [], "lost": []}
 
     def draw(kind: str, line: int, start: float, end: float) -> None:
@@ -119,7 +119,7 @@ def _timeline(rows: Sequence[Row], by_name: Mapping[str, Sequence[Turn]]) -> str
         seconds = row.seconds
         busy = (seconds.computing + seconds.transfer) or 1.0
         for start, end, lost in by_name.get(row.worker.name, ()):
-            # A narrow gap separates the turns of a worker that never waits.
+            # A narrow gap separates the spans of a worker that never waits.
             length = max(end - start - 0.004, (end - start) / 2)
             began = start + length * seconds.receiving / busy
             computed = start + length * (1 - seconds.sending / busy)

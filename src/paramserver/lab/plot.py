@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 #: Maximum number of workers in a panel.
-_MOST_WORKERS = 16
+_MAX_WORKERS = 16
 
 #: Maximum number of steps for drawing a whole run, and the number of first steps that are drawn for a longer run.
 _WHOLE_STEPS, _FIRST_STEPS = 120, 40
 #: Maximum number of histograms in a row, and of bars in a histogram.
-_MOST_COLUMNS, _MOST_BARS = 4, 40
+_MAX_COLUMNS, _MAX_BARS = 4, 40
 #: A histogram is logarithmic if one bar is more than this many times as high as another.
 _VISIBLE = 100
 
@@ -77,7 +77,7 @@ def plot(
     if window is not None and not 0 <= window[0] < window[1] < math.inf:
         raise RequestError(f"window is {window!r}; two rising times in seconds are expected, such as (10, 20)")
     recorded = {name: result for name, result in named.items() if result.timeline}
-    rows = [min(len(steps_by_worker(result.timeline, result.deaths)), _MOST_WORKERS) for result in recorded.values()]
+    rows = [min(len(steps_by_worker(result.timeline, result.deaths)), _MAX_WORKERS) for result in recorded.values()]
     heights = [_PANEL + _ROW * count for count in rows]
     longest = max(map(_duration, named.values()))
     is_whole = all(window is None and _fits(result.timeline, longest) for result in recorded.values())
@@ -119,10 +119,10 @@ def plot_staleness(
         RequestError: as `plot` does.
     """
     named = _named(results)
-    rows = math.ceil(len(named) / _MOST_COLUMNS)
+    rows = math.ceil(len(named) / _MAX_COLUMNS)
     columns = math.ceil(len(named) / rows)
     most = max(max(result.staleness, default=0) for result in named.values())
-    width = most // _MOST_BARS + 1
+    width = most // _MAX_BARS + 1
     edges = np.arange(0, most + width + 1, width) - 0.5
     with _figure((_HISTOGRAM * max(2, columns), _HISTOGRAM * rows), file) as figure:
         for number, (name, colour) in enumerate(colours_of(named).items(), start=1):
@@ -256,10 +256,10 @@ def _draw_workers(axes: Axes, result: Result, colour: str, title: str) -> None:
     start, end = axes.get_xlim()
     workers, shares = steps_by_worker(result.timeline, result.deaths), busy_shares(result.timeline, (start, end))
     shown = list(workers)
-    if len(workers) > _MOST_WORKERS:
-        slowest = sorted(workers, key=lambda name: mean_seconds(workers[name]))[-_MOST_WORKERS:]
+    if len(workers) > _MAX_WORKERS:
+        slowest = sorted(workers, key=lambda name: mean_seconds(workers[name]))[-_MAX_WORKERS:]
         shown = [name for name in workers if name in slowest]
-        title += f"; the {_MOST_WORKERS} slowest of {len(workers)} workers"
+        title += f"; the {_MAX_WORKERS} slowest of {len(workers)} workers"
     # The bars may end before the first death.
     if result.deaths:
         first, more = result.deaths[0], len(result.deaths) - 1

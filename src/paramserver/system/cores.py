@@ -15,7 +15,7 @@ from pathlib import Path, PurePosixPath
 _ROOT = Path("/")
 
 #: Lets another process use this core.
-give_way: Callable[[], None] = getattr(os, "sched_yield", partial(time.sleep, 0))
+yield_core: Callable[[], None] = getattr(os, "sched_yield", partial(time.sleep, 0))
 
 
 def usable_cores() -> int:

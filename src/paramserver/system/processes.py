@@ -54,7 +54,7 @@ def start_command(command: Sequence[str], **options: Any) -> subprocess.Popen[by
     return start_module("--", *command, **options)
 
 
-def kill_family(child: subprocess.Popen[bytes]) -> None:
+def kill_process_group(child: subprocess.Popen[bytes]) -> None:
     """Kill a child of `start_command`, and the processes that it has started."""
     if sys.platform == "win32":
         child.kill()

@@ -56,7 +56,7 @@ def _send_joined(connected: socket.socket, buffers: Buffers) -> int:
     return connected.send(joined)
 
 
-def wait_for_room(descriptor: int, timeout_ms: int) -> bool:
+def wait_until_writable(descriptor: int, timeout_ms: int) -> bool:
     """Wait until a socket can send, and return whether it can."""
     if sys.platform == "win32":
         return bool(select.select([], [descriptor], [], timeout_ms / 1000)[1])

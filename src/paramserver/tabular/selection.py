@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.tabular.sparse import Features, row_range, rows_in_block, take_rows
+from paramserver.tabular.sparse import Features, copy_rows, row_range, rows_in_block
 
 #: Number of values in a block. It limits the memory for a memory-mapped matrix.
 BLOCK_VALUES = 1 << 20
@@ -37,14 +37,14 @@ class Selection:
             return self
         return Selection(self.matrix, rows if self.rows is None else self.rows[rows])
 
-    def take(self, rows: NDArray[np.int64]) -> Features:
+    def copy_rows(self, rows: NDArray[np.int64]) -> Features:
         """Return a copy of these rows, in the given order."""
-        return take_rows(self.matrix, rows if self.rows is None else self.rows[rows])
+        return copy_rows(self.matrix, rows if self.rows is None else self.rows[rows])
 
     def read(self, start: int = 0, stop: int | None = None) -> Features:
         """Return a range of rows, by default all. It is not a copy if the whole matrix is selected."""
         if self.rows is not None:
-            return take_rows(self.matrix, self.rows[start:stop])
+            return copy_rows(self.matrix, self.rows[start:stop])
         stop = len(self) if stop is None else min(stop, len(self))
         return self.matrix if stop - start == len(self) else row_range(self.matrix, start, stop)
 

@@ -43,7 +43,7 @@ WIDE = 256
 #: A linear model that learns in small steps takes at least about this many.
 LINEAR_STEPS = 500
 #: Maximum number of epochs for a network with early stopping.
-MOST_EPOCHS = 1000
+MAX_EPOCHS = 1000
 
 #: Epochs for small datasets, where one epoch is not enough.
 _SMALL_DATA_EPOCHS = 10
@@ -189,7 +189,7 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
     if {"epochs", "steps"} & {*train} or sections["data"]["batch_of"] == "shard":
         return
     if has_layers and sections.get("stop", {}).get("early_stopping"):
-        train["epochs"] = MOST_EPOCHS
+        train["epochs"] = MAX_EPOCHS
     elif sections["data"].get("sites") and sections.get("privacy") is None and not _earlier_model(sections):
         # Only the server learns the number of rows.
         train.setdefault("min_steps", NETWORK_STEPS if has_layers else LINEAR_STEPS)

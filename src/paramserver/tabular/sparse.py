@@ -75,7 +75,7 @@ def row_range(x: Features, start: int, stop: int) -> Features:
     return mapped_csr(x.data[first:last], x.indices[first:last], x.indptr[start : stop + 1] - first, x.shape[1])
 
 
-def take_rows(x: Features, rows: NDArray[np.int64]) -> Features:
+def copy_rows(x: Features, rows: NDArray[np.int64]) -> Features:
     """Return a copy of some rows, dense or csr, in the given order."""
     if isinstance(x, np.ndarray):
         # `take` is up to three times as fast as indexing, but it would first copy an array that is not contiguous.

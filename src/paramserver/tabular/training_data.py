@@ -32,7 +32,7 @@ from paramserver.wire.statistics.notes import left_out_note
 _LIKE_MISSING = {"NA", "N/A", "#N/A", "<NA>", "n/a", "NaN", "nan", "NULL", "null", "?"}
 
 #: A description of the data names at most this many sites.
-_MOST_SITES = 20
+_MAX_SITES = 20
 #: There is a warning if the rows of a site count more than this many times as much as those of the largest one.
 _TOLERATED_WEIGHT = 1.2
 
@@ -151,7 +151,7 @@ class TrainingData:
     def describe_sites(self) -> str:
         """Return the rows of the sites in words, such as `100 at north, 300 at south`."""
         parts = [f"{rows} at {name}" for name, rows in self.sites.items()]
-        return ", ".join(parts[:_MOST_SITES]) + ", …" * (len(parts) > _MOST_SITES)
+        return ", ".join(parts[:_MAX_SITES]) + ", …" * (len(parts) > _MAX_SITES)
 
     def summary(self) -> dict[str, Any]:
         """Return the content of `data.json`: everything except mean and deviation."""

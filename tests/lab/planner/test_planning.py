@@ -108,7 +108,7 @@ def test_the_command_measures_real_workers(tmp_path: Path, capsys: pytest.Captur
 
 @pytest.mark.long
 def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("LEARN_S", "MOST_S", "SPEED_S"):
+    for name in ("LEARN_S", "MAX_S", "SPEED_S"):
         monkeypatch.setattr(planning, name, 0.2)
     with ps.LocalCluster(2) as cluster, ps.Client(cluster.address) as client:
         cluster.wait_for_workers(client)

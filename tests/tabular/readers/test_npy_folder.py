@@ -12,7 +12,7 @@ from numpy.lib import format as npy_format
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
-from paramserver.tabular.columns.column_roles import Choice
+from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.readers.formats import open_source
 from paramserver.tabular.readers.memory import open_table, write_table
 from paramserver.tabular.readers.npy_folder import open_saved, save
@@ -74,4 +74,4 @@ def test_the_first_block_may_have_no_stored_values(tmp_path: Path) -> None:
     x[2:] = np.eye(3)
     blocks = [Rows(csr_array(x[start:stop]), np.ones(stop - start)) for start, stop in ((0, 2), (2, 4), (4, 5))]
     save(tmp_path, blocks, lambda _: Source("x", csr_array(x), np.ones(5)))
-    assert open_saved("x", tmp_path, Choice()).read(0, 5)[0].toarray().tolist() == x.tolist()
+    assert open_saved("x", tmp_path, ColumnChoice()).read(0, 5)[0].toarray().tolist() == x.tolist()

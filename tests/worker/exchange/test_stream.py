@@ -173,12 +173,12 @@ def test_a_worker_polls_briefly_and_then_pauses_polling(
     now, polls = 100.0, 0
     monkeypatch.setattr(worker_stream, "time", SimpleNamespace(monotonic=lambda: now))
 
-    def give_way() -> None:
+    def yield_core() -> None:
         nonlocal polls, now
         polls += 1
         now += turn_s
 
-    monkeypatch.setattr(worker_stream, "give_way", give_way)
+    monkeypatch.setattr(worker_stream, "yield_core", yield_core)
 
     async def talk(stream: Stream, server: Server) -> None:
         nonlocal now, polls
@@ -210,7 +210,7 @@ def test_a_worker_polls_briefly_and_then_pauses_polling(
 @pytest.mark.parametrize("spins", [False, True])
 def test_a_worker_that_computes_meanwhile_does_not_poll(monkeypatch: pytest.MonkeyPatch, spins: bool) -> None:
     polls: list[int] = []
-    monkeypatch.setattr(worker_stream, "give_way", lambda: polls.append(1))
+    monkeypatch.setattr(worker_stream, "yield_core", lambda: polls.append(1))
 
     async def talk(stream: Stream, _server: Server) -> None:
         computed: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -13,7 +13,7 @@ from paramserver.training.results.loss_plot import DASHES, colours_of, use_log_s
 from paramserver.wire.job.watched import Watched
 
 #: Maximum number of points in a line.
-_MOST_POINTS = 500
+_MAX_POINTS = 500
 
 
 class Quantity(NamedTuple):
@@ -67,8 +67,8 @@ def _aligned(runs: Sequence[Trial], quantity: Quantity) -> tuple[NDArray[Any], N
     own = [quantity.at_scores(run) for run in runs]
     places = np.unique(np.concatenate(own))
     places = places[places >= max(each[0] for each in own)]
-    if len(places) > _MOST_POINTS:
-        places = np.linspace(places[0], places[-1], _MOST_POINTS)
+    if len(places) > _MAX_POINTS:
+        places = np.linspace(places[0], places[-1], _MAX_POINTS)
     scores = [np.interp(places, each, [score for _, score in run.curve]) for each, run in zip(own, runs, strict=True)]
     return places, np.array(scores)
 

@@ -26,13 +26,13 @@ from paramserver.wire.errors import Busy, NotFinite, NotReady, RequestError
 from paramserver.wire.job.schema import Job
 
 #: Seconds for the trial that sets the target loss, and the time limit for other trials to reach that loss.
-LEARN_S, MOST_S = 3.0, 6.0
+LEARN_S, MAX_S = 3.0, 6.0
 #: Seconds of the trials that only measure the speed.
 SPEED_S = 2.0
 #: A server ends a trial after this time, even if the process that started the trial has died.
 LONGEST_S = 60.0
 #: If a process gets a core for less than this share of the time, other programs are disturbing the measurement.
-LEAST_RUNNING = 0.85
+MIN_RUNNING = 0.85
 
 log = logging.getLogger(__name__)
 
@@ -171,7 +171,7 @@ class _Trials:
         steps = next((each.steps for each in self.set_ups if each.recipe == set_up.recipe), None)
         if steps == math.inf:
             return set_up
-        target, limit_s = (self._target, MOST_S) if steps is None else (None, SPEED_S)
+        target, limit_s = (self._target, MAX_S) if steps is None else (None, SPEED_S)
         trial = self._run(set_up.title, with_changes(self._job, set_up.changes), set_up.workers, target, limit_s)
         if steps is None:
             steps = self.alone.total_steps * relative_steps(self._target, self.alone.curve, trial.curve)
@@ -208,7 +208,7 @@ def _workers_of(server: str) -> int:
 
 
 def _warning(alone: Trial) -> str:
-    if alone.running >= LEAST_RUNNING:
+    if alone.running >= MIN_RUNNING:
         return ""
     others = 100 * (1 - alone.running)
     return f"one process had to wait for a core {others:.0f} % of the time: repeat this when no other program is busy"

@@ -13,7 +13,7 @@ from paramserver.lab.planner.recipes import Changes
 from paramserver.lab.trials.trial import Curve, Target
 
 #: Share of the time that a set-up must save to be chosen, if it has more workers and if it has other settings.
-LEAST_SAVED, LEAST_SAVED_BY_RECIPE = 0.1, 0.3
+MIN_SAVED, MIN_SAVED_BY_RECIPE = 0.1, 0.3
 #: Share of the steps whose time does not count: the first ones compile code and touch memory for the first time.
 WARM_UP = 0.2
 
@@ -43,13 +43,13 @@ class SetUp(NamedTuple):
 def choose(set_ups: Sequence[SetUp]) -> SetUp:
     """Return the set-up to use. One with other settings is chosen only if it saves a lot of time."""
     plain, best = _simplest([each for each in set_ups if not each.recipe]), _simplest(set_ups)
-    return best if best.seconds < plain.seconds * (1 - LEAST_SAVED_BY_RECIPE) else plain
+    return best if best.seconds < plain.seconds * (1 - MIN_SAVED_BY_RECIPE) else plain
 
 
 def _simplest(set_ups: Sequence[SetUp]) -> SetUp:
     """Return the set-up with the fewest workers that is about as fast as the fastest."""
     best_s = min(each.seconds for each in set_ups)
-    fast = [each for each in set_ups if each.seconds * (1 - LEAST_SAVED) <= best_s]
+    fast = [each for each in set_ups if each.seconds * (1 - MIN_SAVED) <= best_s]
     return min(fast, key=lambda each: (each.workers, each.seconds))
 
 
@@ -61,7 +61,7 @@ def note(other: SetUp, best: SetUp) -> str:
         return "diverges"
     if other.seconds >= best.seconds:
         return ""
-    is_close = other.seconds > best.seconds * (1 - LEAST_SAVED)
+    is_close = other.seconds > best.seconds * (1 - MIN_SAVED)
     return "hardly faster" if is_close else "saves too little to change settings"
 
 

@@ -40,7 +40,7 @@ _OUT_OF_ORDER_BYTES = 200
 _libc: Any = ctypes.CDLL(None) if sys.platform == "linux" else None
 
 
-class End(NamedTuple):
+class Endpoint(NamedTuple):
     """A socket of this process, and the IP address and port of one of its ends."""
 
     descriptor: int
@@ -48,7 +48,7 @@ class End(NamedTuple):
     port: int
 
 
-def sockets(ports: Container[int], is_remote: bool = True) -> Iterator[End]:
+def sockets(ports: Container[int], is_remote: bool = True) -> Iterator[Endpoint]:
     """Yield the sockets of this process whose remote end, or else local end, has one of these ports."""
     if sys.platform != "linux":
         return
@@ -62,10 +62,12 @@ def sockets(ports: Container[int], is_remote: bool = True) -> Iterator[End]:
         if read_name(descriptor, name, ctypes.byref(size)) == 0 and (port := int.from_bytes(name.raw[2:4])) in ports:
             family = int.from_bytes(name.raw[:2], sys.byteorder)
             if family in (socket.AF_INET, socket.AF_INET6):
-                yield End(descriptor, plain_ip(name.raw[4:8] if family == socket.AF_INET else name.raw[8:24]), port)
+                yield Endpoint(
+                    descriptor, plain_ip(name.raw[4:8] if family == socket.AF_INET else name.raw[8:24]), port
+                )
 
 
-def connections(port: int, at_least: int) -> set[End]:
+def connections(port: int, at_least: int) -> set[Endpoint]:
     """Return the remote ends of the connections that a port has accepted; none if there are fewer than `at_least`."""
     with suppress(OSError):
         if len(os.listdir("/proc/self/fd")) >= at_least:
@@ -74,7 +76,7 @@ def connections(port: int, at_least: int) -> set[End]:
     return set()
 
 
-def disconnect(end: End) -> None:
+def disconnect(end: Endpoint) -> None:
     """End one of `connections`. Its owner notices that, and closes the descriptor."""
     # With a copy of the descriptor, its number cannot pass to another connection after the check.
     with suppress(OSError, ValueError), socket.fromfd(end.descriptor, socket.AF_INET6, socket.SOCK_STREAM) as copy:

@@ -18,12 +18,12 @@ UNNAMED = re.compile(r"Unnamed: \d+(\.\d+)*|__index_level_\d+__")
 #: In a table without a header, the label's name is this prefix followed by its column number.
 UNNAMED_LABEL = "column "
 
-#: Stands for all features in `Choice.hash`.
+#: Stands for all features in `ColumnChoice.hash`.
 EVERY = "*"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Choice:
+class ColumnChoice:
     """What to read from a table. Columns are given by name or by number."""
 
     label: str = ""
@@ -80,7 +80,13 @@ class Columns:
     """
 
     def __init__(
-        self, origin: str, names: Sequence[str], choice: Choice, index: Collection[str] = (), *, has_header: bool = True
+        self,
+        origin: str,
+        names: Sequence[str],
+        choice: ColumnChoice,
+        index: Collection[str] = (),
+        *,
+        has_header: bool = True,
     ) -> None:
         self.origin, self.choice, self.has_header = origin, choice, has_header
         known = () if choice.known is None else (*choice.known.columns, choice.known.label)

@@ -35,7 +35,7 @@ LOOKS: dict[Kind, str] = {
 }
 
 
-class Column:
+class ColumnConverter:
     """Converts one column to numbers. Its kind comes from the job or the training data, or else from its first rows.
 
     Args:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import EVERY, UNNAMED_LABEL, Columns
-from paramserver.tabular.columns.column_types import LOOKS, Column
+from paramserver.tabular.columns.column_types import LOOKS, ColumnConverter
 from paramserver.tabular.source import Rows, Source
 from paramserver.tabular.sparse import HASHED_FEATURES, Features, hashed, mapped_csr
 from paramserver.wire.errors import DataError
@@ -27,7 +27,7 @@ _MOSTLY, _FEW_ROWS = 0.9, 50
 _DECIMAL, _FEW_NUMBERS = re.compile(r"-?\d+[.,]\d+"), 10
 
 
-def describe_labels(source: Source, column: Column) -> None:
+def describe_labels(source: Source, column: ColumnConverter) -> None:
     """Record the categories or the type of the labels in a source."""
     if column.kind == "category":
         source.label_categories = [*column.categories]
@@ -41,7 +41,7 @@ class TableReader:
     Args:
         columns: the columns of the tables.
         place: returns where a row is, for error messages.
-        decimal: see `Column`.
+        decimal: see `ColumnConverter`.
 
     Raises:
         DataError: if a column that `choice` names does not exist.
@@ -68,9 +68,9 @@ class TableReader:
         if unused := {*keyed} - {*features}:
             raise DataError(f"{origin}: column {min(unused)!r} is in `hash`, but is no feature")
         kinds |= dict.fromkeys(keyed, "category")
-        self._features = [Column(origin, name, kinds.get(name), decimal) for name in features]
-        self._label = None if label is None else Column(origin, label, kinds.get(label), decimal)
-        self._weight = None if weight is None else Column(origin, weight, "number", decimal)
+        self._features = [ColumnConverter(origin, name, kinds.get(name), decimal) for name in features]
+        self._label = None if label is None else ColumnConverter(origin, label, kinds.get(label), decimal)
+        self._weight = None if weight is None else ColumnConverter(origin, weight, "number", decimal)
         #: The features that become keys.
         self._hashed = [features.index(name) for name in keyed]
         #: The names of the columns that are read.
@@ -115,10 +115,10 @@ class TableReader:
         source.notes = tuple(self._notes(rows.x.shape[0])) if self._is_new else ()
         return source
 
-    def _keys(self, column: Column, cells: Any) -> NDArray[np.int64]:
+    def _keys(self, column: ColumnConverter, cells: Any) -> NDArray[np.int64]:
         """Return the keys of a hashed column, and remember its first categories to show them to the user."""
         # Keeping all categories could take too much memory.
-        block = Column(self._origin, column.name, "category")
+        block = ColumnConverter(self._origin, column.name, "category")
         codes = block.read(cells, self._place)
         column.is_whole &= column.holds_whole_numbers(cells)
         if len(column.categories) <= MAX_CATEGORIES:

@@ -11,13 +11,13 @@ from numpy.typing import NDArray
 
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import detail
-from paramserver.tabular.columns.column_roles import Choice
+from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.readers.memory import as_source
 from paramserver.tabular.source import Source
 from paramserver.wire.errors import DataError, did_you_mean
 
 
-def open_npy(path: Path, access: Access, choice: Choice) -> Source:
+def open_npy(path: Path, access: Access, choice: ColumnChoice) -> Source:
     """Return a .npy file as a source; its label is a column of it (default: the last) or another .npy file.
 
     Raises:
@@ -34,7 +34,7 @@ def open_npy(path: Path, access: Access, choice: Choice) -> Source:
     return source
 
 
-def open_npz(path: Path, choice: Choice) -> Source:
+def open_npz(path: Path, choice: ColumnChoice) -> Source:
     """Return the arrays `x` and `y` of a .npz file as a source; the label is the name of `y`.
 
     Every worker holds the arrays in memory. Large arrays belong in .npy files, which are memory-mapped.

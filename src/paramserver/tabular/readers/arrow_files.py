@@ -11,8 +11,8 @@ import pyarrow as pa
 from pyarrow import ipc, parquet
 
 from paramserver.models.loading.error_text import detail
-from paramserver.tabular.columns.column_roles import Choice, cleaned
-from paramserver.tabular.readers.parts import Part, open_parts
+from paramserver.tabular.columns.column_roles import ColumnChoice, cleaned
+from paramserver.tabular.readers.parts import TableFile, open_parts
 from paramserver.tabular.source import Source, place_in
 from paramserver.wire.errors import DataError
 
@@ -20,14 +20,14 @@ from paramserver.wire.errors import DataError
 BLOCK_ROWS = 1 << 16
 
 
-def open_arrow(path: Path, parts: Sequence[Path], choice: Choice) -> Source:
+def open_arrow(path: Path, parts: Sequence[Path], choice: ColumnChoice) -> Source:
     """Return the rows of one or several Parquet or Feather files as a source, see `open_parts`."""
     files = [ArrowFile(path, part) for part in parts]
     # An empty part may lack the columns of the others.
     return open_parts(path, [file for file in files if not file.is_empty] or files[:1], choice, place_in(str(path)))
 
 
-class ArrowFile(Part):
+class ArrowFile(TableFile):
     """A Parquet or Feather file."""
 
     def __init__(self, table: Path, path: Path) -> None:

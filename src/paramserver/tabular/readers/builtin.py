@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.tabular.columns.column_roles import Choice
+from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.readers.memory import as_source
 from paramserver.tabular.source import Source
 from paramserver.wire.errors import DataError, did_you_mean
@@ -54,7 +54,7 @@ def diabetes() -> Arrays:
 DATASETS: dict[str, Callable[[], Arrays]] = {each.__name__: each for each in (linear, digits, breast_cancer, diabetes)}
 
 
-def open_builtin(source: str, choice: Choice) -> Source:
+def open_builtin(source: str, choice: ColumnChoice) -> Source:
     """Return a built-in set; `/train` and `/test` are 80 % and 20 % of its rows, always in the same random order.
 
     Raises:

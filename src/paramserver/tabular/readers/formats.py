@@ -16,7 +16,7 @@ from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.error_text import detail, is_withheld
 from paramserver.models.loading.user_code import load_object
 from paramserver.tabular.columns.cells import Kind
-from paramserver.tabular.columns.column_roles import Choice, TrainingColumns
+from paramserver.tabular.columns.column_roles import ColumnChoice, TrainingColumns
 from paramserver.tabular.readers.array_files import open_npy, open_npz
 from paramserver.tabular.readers.arrow_files import open_arrow
 from paramserver.tabular.readers.builtin import open_builtin
@@ -56,12 +56,12 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
         source: the name.
         label: a column of a table, an array of a .npz file, or a file of labels.
         access: the code and the data that the job may use.
-        choice: the other fields of `Choice`.
+        choice: the other fields of `ColumnChoice`.
 
     Raises:
         DataError: if there is no such source, or it is malformed.
     """
-    wanted = Choice(label=label, **choice)
+    wanted = ColumnChoice(label=label, **choice)
     if source in access.objects:
         return as_source(source.removeprefix(session_objects.PREFIX), access.objects[source], wanted)
     if source.startswith("builtin:"):
@@ -92,7 +92,7 @@ def read_arrays(name: str, access: Access) -> tuple[NDArray[Any], NDArray[Any]] 
     return open_source(name, "", access).arrays
 
 
-def _open_files(path: Path, parts: Sequence[Path], access: Access, choice: Choice) -> Source:
+def _open_files(path: Path, parts: Sequence[Path], access: Access, choice: ColumnChoice) -> Source:
     # Spark writes empty parts.
     kinds = {_format_of(part) for part in ([part for part in parts if part.stat().st_size] or parts)}
     kind = min(kinds)
@@ -112,7 +112,7 @@ def _open_files(path: Path, parts: Sequence[Path], access: Access, choice: Choic
         raise unsupported(path, detail(error)) from None
 
 
-def _open_as(kind: str, path: Path, parts: Sequence[Path], access: Access, choice: Choice) -> Source:
+def _open_as(kind: str, path: Path, parts: Sequence[Path], access: Access, choice: ColumnChoice) -> Source:
     match kind:
         case "npy":
             return open_npy(parts[0], access, choice)

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from paramserver.models.loading.error_text import detail
 from paramserver.tabular.columns.cells import from_numpy, kind_of, numbers
-from paramserver.tabular.columns.column_roles import UNNAMED_LABEL, Choice, Columns, TrainingColumns, cleaned
-from paramserver.tabular.columns.column_types import Column
+from paramserver.tabular.columns.column_roles import UNNAMED_LABEL, ColumnChoice, Columns, TrainingColumns, cleaned
+from paramserver.tabular.columns.column_types import ColumnConverter
 from paramserver.tabular.columns.reader import TableReader, describe_labels
 from paramserver.tabular.readers.npy_folder import save
 from paramserver.tabular.source import Source, check_has_rows, place_in
@@ -34,12 +34,12 @@ def open_table(origin: str, data: Any, **choice: Any) -> Source:
             array, a list, a table or a column of pandas, polars, pyarrow or another library with
             `__arrow_c_stream__`, a dict of columns, or a list of records. x can also be a scipy matrix. The index of a
             pandas table is not used.
-        choice: the fields of `Choice`.
+        choice: the fields of `ColumnChoice`.
 
     Raises:
         DataError: if the data are malformed.
     """
-    return as_source(origin, data, Choice(**choice))
+    return as_source(origin, data, ColumnChoice(**choice))
 
 
 def write_table(folder: Path, table: Source) -> str:
@@ -51,7 +51,7 @@ def write_table(folder: Path, table: Source) -> str:
     return str(folder)
 
 
-def as_source(origin: str, data: Any, choice: Choice) -> Source:
+def as_source(origin: str, data: Any, choice: ColumnChoice) -> Source:
     """Return data in memory as a source, see `open_table`."""
     x, y, weights = (*data, None)[:3] if isinstance(data, tuple) and len(data) in (2, 3) else (data, None, None)
     of_x = choice
@@ -66,7 +66,7 @@ def as_source(origin: str, data: Any, choice: Choice) -> Source:
     return source
 
 
-def _from_columns(origin: str, header: Sequence[str], columns: Sequence[Any], choice: Choice) -> Source:
+def _from_columns(origin: str, header: Sequence[str], columns: Sequence[Any], choice: ColumnChoice) -> Source:
     if len({len(column) for column in columns}) > 1:
         raise DataError(f"{origin}: the columns have different numbers of rows")
     names = cleaned(header) or [*map(str, range(len(columns)))]
@@ -75,7 +75,7 @@ def _from_columns(origin: str, header: Sequence[str], columns: Sequence[Any], ch
     return reader.source(reader.read(cells))
 
 
-def _from_array(origin: str, x: Any, choice: Choice) -> Source:
+def _from_array(origin: str, x: Any, choice: ColumnChoice) -> Source:
     kind = type(x).__name__
     is_sparse = hasattr(x, "tocsr")
     if is_sparse:
@@ -124,7 +124,7 @@ def _add_labels(origin: str, source: Source, y: Any, known: TrainingColumns | No
     if array.ndim > 1:
         source.set_labels(array, name)
         return
-    column = Column(origin, "y", "category" if known is not None and known.has_text_label else None)
+    column = ColumnConverter(origin, "y", "category" if known is not None and known.has_text_label else None)
     is_plain = array.dtype.kind in "biuf" and not isinstance(y, np.ma.MaskedArray)
     source.set_labels(column.read_labels(arrow_array(origin, array if is_plain else y), source.place), name)
     source.label_is_column = is_column

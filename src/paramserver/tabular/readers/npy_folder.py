@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.files.cache import entry
 from paramserver.models.loading.error_text import detail
-from paramserver.tabular.columns.column_roles import Choice
+from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.source import COLUMN_ATTRIBUTES, Rows, Source
 from paramserver.tabular.sparse import mapped_csr
 from paramserver.wire.errors import DataError
@@ -68,7 +68,7 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], Source
     (folder / DESCRIPTION).write_text(json.dumps({"features": source.features, "about": about}), encoding="utf-8")
 
 
-def open_saved(name: str, folder: Path, choice: Choice) -> Source:
+def open_saved(name: str, folder: Path, choice: ColumnChoice) -> Source:
     """Return a table that `save` has written, memory-mapped.
 
     `name` is the source for error messages. Only `allow_missing` of `choice` is used.
@@ -108,7 +108,7 @@ def _check_sparse(values: NDArray[Any], indices: NDArray[Any], starts: NDArray[A
 def cached_source(
     path: Path,
     parts: Sequence[Path],
-    choice: Choice,
+    choice: ColumnChoice,
     blocks: Callable[[], Iterable[Rows]],
     describe: Callable[[Rows], Source],
 ) -> Source:

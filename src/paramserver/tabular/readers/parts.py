@@ -10,14 +10,14 @@ from typing import Any
 
 import pyarrow as pa
 
-from paramserver.tabular.columns.column_roles import Choice, Columns
+from paramserver.tabular.columns.column_roles import ColumnChoice, Columns
 from paramserver.tabular.columns.reader import TableReader
 from paramserver.tabular.readers.npy_folder import cached_source
 from paramserver.tabular.source import Rows, Source
 from paramserver.wire.errors import DataError
 
 
-class Part(ABC):
+class TableFile(ABC):
     """A file of a table. The names of its folders can be columns too, such as `day=monday` from Spark or pyarrow.
 
     Args:
@@ -61,7 +61,7 @@ class Part(ABC):
                 yield cells
 
 
-def open_parts(path: Path, files: Sequence[Part], choice: Choice, place: Callable[[int], str]) -> Source:
+def open_parts(path: Path, files: Sequence[TableFile], choice: ColumnChoice, place: Callable[[int], str]) -> Source:
     """Return the rows of all files as one source. Workers of a machine share a large table, see `cached_source`.
 
     Args:

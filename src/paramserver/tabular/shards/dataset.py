@@ -21,7 +21,7 @@ from paramserver.tabular.shards.privacy import check_and_hide_labels, private_ad
 from paramserver.tabular.shards.scoring import open_test, read_test
 from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.source import Source
-from paramserver.tabular.sparse import HASHED_FEATURES, take_rows
+from paramserver.tabular.sparse import HASHED_FEATURES, copy_rows
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import HeldOut, Job
@@ -113,7 +113,7 @@ class TableDataset:
     def values_of_row(self, row: NDArray[np.int64]) -> list[NDArray[Any]]:
         """Return the features and the label of a row."""
         x, y, _ = self._source.unchecked
-        x = take_rows(x, row)
+        x = copy_rows(x, row)
         return [x, y[row]] if isinstance(x, np.ndarray) else [x.indices, x.data, y[row]]
 
 
@@ -135,7 +135,7 @@ def sketch_of_table(source: Source) -> str:
     """Return the version of the rows of a source, see `source_version`."""
     x, y, weights = source.unchecked
     rows = spread_rows(len(y), sample_size(x.shape[1] if isinstance(x, np.ndarray) else x.nnz // len(y)))
-    x, y = take_rows(x, rows), y[rows]
+    x, y = copy_rows(x, rows), y[rows]
     if isinstance(x, np.ndarray):
         x = x.astype(np.float64)
         for column, names in source.categories.items():

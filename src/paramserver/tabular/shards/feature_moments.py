@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.tabular.selection import BLOCK_VALUES, Selection
-from paramserver.tabular.sparse import Features, row_range, rows_in_block, take_rows
+from paramserver.tabular.sparse import Features, copy_rows, row_range, rows_in_block
 from paramserver.wire.errors import DataError
 from paramserver.wire.statistics.moments import Moments, combine
 
@@ -54,7 +54,7 @@ def _of_block(x: Features, weights: NDArray[Any] | None) -> Moments:
     if weights is not None and not weights.all():
         # A row of weight 0 counts like an absent one.
         chosen = np.flatnonzero(weights)
-        x, weights = take_rows(x, chosen), weights[chosen]
+        x, weights = copy_rows(x, chosen), weights[chosen]
         if not len(chosen):
             return Moments(*np.zeros((3, x.shape[1])))
     if not isinstance(x, np.ndarray):

@@ -116,7 +116,7 @@ class Shard:
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
         """Return these rows of the shard as the batch of a step."""
         # A slice always means all rows.
-        x = self._ready(self._x.read() if isinstance(rows, slice) else self._x.take(rows))
+        x = self._ready(self._x.read() if isinstance(rows, slice) else self._x.copy_rows(rows))
         return Batch(
             in_source_shape(x, self._source),
             self._y[rows],

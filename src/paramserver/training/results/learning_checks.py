@@ -23,7 +23,7 @@ from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.conversion import have_missing_values
 from paramserver.tabular.shards.scoring import batch_without_labels
-from paramserver.tabular.sparse import take_rows
+from paramserver.tabular.sparse import copy_rows
 from paramserver.tabular.training_data import encoding_of, predicts_classes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, how_to_set
@@ -190,5 +190,5 @@ def _sample(
     rows = np.unique(np.linspace(0, source.rows - 1, SAMPLE, dtype=np.int64))
     if job.data.missing == "drop":
         rows = rows[~have_missing_values(x)[rows]]
-    batch = batch_without_labels(take_rows(x, rows), source, encoding_of(job, status), job, name)
+    batch = batch_without_labels(copy_rows(x, rows), source, encoding_of(job, status), job, name)
     return np.asarray(call(model, "predict", with_rows(model, theta, batch, job.train.seed), batch)), y

@@ -17,7 +17,7 @@ from itertools import islice
 import numpy as np
 
 from paramserver.system.cores import usable_cores
-from paramserver.system.sockets import wait_for_room, wake_after
+from paramserver.system.sockets import wait_until_writable, wake_after
 from paramserver.wire.errors import ParamserverError, ProtocolError, Unreachable
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.framing import Data, InPlaceMessage, Message, SplitMessage
@@ -226,7 +226,7 @@ class DataChannel:
             try:
                 self._record_sent(self._send_first(self._unsent[0]) if self._unsent else self._connection.write([]))
             except BlockingIOError:
-                if not wait_for_room(self._descriptor, _SEND_WAIT_MS):
+                if not wait_until_writable(self._descriptor, _SEND_WAIT_MS):
                     raise
 
     def _send_first(self, message: Message) -> int:

@@ -20,7 +20,7 @@ from weakref import WeakValueDictionary, finalize
 
 import numpy as np
 
-from paramserver.system.cores import give_way
+from paramserver.system.cores import yield_core
 from paramserver.system.linux import memory_files
 from paramserver.wire.errors import PeerGone, ProtocolError
 from paramserver.wire.tensors.layout import Array
@@ -132,7 +132,7 @@ class SharedVector:
                 odd_since = time.monotonic()
             elif time.monotonic() - odd_since > STUCK_S:
                 raise PeerGone(f"the owner of shared memory stopped during its change {before // 2 + 1}")
-            give_way()
+            yield_core()
 
 
 class SharedVectorWriter:

@@ -14,8 +14,8 @@ import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
 from paramserver.models.loading.error_text import detail
-from paramserver.tabular.columns.column_roles import Choice, cleaned
-from paramserver.tabular.readers.parts import Part, open_parts
+from paramserver.tabular.columns.column_roles import ColumnChoice, cleaned
+from paramserver.tabular.readers.parts import TableFile, open_parts
 from paramserver.tabular.readers.text.csv_dialect import NUMBER, is_year, sniff
 from paramserver.tabular.readers.text.streams import open_decompressed, read_from
 from paramserver.tabular.readers.unsupported import unsupported
@@ -28,7 +28,7 @@ SNIFF_BYTES = 1 << 18
 BLOCK_BYTES = 1 << 24
 
 
-class CsvFile(Part):
+class CsvFile(TableFile):
     """A csv file.
 
     Args:
@@ -134,7 +134,7 @@ def _not_utf8(place: str) -> DataError:
     return DataError(f"{place}: not UTF-8 text; save the file as UTF-8, in Excel as 'CSV UTF-8'")
 
 
-def open_csv(path: Path, parts: Sequence[Path], choice: Choice) -> Source:
+def open_csv(path: Path, parts: Sequence[Path], choice: ColumnChoice) -> Source:
     """Return the rows of one or several csv files as a source, see `open_parts`. Errors name the file and the line."""
     keys = choice.label, choice.weight, *choice.hash, *choice.features, *choice.ignore
     named: Collection[str] | None = [key for key in keys if key and not key.removeprefix("-").isdigit()]

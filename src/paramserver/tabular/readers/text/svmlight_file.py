@@ -21,7 +21,7 @@ from pyarrow import csv as arrow_csv
 from paramserver.models.loading.error_text import quote
 from paramserver.system.cores import usable_cores
 from paramserver.tabular.columns.cells import plain, to_numpy
-from paramserver.tabular.columns.column_roles import Choice
+from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.readers.npy_folder import cached_source
 from paramserver.tabular.readers.text.streams import open_decompressed, read_lines
 from paramserver.tabular.readers.unsupported import unsupported
@@ -34,12 +34,12 @@ UNUSED = re.compile(rb"#[^\n]*|(?<=[ \t])qid:\d+")
 #: Number of bytes that are parsed at once. Between two blocks, the worker can send heartbeats.
 BLOCK_BYTES = 1 << 22
 #: A third of the parsing holds the interpreter's lock, so more threads cannot help.
-_MOST_THREADS = 4
+_MAX_THREADS = 4
 #: Puts every pair on a line of its own.
 _SPACES_TO_LINES = bytes.maketrans(b" \t", b"\n\n")
 
 
-def open_svmlight(path: Path, choice: Choice) -> Source:
+def open_svmlight(path: Path, choice: ColumnChoice) -> Source:
     """Return an svmlight file as a sparse source; `#` starts a comment.
 
     Indices must be ascending within a row. They count from 1, or from 0 if any row has an index 0. For test data,
@@ -65,7 +65,7 @@ class _TypesTooNarrow(Exception):
 class _File:
     """An svmlight file. It is read with 32-bit types and indices from 1, until a row needs more."""
 
-    def __init__(self, path: Path, choice: Choice) -> None:
+    def __init__(self, path: Path, choice: ColumnChoice) -> None:
         self._path = path
         known = "" if choice.known is None else "".join(choice.known.columns[:1])
         #: The first index.
@@ -115,7 +115,7 @@ class _File:
 
 def _parsed_blocks(path: Path) -> Iterator[Rows]:
     """Parse several blocks at once. The other workers of this machine only wait for the cache meanwhile."""
-    line, threads = 1, min(usable_cores(), _MOST_THREADS)
+    line, threads = 1, min(usable_cores(), _MAX_THREADS)
     with open_decompressed(path) as file, ThreadPoolExecutor(threads) as pool:
         blocks = read_lines(file, path, BLOCK_BYTES)
         texts = (UNUSED.sub(b"", block) if b"#" in block or b"q" in block else block for block in blocks)
