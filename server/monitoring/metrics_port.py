@@ -28,10 +28,10 @@ from paramserver.wire.transport.address import address_fault, join_address, spli
 log = logging.getLogger(__name__)
 
 #: A further connection closes the oldest one. So silent peers can neither use up descriptors nor lock others out.
-MOST_CONNECTIONS = 64
+MAX_CONNECTIONS = 64
 
 #: Byte limit for the line and the headers of a request.
-LONGEST_REQUEST = 16 << 10
+MAX_REQUEST_BYTES = 16 << 10
 
 #: Scrapes within this time get the same answer. With many workers, building one takes milliseconds.
 REUSE_S = 0.25
@@ -49,7 +49,8 @@ class MetricsPort:
         self._registry = CollectorRegistry()
         #: The open connections, the oldest first.
         self._connections: list[asyncio.Transport] = []
-        self._metrics, self._built_at = b"", -math.inf
+        self._metrics = b""
+        self._built_at = -math.inf
 
     async def bind(self, address: str) -> None:
         """Reserve `host:port`. Connections are refused until `start`.
@@ -61,7 +62,7 @@ class MetricsPort:
             raise RequestError(f"--metrics {address}: give a host and a port, such as 127.0.0.1:9464")
         try:
             self._server = await asyncio.get_running_loop().create_server(
-                lambda: _Exchange(self._connections, self._answer), *split_address(address), start_serving=False
+                lambda: _HttpConnection(self._connections, self._answer), *split_address(address), start_serving=False
             )
         except OSError as error:
             raise RequestError(f"--metrics {address}: the address is in use or not this machine's") from error
@@ -88,7 +89,8 @@ class MetricsPort:
                 head, body = _response(HTTPStatus.OK, b"up\n")
             case b"/metrics":
                 if time.monotonic() >= self._built_at + REUSE_S:
-                    self._metrics, self._built_at = generate_latest(self._registry), time.monotonic()
+                    self._metrics = generate_latest(self._registry)
+                    self._built_at = time.monotonic()
                 head, body = _response(HTTPStatus.OK, self._metrics, _PROMETHEUS_TEXT)
             case _:
                 head, body = _response(HTTPStatus.NOT_FOUND, b"this port has /metrics and /health\n")
@@ -105,7 +107,7 @@ class _ServerCollector(Collector):
             yield from training_metrics(self._host.totals, describe(self._host, with_data=False), time.time())
 
 
-class _Exchange(asyncio.Protocol):
+class _HttpConnection(asyncio.Protocol):
     """One connection: it reads a request, sends the answer, and closes."""
 
     _transport: asyncio.Transport
@@ -119,12 +121,12 @@ class _Exchange(asyncio.Protocol):
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         self._connections.append(transport)
-        if len(self._connections) > MOST_CONNECTIONS:
+        if len(self._connections) > MAX_CONNECTIONS:
             self._connections.pop(0).abort()
 
     def data_received(self, data: bytes) -> None:
         self._request += data
-        if len(self._request) > LONGEST_REQUEST:
+        if len(self._request) > MAX_REQUEST_BYTES:
             self._transport.abort()
         elif b"\r\n\r\n" in self._request:
             self._transport.write(self._answer(self._request))

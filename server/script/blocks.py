@@ -23,7 +23,8 @@ class Blocks:
     """
 
     def __init__(self, loops: Loops) -> None:
-        self._loops, self._processes = loops, loops.processes
+        self._loops = loops
+        self._processes = loops.processes
         self._blocks = defaultdict[str, _Block](_Block)
         #: What the first process in each block has left for the others.
         self.values: dict[str, bytes] = {}
@@ -38,7 +39,7 @@ class Blocks:
         # Before the first loop, no process is the main one yet. After a loop, a new one has to take over.
         if loop and process != self._processes.main:
             self._processes.passed.add(process)
-        first = self._processes.main or next((each for each in running if each not in self._processes.passed), "")
+        first = self._processes.main or next((other for other in running if other not in self._processes.passed), "")
         if block.done or self._has_passed(first, loop):
             worker = self._processes.worker_of(process)
             is_allowed = worker in block.done or worker not in map(self._processes.worker_of, block.inside)
@@ -57,6 +58,7 @@ class Blocks:
 
     def _has_passed(self, process: str, loop: int) -> bool:
         """Return whether a process is beyond all blocks before a loop. It may have skipped some."""
-        asked, reported = self._loops.waiting.get(process), self._processes.get(process)
-        furthest = max([*self._loops.all, -1 if asked is None else asked.run.loop])
+        request = self._loops.waiting.get(process)
+        reported = self._processes.get(process)
+        furthest = max([*self._loops.all, -1 if request is None else request.run.loop])
         return furthest >= loop or (reported is not None and reported.exit_status == 0)

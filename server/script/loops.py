@@ -73,12 +73,12 @@ class Offer(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """See `SaveStateResponse` in the protocol."""
+    """The server's answer to a process that offers its state; see `SaveStateResponse` in the protocol."""
 
     send: bool = False
     is_main: bool = False
     is_behind: bool = False
-    #: The state of the main process, with which to compare that of this one.
+    #: The state of the main process, with which the offering process compares its state.
     state: SavedState | None = None
 
 
@@ -92,12 +92,13 @@ class LoopRecord:
     #: The open round; -1 before the first process is admitted.
     round: int = -1
     is_finished: bool = False
-    #: The processes that get work, the earliest first, and those that wait at the end for the main process.
+    #: The processes that get work, the earliest first.
     admitted: list[str] = field(default_factory=list)
+    #: The processes that have reached the end of the loop, and wait there for the main process.
     leaving: list[str] = field(default_factory=list)
     #: The state that is arriving, while training continues.
     upload: Offer | None = None
-    #: For the first process that is admitted.
+    #: The saved states and the notice for the first process that is admitted.
     choice: Choice = field(default_factory=lambda: Choice([]))
 
     @property
@@ -107,7 +108,7 @@ class LoopRecord:
 
 
 class Loops:
-    """Takes the processes of a script through its loops, one for each call of `join`.
+    """Admits the processes of a script to its loops, one for each call of `join`.
 
     A process can only take part in a round if it has the state of that round:
 
@@ -127,7 +128,7 @@ class Loops:
     Args:
         find: returns the states of a run that can be loaded.
         is_alive: returns whether an admitted process is answering.
-        last_plan: see `RoundScheduler`.
+        last_plan: at least the number of every earlier plan of the job.
     """
 
     def __init__(
@@ -137,30 +138,35 @@ class Loops:
         is_alive: Callable[[str], bool],
         last_plan: int,
     ) -> None:
-        self.processes, self._find, self._is_alive = processes, find, is_alive
+        self.processes = processes
+        self._find = find
+        self._is_alive = is_alive
         self.waiting: dict[str, Request] = {}
         self._asked_at: dict[str, float] = {}
-        #: By their numbers.
+        #: All loops, by number.
         self.all: dict[int, LoopRecord] = {}
         self.open: LoopRecord | None = None
-        #: Those of the open loop.
+        #: Schedules the rounds of the open loop.
         self.rounds = RoundScheduler(1, 0, last_plan)
         #: What `find` has returned for the waiting processes.
-        self._found: dict[str, Choice] = {}
-        #: See `ScriptSection.expected`, and the time between two reports of a worker.
-        self.expected, self.pause_s = 0, 0.0
+        self._choices: dict[str, Choice] = {}
+        #: The number of processes that the launcher has planned.
+        self.expected = 0
+        #: The time between two reports of a worker.
+        self.pause_s = 0.0
 
     def request(self, name: str, request: Request) -> None:
         """Let a process wait for its admission."""
         self.left(name)
         for loop in self.all.values():
-            loop.leaving = [each for each in loop.leaving if each != name]
-        self.waiting[name], self._asked_at[name] = request, self.processes.clock
+            loop.leaving = [other for other in loop.leaving if other != name]
+        self.waiting[name] = request
+        self._asked_at[name] = self.processes.clock
 
     def left(self, name: str) -> None:
         """Forget a process whose stream has ended."""
         self.waiting.pop(name, None)
-        self._found.pop(name, None)
+        self._choices.pop(name, None)
         self.rounds.lose(name)
         if self.open is not None and name in self.open.admitted:
             self.open.admitted.remove(name)
@@ -174,7 +180,7 @@ class Loops:
     def needs_state(self) -> bool:
         """Whether a process waits for a state of the open loop, and there is room for it."""
         loop = self.open
-        is_wanted = loop is not None and any(each.run.loop == loop.run.loop for each in self.waiting.values())
+        is_wanted = loop is not None and any(request.run.loop == loop.run.loop for request in self.waiting.values())
         return is_wanted and loop is not None and len(self.present) < loop.shards
 
     @property
@@ -187,7 +193,7 @@ class Loops:
         """Open the next round. A main process that has missed this one is replaced."""
         assert self.open is not None
         self.open.round += 1
-        # They have left the loop earlier than the main process.
+        # The loop continues, so the processes that wait at its end have left it too early.
         self.open.leaving.clear()
         if self.processes.main not in self.present:
             self.processes.replace_main("has missed a step")
@@ -203,16 +209,19 @@ class Loops:
         if loop is None or name in self.processes.restart:
             return Answer(is_behind=True)
         if loop.saved is not None and loop.saved.round == round and loop.saved.is_last == is_last and loop.is_shared:
-            return Answer(is_main=is_last and self.processes.tell(name), state=loop.saved)
+            is_main = self.processes.tell(name) if is_last else False
+            return Answer(is_main=is_main, state=loop.saved)
         if loop is not self.open or round != loop.round or name not in (*loop.admitted, *loop.leaving):
             return Answer(is_behind=is_last)
         self.rounds.reach(name, round)
         if name == self.processes.main:
-            # A restarted server must know that this process runs the code after the loop. And the sums end with it.
+            # A restarted server must know that this process runs the code after the loop. Also, processes that are
+            # behind still need its sums, which it discards when it leaves the loop.
             if is_last and (not self.processes.is_confirmed or any(map(self.rounds.is_behind, self.present))):
                 return None
             loop.upload = offer
-            return Answer(send=True, is_main=is_last and self.processes.tell(name))
+            is_main = self.processes.tell(name) if is_last else False
+            return Answer(send=True, is_main=is_main)
         if is_last and name in loop.admitted:
             loop.admitted.remove(name)
             loop.leaving.append(name)
@@ -228,51 +237,61 @@ class Loops:
                 del self.all[state.run.loop]
 
     def save(self, state: SavedState) -> list[Effect]:
-        """Take a state of the open loop from the main process."""
+        """Record a state of the open loop from the main process."""
         loop = self.open
         assert loop is not None
-        loop.saved, loop.upload = state, None
+        loop.saved = state
+        loop.upload = None
         if not state.is_last:
             return []
         others = [name for name in loop.admitted if name != self.processes.main]
         self.processes.passed.update(others, set(loop.leaving) - {self.processes.main})
-        loop.is_finished, loop.round, loop.admitted, self.open = True, state.round, [], None
-        # No state is named, because one of them may have yet to load that of its admission.
+        loop.is_finished = True
+        loop.round = state.round
+        loop.admitted = []
+        self.open = None
+        # The answer names no state, because a process may still have to load the state with which it was admitted.
         return [Admit(name, state.round, is_finished=True) for name in others]
 
     def decide(self) -> list[Effect]:
         """Choose a main process if there is none, and answer the processes that need not wait any longer."""
         self._name_main()
+        main = self.processes.main
+        if not main:
+            return []
         effects: list[Effect] = []
-        main, running = self.processes.main, {*self.processes.running()}
+        running = {*self.processes.running()}
         # The process that is furthest decides where the loop continues.
         order = sorted(self.waiting.items(), key=lambda each: (-(each[1].round or 0), each[0] != main))
-        for name, request in order if main else ():
+        for name, request in order:
             if name in running and (answer := self._answer(name, request, effects)) is not None:
                 del self.waiting[name]
-                self._found.pop(name, None)
+                self._choices.pop(name, None)
                 effects.append(answer)
                 if isinstance(answer, Admit):
                     self.processes.joined.add(name)
-                    is_skipping = answer.is_finished and name != main
-                    (self.processes.passed.add if is_skipping else self.processes.passed.discard)(name)
+                    if answer.is_finished and name != main:
+                        self.processes.passed.add(name)
+                    else:
+                        self.processes.passed.discard(name)
         return effects
 
     def _name_main(self) -> None:
-        processes, last = self.processes, max(self.all, default=0)
-        # These have skipped code that no main process has finished.
+        processes = self.processes
+        last = max(self.all, default=0)
+        # New processes that ask for a later loop have skipped code that no main process has finished.
         processes.passed.update(
-            name for name, each in self.waiting.items() if each.run.loop > last and each.round is None
+            name for name, request in self.waiting.items() if request.run.loop > last and request.round is None
         )
         if not processes.may_name_main:
             return
         running = [*processes.running()]
         asking = {name: self.waiting[name] for name in running if name in self.waiting}
-        new = [name for name, each in asking.items() if each.round is None and each.run.loop <= last]
+        new = [name for name, request in asking.items() if request.round is None and request.run.loop <= last]
         if new and new[0] != processes.shown and processes.shown in running and not processes.joined:
             new = [name for name in new if processes.clock >= self._asked_at[name] + HEAD_START_S]
         ahead = sorted(
-            (name for name in asking if asking[name].round is not None), key=lambda n: -(asking[n].round or 0)
+            (name for name in asking if asking[name].round is not None), key=lambda name: -(asking[name].round or 0)
         )
         leaving = [] if self.open is None else self.open.leaving
         for name in (*sorted([*self.present, *leaving], key=self.rounds.is_behind), *ahead, *new):
@@ -283,50 +302,59 @@ class Loops:
 
     def _answer(self, name: str, request: Request, effects: list[Effect]) -> Admit | Refuse | None:
         """Return the answer to a process; None if it has to wait."""
-        is_main, number = name == self.processes.main, request.run.loop
+        is_main = name == self.processes.main
+        number = request.run.loop
         loop = self.all.get(number)
         if is_main and request.round is None and loop is not None and not loop.is_shared and not self.present:
-            # It has started again, perhaps because the state of an earlier start does not fit its data.
+            # The main process has restarted, perhaps because the state of an earlier start does not fit its data.
             del self.all[number]
-            loop, self.open = None, None if self.open is loop else self.open
+            if self.open is loop:
+                self.open = None
+            loop = None
         if loop is None:
             return self._open(name, request, effects)
         if differing := differences(loop.run.identity, request.run.identity):
             return Refuse(name, f"this process differs from the running job: {'; '.join(differing)}")
         if request.required_shards not in (0, loop.shards):
-            # With a state, it has been away while a server without its disk has begun the loop again.
+            # A process that has a state was absent while a server that lost its disk began the loop again.
             reason = f"this process has {request.shards} shards, but the running job has {loop.shards}"
             return Refuse(name, reason) if request.round is None else Admit(name, -1, is_finished=True)
         if loop.is_finished:
-            return self._finished(name, Choice([loop.saved] if loop.saved else []))
+            return self._admit_to_finished(name, Choice([loop.saved] if loop.saved else []))
         if loop is not self.open:
             return self._reopen(name, request, loop, effects)
         return self._admit(name, request, loop, effects)
 
     def _open(self, name: str, request: Request, effects: list[Effect]) -> Admit | Refuse | None:
         """Answer the first process that asks for a loop."""
-        run, is_main = request.run, name == self.processes.main
-        choice = self._found[name] = self._found.get(name) or self._find(run)
+        run = request.run
+        is_main = name == self.processes.main
+        choice = self._choices[name] = self._choices.get(name) or self._find(run)
         saved = next(iter(choice.states), None)
         is_earlier = saved is not None and not saved.run.shares_attempt(run)
         if saved is not None and not is_earlier and request.round is not None and request.shards != saved.shards:
             return Admit(name, -1, is_finished=True)
         if request.round is not None and (saved is None or is_earlier):
-            choice, saved = Choice([]), None
+            choice = Choice([])
+            saved = None
         if saved is not None and saved.is_last and not (is_earlier and request.is_longer):
             if not is_earlier:
                 self.all[run.loop] = LoopRecord(saved.run, saved.shards, saved, saved.round, is_finished=True)
-            return self._finished(name, choice)
+            return self._admit_to_finished(name, choice)
         if not is_main and request.round is None:
             return None
         if run.continue_from and saved is None and request.round is None and not run.loop:
             return Refuse(name, f"--continue-from {run.continue_from}: the server has no saved state of such a run")
-        planned, is_patient = self.processes.planned, self.processes.clock < self._asked_at[name] + HEAD_START_S
-        if not (shards := request.required_shards or (saved.shards if saved else request.shards)):
-            if is_patient and (not all(planned) or self.processes.clock < 2 * self.pause_s):
+        planned = self.processes.planned
+        may_wait = self.processes.clock < self._asked_at[name] + HEAD_START_S
+        shards = request.required_shards
+        if not shards:
+            shards = saved.shards if saved else request.shards
+        if not shards:
+            if may_wait and (not all(planned) or self.processes.clock < 2 * self.pause_s):
                 return None
             shards = max(sum(planned), self.expected, 1)
-        if request.round is None and is_patient and len(self.waiting) < min(shards, sum(planned)):
+        if request.round is None and may_wait and len(self.waiting) < min(shards, sum(planned)):
             # A process that joins later skips steps, and its plain variables would differ.
             return None
         return self._reopen(name, request, LoopRecord(run, shards, saved, choice=choice), effects)
@@ -341,7 +369,7 @@ class Loops:
         loop.round = -1
         return self._admit(name, request, loop, effects)
 
-    def _finished(self, name: str, choice: Choice) -> Admit | None:
+    def _admit_to_finished(self, name: str, choice: Choice) -> Admit | None:
         if name == self.processes.main and not self.processes.is_confirmed:
             # A restarted server would not know that this process runs the code after the loop.
             return None
@@ -349,14 +377,15 @@ class Loops:
         return Admit(name, saved.round, saved, True, choice.takes_over, choice.notice)
 
     def _admit(self, name: str, request: Request, loop: LoopRecord, effects: list[Effect]) -> Admit | None:
-        main, saved_round = self.processes.main, 0 if loop.saved is None else loop.saved.round
+        main = self.processes.main
+        saved_round = 0 if loop.saved is None else loop.saved.round
         if request.round is not None:
             if (
                 name != main
                 and main not in loop.admitted
                 and self.processes.clock < self._asked_at[name] + HEAD_START_S
             ):
-                # It would finish the round alone, and the main process would lose its role.
+                # This process would finish the round alone, and the main process would lose its role.
                 return None
             if (furthest := max(request.round, saved_round)) > loop.round:
                 self._begin(name, loop, furthest, effects)
@@ -369,11 +398,12 @@ class Loops:
         else:
             return None
         if len(self.present) >= loop.shards and name != main:
-            # It waits in reserve, as a new process.
+            # All shards are in use, so the process waits as a spare. If it has a state, it must restart first.
             return None if request.round is None else Admit(name, -1, is_finished=True)
         if len(loop.admitted) >= loop.shards:
-            # Every process needs a shard. One that is silent makes room, or else the latest.
-            loop.admitted.remove(extra := min(reversed(loop.admitted), key=self._is_alive))
+            # Every process needs a shard, so remove a silent process, or else the one that was admitted last.
+            extra = min(reversed(loop.admitted), key=self._is_alive)
+            loop.admitted.remove(extra)
             effects.append(Admit(extra, -1, is_finished=True))
             if extra == main:
                 self.processes.replace_main("did not answer")
@@ -382,5 +412,8 @@ class Loops:
 
     def _begin(self, name: str, loop: LoopRecord, round: int, effects: list[Effect]) -> None:
         effects.append(Begin(name, round, tuple(loop.admitted)))
-        loop.round, loop.admitted, loop.leaving, loop.upload = round, [], [], None
+        loop.round = round
+        loop.admitted = []
+        loop.leaving = []
+        loop.upload = None
         self.rounds = RoundScheduler(loop.shards, round, self.rounds.plan.number)

@@ -14,11 +14,14 @@ from paramserver.server.engine.placement.balance import MIN_GAIN, MIN_GAIN_S
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.sum_tree import SumTree, sum_tree
 
-#: A link is slow below the first share of the usual rate, and stays so until it is above the second. The rate
-#: of a connection exaggerates the difference, because a full link is divided among all its connections.
-SLOW, RECOVERED = 0.25, 0.4
+#: A link is slow below this share of the usual rate. The rate of a connection exaggerates the difference, because a
+#: full link is divided among all its connections.
+SLOW = 0.25
+#: A slow link has recovered once it is above this share of the usual rate.
+RECOVERED = 0.4
 
-#: A process must be slow for several of these, because a new deal restarts the workers of its data loader.
+#: Length of one measurement. A process must be slow for several periods before it loses shards, because a new
+#: assignment restarts the workers of its data loader.
 PERIOD_S = 0.75
 
 
@@ -47,12 +50,13 @@ class Traits:
 
 def deal_of(plan: pb.Plan) -> dict[str, list[int]]:
     """Return the shards of each process."""
-    return {each.name: [*each.shards] for machine in plan.machines for each in machine.processes}
+    return {process.name: [*process.shards] for machine in plan.machines for process in machine.processes}
 
 
 def make_plan(processes: Mapping[str, Traits], shards: int, before: pb.Plan) -> tuple[pb.Plan, dict[str, str]]:
     """Return a plan without a number, and why reducers own no chunks. There are at most as many processes as shards."""
-    tree, counts = sum_tree(shards), _counts(processes, shards, deal_of(before))
+    tree = sum_tree(shards)
+    counts = _shard_counts(processes, shards, deal_of(before))
     owned = {each.processes[0].name: each.owns for each in before.machines}
     machines: dict[str, list[str]] = {}
     # A reducer keeps its role, because it has the sums of the earlier rounds.
@@ -63,39 +67,45 @@ def make_plan(processes: Mapping[str, Traits], shards: int, before: pb.Plan) -> 
     owners = groups.keys() - reasons.keys() or {max(groups, key=lambda name: processes[name].is_near)}
     plan = pb.Plan()
     totals = {reducer: sum(counts[name] for name in names) for reducer, names in groups.items()}
-    for reducer, held in _in_subtrees(tree, range(shards), totals).items():
+    for reducer, machine_shards in _assign_subtrees(tree, range(shards), totals).items():
         machine = plan.machines.add(owns=reducer in owners)
-        for name, own in _in_subtrees(tree, held, {name: counts[name] for name in groups[reducer]}).items():
-            machine.processes.add(name=name, shards=own)
+        for name, process_shards in _assign_subtrees(
+            tree, machine_shards, {name: counts[name] for name in groups[reducer]}
+        ).items():
+            machine.processes.add(name=name, shards=process_shards)
     return plan, {name: reason for name, reason in reasons.items() if name not in owners}
 
 
-def _counts(processes: Mapping[str, Traits], shards: int, before: Mapping[str, list[int]]) -> dict[str, int]:
+def _shard_counts(processes: Mapping[str, Traits], shards: int, before: Mapping[str, list[int]]) -> dict[str, int]:
     """Return how many shards each process gets. Each has to follow every step anyway, so it gets at least one."""
-    each, rest = divmod(shards, len(processes))
-    counts = {name: each + (place < rest) for place, name in enumerate(processes)}
+    share, rest = divmod(shards, len(processes))
+    counts = {name: share + 1 if index < rest else share for index, name in enumerate(processes)}
     if before.keys() == processes.keys():
         counts = {name: len(before[name]) for name in processes}
-    known = {name: min(own.shard_s) for name, own in processes.items() if len(own.shard_s) == TURNS}
-    if not known:
+    measured_s = {name: min(traits.shard_s) for name, traits in processes.items() if len(traits.shard_s) == TURNS}
+    if not measured_s:
         return counts
-    speeds = {name: Speed(0.0, known.get(name, median(known.values()))) for name in processes}
+    speeds = {name: Speed(0.0, measured_s.get(name, median(measured_s.values()))) for name in processes}
     faster = fastest_counts(speeds, shards - len(processes), size=1, held=1)
-    now_s, then_s = (max(speeds[name].round_s(deal[name]) for name in deal) for deal in (counts, faster))
-    return faster if now_s - then_s >= max(MIN_GAIN * now_s, MIN_GAIN_S) else counts
+    current_s, faster_s = (max(speeds[name].round_s(deal[name]) for name in deal) for deal in (counts, faster))
+    return faster if current_s - faster_s >= max(MIN_GAIN * current_s, MIN_GAIN_S) else counts
 
 
-def _in_subtrees(tree: SumTree, shards: Iterable[int], counts: Mapping[str, int]) -> dict[str, list[int]]:
-    """Deal out shards in few subtrees, since each subtree is one vector to send."""
-    free, deal = tree.cover(shards), {name: list[int]() for name in counts}
+def _assign_subtrees(tree: SumTree, shards: Iterable[int], counts: Mapping[str, int]) -> dict[str, list[int]]:
+    """Assign shards in few subtrees, since each subtree is one vector to send."""
+    free = tree.cover(shards)
+    deal = {name: list[int]() for name in counts}
     while free:
-        free.remove(node := max(free, key=lambda each: (each[1], -each[0])))
-        fitting = [name for name in deal if counts[name] - len(deal[name]) >= node[1]]
+        node = max(free, key=lambda subtree: (subtree[1], -subtree[0]))
+        free.remove(node)
+        first, size = node
+        fitting = [name for name in deal if counts[name] - len(deal[name]) >= size]
         if fitting:
-            deal[max(fitting, key=lambda name: counts[name] - len(deal[name]))] += range(node[0], sum(node))
+            receiver = max(fitting, key=lambda name: counts[name] - len(deal[name]))
+            deal[receiver] += range(first, first + size)
         else:
             free += tree.halves[node]
-    return {name: sorted(own) for name, own in deal.items()}
+    return {name: sorted(assigned) for name, assigned in deal.items()}
 
 
 def _why_no_chunks(reducers: Mapping[str, Traits], owned: Mapping[str, bool]) -> dict[str, str]:
@@ -105,10 +115,10 @@ def _why_no_chunks(reducers: Mapping[str, Traits], owned: Mapping[str, bool]) ->
     and with two machines the shares do not matter.
     """
     reasons = {}
-    rates = {name: each.rates for name, each in reducers.items() if len(each.rates) == TURNS}
+    rates = {name: traits.rates for name, traits in reducers.items() if len(traits.rates) == TURNS}
     usual = median_high(map(min, rates.values())) if len(rates) > 2 else 0.0
     for name in reducers:
-        failed = {other for other, each in reducers.items() if name in each.unreachable}
+        failed = {other for other, traits in reducers.items() if name in traits.unreachable}
         # A single failure may be the fault of the other machine, and does no harm if the opposite direction works.
         if 2 * len(failed) > len(reducers) - 1 or failed & reducers[name].unreachable:
             reasons[name] = "other machines cannot connect to it; allow incoming TCP connections from them"

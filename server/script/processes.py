@@ -17,14 +17,14 @@ SETTLE_S = 3.0
 LINGER_S = 60.0
 
 #: How often in a row a process is started to run the code after the loop, without reaching `join`.
-MOST_TAKEOVERS = 3
+MAX_TAKEOVERS = 3
 
 #: A longer pause between any two reports counts as this much, because the server itself was then frozen or cut off.
-_LONGEST_PAUSE_S = 1.0
+_MAX_PAUSE_S = 1.0
 
 
 class Process(NamedTuple):
-    """See `ProcessReport` in the protocol."""
+    """A process as its worker reports it; see `ProcessReport` in the protocol."""
 
     name: str
     exit_status: int | None = None
@@ -64,18 +64,19 @@ class Processes:
     """
 
     def __init__(self, is_restored: bool) -> None:
-        #: Empty if there is none. `Loops` chooses it.
+        #: The name of the main process; empty if there is none. `Loops` chooses it.
         self.main = ""
-        #: Whether its worker has heard that it is the main one.
+        #: Whether the worker of the main process has confirmed that role.
         self.is_confirmed = False
-        #: Whether the process itself has heard it.
+        #: Whether the main process has been told of its role.
         self.is_told = False
         #: The process whose output the user sees: the main one, the last one that was, or else the first.
         self.shown = ""
         #: The processes that their workers have to start again, with the reasons.
         self.restart: dict[str, str] = {}
-        #: The processes that have got a loop's state, and those that have left a loop without being the main one.
+        #: The processes that have received the state of a loop.
         self.joined: set[str] = set()
+        #: The processes that have left a loop without being the main one.
         self.passed: set[str] = set()
         #: The processes of the workers that have fallen silent, by worker. They may still run.
         self.unheard: dict[str, list[str]] = {}
@@ -93,22 +94,23 @@ class Processes:
     def report(
         self, worker: str, processes: Sequence[Process], refusal: str, planned: int, is_preferred: bool, now: float
     ) -> None:
-        """Take a worker's report. The main process should be on a preferred worker, which is on the owner's machine."""
-        self.clock += min(now - self.reported_at, _LONGEST_PAUSE_S) if self._workers else 0.0
+        """Record a worker's report. A preferred worker is on the owner's machine, and should run the main process."""
+        if self._workers:
+            self.clock += min(now - self.reported_at, _MAX_PAUSE_S)
         self.reported_at = now
         self._workers[worker] = _Worker(self.clock, is_preferred, processes, refusal, planned)
         self.unheard.pop(worker, None)
-        for name in [name for name, each in self._workers.items() if self.clock - each.seen_at >= SILENT_S]:
-            self.unheard[name] = [each.name for each in self._workers.pop(name).processes]
+        for name in [name for name, record in self._workers.items() if self.clock - record.seen_at >= SILENT_S]:
+            self.unheard[name] = [process.name for process in self._workers.pop(name).processes]
         if (main := self.get(self.main)) is None or (main.exit_status or 0) < 0:
             self.replace_main("its worker did not answer" if main is None else "")
-        for each in processes:
-            if each.is_main and each.name not in self.restart and (each.exit_status or 0) >= 0:
-                if self.main not in ("", each.name):
-                    self.restart[each.name] = "another process has become the main one"
+        for process in processes:
+            if process.is_main and process.name not in self.restart and (process.exit_status or 0) >= 0:
+                if self.main not in ("", process.name):
+                    self.restart[process.name] = "another process has become the main one"
                     continue
                 if not self.main:
-                    self.name_main(each.name)
+                    self.name_main(process.name)
                     self.is_told = True
                 self.is_confirmed = True
         if not self._has_had_main:
@@ -120,15 +122,18 @@ class Processes:
 
     def get(self, name: str) -> Process | None:
         """Return a process that a worker has reported."""
-        return next((each for each in self if each.name == name), None)
+        return next((process for process in self if process.name == name), None)
 
     def running(self) -> Iterator[str]:
-        """Yield the processes that have not ended and need not, those of preferred workers first."""
-        return (each.name for each in self if each.exit_status is None and each.name not in self.restart)
+        """Yield the processes that have not ended and need no restart, those of preferred workers first."""
+        return (process.name for process in self if process.exit_status is None and process.name not in self.restart)
 
     def worker_of(self, name: str) -> str:
         """Return the worker of a process; empty if none has reported it."""
-        return next((key for key, worker in self._workers.items() if any(p.name == name for p in worker.processes)), "")
+        for worker_name, worker in self._workers.items():
+            if any(process.name == name for process in worker.processes):
+                return worker_name
+        return ""
 
     @property
     def planned(self) -> list[int]:
@@ -148,19 +153,26 @@ class Processes:
     def name_main(self, name: str) -> None:
         """Make a process the main one."""
         if name != self.main:
-            self.main, self.shown, self.is_confirmed, self._main_ended_at = name, name, False, None
-            self._takeovers, self._has_had_main, self.is_told = 0, True, False
+            self.main = name
+            self.shown = name
+            self.is_confirmed = False
+            self._main_ended_at = None
+            self._takeovers = 0
+            self._has_had_main = True
+            self.is_told = False
 
     def tell(self, name: str) -> bool:
-        """Return whether a process is the main one, for a message to it."""
-        self.is_told |= name == self.main
+        """Return whether a process is the main one, and record that it is being told so."""
+        if name == self.main:
+            self.is_told = True
         return name == self.main
 
-    def replace_main(self, why: str) -> None:
+    def replace_main(self, reason: str) -> None:
         """Take the role from the main process, and stop it if it still runs."""
-        if self.main and why:
-            self.restart[self.main] = f"it was the main process, and {why}"
-        self.main, self.is_confirmed = "", False
+        if self.main and reason:
+            self.restart[self.main] = f"it was the main process, and {reason}"
+        self.main = ""
+        self.is_confirmed = False
 
     def outcome(self, idle: Sequence[str]) -> Outcome | None:
         """Return how the job has ended; None if it continues. This may restart a process to get a main one.
@@ -173,17 +185,19 @@ class Processes:
         elif main is not None and main.exit_status is not None:
             if main.exit_status:
                 return Outcome(False, f"the script ended with exit status {main.exit_status}", main.exit_status)
-            self._main_ended_at = self.clock if self._main_ended_at is None else self._main_ended_at
+            if self._main_ended_at is None:
+                self._main_ended_at = self.clock
             others = {name for name in self.running() if self.is_restored or name in self.joined}.difference(idle)
             is_over = not others or self.clock >= self._main_ended_at + LINGER_S
             return Outcome(True, "the main process has ended") if is_over else None
-        is_coming = any(name not in self.passed for name in self.running()) or any(p.name in self.restart for p in self)
-        if not self.may_name_main or is_coming or self.clock < SETTLE_S:
+        has_candidate = any(name not in self.passed for name in self.running())
+        is_restarting = any(process.name in self.restart for process in self)
+        if not self.may_name_main or has_candidate or is_restarting or self.clock < SETTLE_S:
             return None
-        usable = [each.name for each in self if not each.exit_status]
+        usable = [process.name for process in self if not process.exit_status]
         if usable and not self._has_had_main and (self._takeovers or not self.is_restored):
             return Outcome(True, "the script has not called paramserver.torch.join, so each process ran on its own")
-        if usable and self._takeovers < MOST_TAKEOVERS:
+        if usable and self._takeovers < MAX_TAKEOVERS:
             # Only a new start can run the code that this process has skipped.
             self._takeovers += 1
             self.restart[usable[0]] = "the main process is gone, and this one takes over"
@@ -193,12 +207,14 @@ class Processes:
     def _failure(self, has_usable: bool) -> Outcome | None:
         if has_usable:
             return Outcome(False, "no process has run the script to its end as the main process")
-        for each in self:
-            assert each.exit_status is not None
-            if each.exit_status > 0:
-                return Outcome(False, f"the script ended with exit status {each.exit_status}", each.exit_status)
-            reason = f"process {each.name} was killed too often, last by signal {-each.exit_status}"
-            return Outcome(False, f"{reason}. Is there enough memory?", 128 - each.exit_status)
-        if len(refusals := self.refusals) == len(self._workers) > 0:
-            return Outcome(False, "worker {}: {}".format(*min(refusals.items())))
+        for process in self:
+            assert process.exit_status is not None
+            if process.exit_status > 0:
+                return Outcome(False, f"the script ended with exit status {process.exit_status}", process.exit_status)
+            reason = f"process {process.name} was killed too often, last by signal {-process.exit_status}"
+            return Outcome(False, f"{reason}. Is there enough memory?", 128 - process.exit_status)
+        refusals = self.refusals
+        if refusals and len(refusals) == len(self._workers):
+            worker = min(refusals)
+            return Outcome(False, f"worker {worker}: {refusals[worker]}")
         return None

@@ -11,17 +11,22 @@ from paramserver.server.engine.placement.balance import PLAN_EVERY_S
 from paramserver.server.script.planning import Traits, deal_of, make_plan
 from paramserver.v1 import paramserver_pb2 as pb
 
-#: How long the others wait for new processes to load the state: before the first round, and later.
-START_S, JOIN_S = 60.0, 2.0
+#: How long the first round waits for new processes to load the state.
+START_S = 60.0
+#: How long a later round waits for new processes to load the state.
+JOIN_S = 2.0
 
 #: Sums are kept for this long for a process that is silent.
 ABSENT_S = 60.0
 
-#: A process that catches up must come closer within this many rounds and seconds. Otherwise the others wait for it.
-GAIN_ROUNDS, GAIN_S = 4, 1.0
+# A process that catches up must come closer within this many rounds and seconds. Otherwise the others wait for it.
+GAIN_ROUNDS = 4
+GAIN_S = 1.0
 
-#: The server's memory for the results of closed rounds, and what one needs besides its attachments.
-_RESULTS_BYTES, _RESULT_BYTES = 256 << 20, 2048
+#: The server's memory for the results of closed rounds.
+_MAX_RESULTS_BYTES = 256 << 20
+#: The memory that one result needs besides its attachments.
+_RESULT_OVERHEAD_BYTES = 2048
 
 
 class Send(NamedTuple):
@@ -56,24 +61,24 @@ Effect = Send | GiveUp | Close | Open
 @dataclass(slots=True)
 class _Process:
     traits: Traits
-    #: The round of its last report. It no longer needs the sums before that one.
+    #: The round of the last report. The process no longer needs the sums before that one.
     round: int
     seen_at: float
-    #: See `Progress.spare_bytes`.
+    #: The memory in which the process can keep the sums of earlier rounds.
     spare_bytes: float = math.inf
-    #: It has nothing to compute in its round.
+    #: The process has nothing to compute in its round.
     waits: bool = False
-    #: It was sent the result of its round.
+    #: The process was sent the result of its round.
     is_answered: bool = False
-    #: The process from which it fetches that sum; empty if it needs none.
+    #: The reducer from which the process fetches the sum of its round; empty if it needs none.
     source: str = ""
-    #: It is in the next plan.
+    #: The process is in the next plan.
     is_ready: bool = False
-    #: While it catches up: the open round, its distance from that, and the time, when they were last compared.
+    #: The last measurement of a process that is catching up: the open round, its distance from that round, the time.
     compared: tuple[int, int, float] | None = None
 
 
-class _Closed(NamedTuple):
+class _ClosedRound(NamedTuple):
     result: pb.RoundResult
     plan: pb.Plan
     #: The bytes of all earlier sums, and of all earlier results.
@@ -81,7 +86,7 @@ class _Closed(NamedTuple):
 
 
 class RoundScheduler:
-    """Takes the admitted processes through the rounds. Call `decide` after every other method that changes something.
+    """Schedules the rounds of the admitted processes. Call `decide` after every other method that changes something.
 
     - A round closes when every process of the plan has the sum. No process uses a sum before that.
     - If a process of the plan is lost, or a connection between two of them, the round is repeated with a new plan.
@@ -94,7 +99,9 @@ class RoundScheduler:
     """
 
     def __init__(self, shards: int, round: int, last_plan: int) -> None:
-        self._shards, self.round, self.plan = shards, round, pb.Plan(number=last_plan)
+        self._shards = shards
+        self.round = round
+        self.plan = pb.Plan(number=last_plan)
         self._processes: dict[str, _Process] = {}
         #: The shards of each process in the open round; empty if the round needs a new plan.
         self.deal: dict[str, list[int]] = {}
@@ -102,7 +109,7 @@ class RoundScheduler:
         #: Why reducers of the plan own no chunks.
         self.without_chunks: dict[str, str] = {}
         #: The rounds that a process may still need, the oldest first.
-        self._closed: dict[int, _Closed] = {}
+        self._closed: dict[int, _ClosedRound] = {}
         self._bytes = 0, 0
         #: The round of a state that is being saved for new processes.
         self.awaited: int | None = None
@@ -115,11 +122,16 @@ class RoundScheduler:
     def is_behind(self, name: str) -> bool:
         """Return whether a process may still need a sum from another one."""
         process = self._processes.get(name)
-        return process is not None and process.round + (process.is_answered and not process.source) < self.round
+        if process is None:
+            return False
+        has_sum = process.is_answered and not process.source
+        needed_round = process.round + 1 if has_sum else process.round
+        return needed_round < self.round
 
     def await_processes(self, now: float) -> None:
         """Keep the sums from now on for new processes, until `awaited` is reset, and wait a moment for them."""
-        self.awaited, self._waits_until = self.round, now + (JOIN_S if self._closed else START_S)
+        self.awaited = self.round
+        self._waits_until = now + (JOIN_S if self._closed else START_S)
 
     def join(self, name: str, traits: Traits, round: int, now: float) -> None:
         """Add a process that has the state of a round, or is about to load it."""
@@ -130,12 +142,13 @@ class RoundScheduler:
         """Note that messages of a process may have been lost: all of them, or those to and from another one."""
         if name in self.deal and (other is None or other in self.deal):
             self.deal = {}
-        for key, each in self._processes.items():
-            if each.source and (each.source == name if other is None else {key, each.source} == {name, other}):
-                each.is_answered = False
+        for fetcher, process in self._processes.items():
+            is_affected = process.source == name if other is None else {fetcher, process.source} == {name, other}
+            if process.source and is_affected:
+                process.is_answered = False
 
     def on_connections(self, name: str, connections: pb.Connections) -> None:
-        """Take what a process says about its connections."""
+        """Record what a process reports about its connections."""
         if name in self._processes:
             self._processes[name].traits.unreachable = frozenset(self._processes.keys() & connections.unreachable)
         if connections.broken:
@@ -144,14 +157,18 @@ class RoundScheduler:
     def reach(self, name: str, round: int) -> None:
         """Note that a process has got as far as a round."""
         if (process := self._processes.get(name)) is not None and process.round < round <= self.round:
-            process.round, process.waits, process.is_answered, process.source = round, False, False, ""
+            process.round = round
+            process.waits = False
+            process.is_answered = False
+            process.source = ""
 
     def on_progress(self, name: str, progress: pb.Progress, now: float) -> bool:
-        """Take a report, and return whether the process now waits for others."""
+        """Record a progress report, and return whether the process now waits for others."""
         self.reach(name, progress.round)
         if (process := self._processes.get(name)) is None or progress.round != process.round:
             return False
-        process.waits, process.spare_bytes = True, progress.spare_bytes
+        process.waits = True
+        process.spare_bytes = progress.spare_bytes
         process.is_ready = process.is_ready or self._has_caught_up(process, now)
         if (progress.round, progress.plan) != (self.round, self.plan.number) or name not in self.deal:
             return name not in self.deal
@@ -168,11 +185,13 @@ class RoundScheduler:
     def _has_caught_up(self, process: _Process, now: float) -> bool:
         """Return whether a process is as close as it can get while the others continue."""
         distance = self.round - process.round
-        round, before, since = process.compared = process.compared or (self.round, distance, now)
-        if self.round < round + GAIN_ROUNDS or now < since + GAIN_S:
+        if process.compared is None:
+            process.compared = self.round, distance, now
+        round, last_distance, compared_at = process.compared
+        if self.round < round + GAIN_ROUNDS or now < compared_at + GAIN_S:
             return distance <= 1
         process.compared = self.round, distance, now
-        return distance <= 1 or distance >= before
+        return distance <= 1 or distance >= last_distance
 
     def decide(
         self,
@@ -191,11 +210,14 @@ class RoundScheduler:
             running: all processes that may return.
             is_state_wanted: new processes wait for a state. The next plan then waits until that could be offered.
         """
-        for name, each in [*self._processes.items()]:
+        for name, process in [*self._processes.items()]:
             if name in present:
-                each.seen_at, each.is_ready = now, each.is_ready or (each.waits and each.round == self.round)
+                process.seen_at = now
+                if self._waits_in_open_round(name):
+                    process.is_ready = True
             elif name in running:
-                each.is_ready, each.compared = False, None
+                process.is_ready = False
+                process.compared = None
             else:
                 del self._processes[name]
         if any(name not in present for name in self.deal):
@@ -205,56 +227,72 @@ class RoundScheduler:
         if (not self.deal or self._is_complete()) and not self._must_wait(present, now):
             if self.deal:
                 effects.append(self._close(present, now))
-                self.deal = {} if is_state_wanted else self.deal
-            if self.deal or any((each := self._processes[n]).waits and each.round == self.round for n in present):
-                messages = self._open([n for n in present if self._processes[n].is_ready or n == main], now)
+                if is_state_wanted:
+                    self.deal = {}
+            if self.deal or any(self._waits_in_open_round(name) for name in present):
+                ready = [name for name in present if self._processes[name].is_ready or name == main]
+                messages = self._open(ready, now)
                 effects.append(Open(self.deal))
         for name in present:
             process = self._processes[name]
-            is_source_lost = process.source and process.source not in present and process.source not in leaving
+            is_source_lost = process.source != "" and process.source not in present and process.source not in leaving
             if process.waits and process.round < self.round and (is_source_lost or not process.is_answered):
                 if (result := self._result_for(name, [*present, *leaving])) is None:
                     effects.append(GiveUp(name))
                 else:
                     messages.setdefault(name, pb.Round()).result.CopyFrom(result)
         for message in messages.values():
-            message.number, message.keep_from = self.round, next(iter(self._closed), self.round)
-        return [*effects, *(Send(*each) for each in messages.items())]
+            message.number = self.round
+            message.keep_from = next(iter(self._closed), self.round)
+        return [*effects, *(Send(name, message) for name, message in messages.items())]
+
+    def _waits_in_open_round(self, name: str) -> bool:
+        process = self._processes[name]
+        return process.waits and process.round == self.round
 
     def _is_complete(self) -> bool:
         if len(self._reports) < len(self.deal):
             return False
         # Different lengths never give a sum. The processes find the cause in the attachments.
         reports = self._reports.values()
-        return all(each.has_sum for each in reports) or len({each.vector_bytes for each in reports}) > 1
+        return all(report.has_sum for report in reports) or len({report.vector_bytes for report in reports}) > 1
 
     def _must_wait(self, present: Sequence[str], now: float) -> bool:
         """Return whether the others wait for processes that load a state or catch up."""
-        coming = [self._processes[name].round for name in present if not self._processes[name].is_ready]
-        coming += [] if self.awaited is None else [self.awaited]
-        if not coming:
+        awaited_rounds = [self._processes[name].round for name in present if not self._processes[name].is_ready]
+        if self.awaited is not None:
+            awaited_rounds.append(self.awaited)
+        if not awaited_rounds:
             self._waits_until = -math.inf
-        return any(now < self._waits_until or (round in self._closed and not self._fits(round)) for round in coming)
+        return any(
+            now < self._waits_until or (round in self._closed and not self._fits_in_memory(round))
+            for round in awaited_rounds
+        )
 
-    def _fits(self, round: int) -> bool:
+    def _fits_in_memory(self, round: int) -> bool:
         """Return whether there is memory to keep all rounds from a closed one on."""
         sums, results = (now - then for now, then in zip(self._bytes, self._closed[round].before, strict=True))
-        return sums <= min(each.spare_bytes for each in self._processes.values()) and results <= _RESULTS_BYTES
+        return (
+            sums <= min(process.spare_bytes for process in self._processes.values()) and results <= _MAX_RESULTS_BYTES
+        )
 
     def _close(self, present: Sequence[str], now: float) -> Close:
-        held = {
-            s: (n, part) for n, own in self.deal.items() for s, part in zip(own, self._reports[n].parts, strict=True)
-        }
-        parts, lengths = [held[s] for s in range(self._shards)], {each.vector_bytes for each in self._reports.values()}
-        result = pb.RoundResult(round=self.round, plan=self.plan.number, attachments=[p.attachment for _, p in parts])
+        by_shard = {}
+        for name, shards in self.deal.items():
+            for shard, part in zip(shards, self._reports[name].parts, strict=True):
+                by_shard[shard] = name, part
+        parts = [by_shard[shard] for shard in range(self._shards)]
+        lengths = {report.vector_bytes for report in self._reports.values()}
+        attachments = [part.attachment for _, part in parts]
+        result = pb.RoundResult(round=self.round, plan=self.plan.number, attachments=attachments)
         result.vector_bytes = max(lengths) if len(lengths) == 1 else 0
-        self._closed[self.round] = _Closed(result, self.plan, self._bytes)
-        self._bytes = self._bytes[0] + result.vector_bytes, self._bytes[1] + result.ByteSize() + _RESULT_BYTES
+        self._closed[self.round] = _ClosedRound(result, self.plan, self._bytes)
+        self._bytes = self._bytes[0] + result.vector_bytes, self._bytes[1] + result.ByteSize() + _RESULT_OVERHEAD_BYTES
         needed = [self.round if self.awaited is None else self.awaited] + [
-            each.round
-            for name, each in self._processes.items()
-            if each.round in self._closed
-            and (name in present or (now < each.seen_at + ABSENT_S and self._fits(each.round)))
+            process.round
+            for name, process in self._processes.items()
+            if process.round in self._closed
+            and (name in present or (now < process.seen_at + ABSENT_S and self._fits_in_memory(process.round)))
         ]
         for round in range(next(iter(self._closed)), min(needed)):
             del self._closed[round]
@@ -262,13 +300,17 @@ class RoundScheduler:
         return Close(result.round, parts)
 
     def _open(self, names: Sequence[str], now: float) -> dict[str, pb.Round]:
-        self._reports, is_new = {}, self.deal.keys() != {*names}
+        self._reports = {}
+        is_new = self.deal.keys() != {*names}
         if is_new or now >= self._planned_at + PLAN_EVERY_S:
-            traits, self._planned_at = {name: self._processes[name].traits for name in names}, now
+            traits = {name: self._processes[name].traits for name in names}
+            self._planned_at = now
             plan, self.without_chunks = make_plan(traits, self._shards, self.plan)
-            if is_new := is_new or plan.machines != self.plan.machines:
+            if is_new or plan.machines != self.plan.machines:
+                is_new = True
                 plan.number = self.plan.number + 1
-                self.plan, self.deal = plan, deal_of(plan)
+                self.plan = plan
+                self.deal = deal_of(plan)
         return {name: pb.Round(follows=self.plan.number, plan=self.plan if is_new else None) for name in names}
 
     def _result_for(self, name: str, answering: Collection[str]) -> pb.RoundResult | None:
@@ -277,13 +319,18 @@ class RoundScheduler:
         if process.round not in self._closed:
             return None
         result, plan, _ = self._closed[process.round]
-        process.is_answered, process.source = True, ""
-        if result.vector_bytes and not any(p.name == name for each in plan.machines for p in each.processes):
-            reducers = [each.processes[0].name for each in sorted(plan.machines, key=lambda each: not each.owns)]
-            if not (reducers := [each for each in reducers if each in answering and each in self._processes]):
+        process.is_answered = True
+        process.source = ""
+        if result.vector_bytes and not any(
+            member.name == name for machine in plan.machines for member in machine.processes
+        ):
+            owners_first = sorted(plan.machines, key=lambda machine: not machine.owns)
+            reducers = [machine.processes[0].name for machine in owners_first]
+            reducers = [reducer for reducer in reducers if reducer in answering and reducer in self._processes]
+            if not reducers:
                 return None
             process.source = max(
-                reducers, key=lambda each: self._processes[each].traits.machine == process.traits.machine
+                reducers, key=lambda reducer: self._processes[reducer].traits.machine == process.traits.machine
             )
         result.source = process.source
         return result

@@ -18,25 +18,26 @@ class RunIdentity(BaseModel, frozen=True):
     #: The script and the name that the user gave the job. States of other series are never compared.
     series: str
     job_id: str
-    #: See `ReportResponse.attempt`.
+    #: Identifies one start of the job, as in `ReportResponse.attempt`.
     attempt: float
-    #: See `ScriptSection.continue_from`.
+    #: The id of an earlier run from whose state the user wants to continue.
     continue_from: str = ""
-    #: See `Loop` in the protocol.
+    #: The number of the loop in the script. `Loop` in the protocol also describes `identity` and `origin`.
     loop: int = 0
     identity: dict[str, str] = {}
     origin: dict[str, str] = {}
 
     def differences(self, before: RunIdentity) -> list[str]:
         """Describe how this run differs from an earlier one."""
-        found = differences(before.identity, self.identity)
+        phrases = differences(before.identity, self.identity)
         if not self.shares_attempt(before):
-            found += differences(_common(before.origin, self.origin), _common(self.origin, before.origin))
+            phrases += differences(_common(before.origin, self.origin), _common(self.origin, before.origin))
             # A file that was not read before makes a new run, unless the earlier start wrote it, as with a cache.
             # Only the first loop is checked, because later ones depend on its result.
-            new = () if self.loop or found else sorted(self.identity.keys() - {*before.identity, *before.origin})
-            found += [f"the script now reads {name.removeprefix(FILE)}" for name in new]
-        return found
+            if not self.loop and not phrases:
+                new_files = sorted(self.identity.keys() - {*before.identity, *before.origin})
+                phrases += [f"the script now reads {name.removeprefix(FILE)}" for name in new_files]
+        return phrases
 
     def shares_attempt(self, other: RunIdentity) -> bool:
         """Return whether both belong to the same start of the same job."""
@@ -70,16 +71,16 @@ class Choice(NamedTuple):
 
 def choose(run: RunIdentity, saved: Sequence[SavedState]) -> Choice:
     """Choose among all states of a server, which are ordered from the newest to the oldest."""
-    own = [each for each in saved if (each.run.key, each.run.loop) == (run.key, run.loop)]
-    earlier = [each for each in own if each.run.series == run.series]
-    same = [each for each in earlier if run.continue_from in ("", each.run.continue_from)]
-    if same := [each for each in same if not run.differences(each.run)]:
-        return Choice([each for each in same if not same[0].run.differences(each.run)])
-    if named := [each for each in own if each.run.job_id == run.continue_from]:
+    candidates = [state for state in saved if (state.run.key, state.run.loop) == (run.key, run.loop)]
+    earlier = [state for state in candidates if state.run.series == run.series]
+    matching = [state for state in earlier if run.continue_from in ("", state.run.continue_from)]
+    if matching := [state for state in matching if not run.differences(state.run)]:
+        return Choice([state for state in matching if not matching[0].run.differences(state.run)])
+    if named := [state for state in candidates if state.run.job_id == run.continue_from]:
         # The same command may have begun again since, under the same id. The user means the run before that.
-        first = next((each for each in named if run.differences(each.run)), named[0])
+        first = next((state for state in named if run.differences(state.run)), named[0])
         notice = f"continuing from the state of run {run.continue_from}, with the settings that its objects had"
-        return Choice([each for each in named if not first.run.differences(each.run)], notice, takes_over=True)
+        return Choice([state for state in named if not first.run.differences(state.run)], notice, takes_over=True)
     if not earlier:
         return Choice([])
     before = earlier[0].run

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.server.monitoring.metrics import training_metrics
-from paramserver.server.monitoring.metrics_port import LONGEST_REQUEST, MOST_CONNECTIONS
+from paramserver.server.monitoring.metrics_port import MAX_CONNECTIONS, MAX_REQUEST_BYTES
 from paramserver.server.partition.totals import Totals
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import split_address
@@ -158,12 +158,12 @@ def test_strangers_cannot_block_the_health_check(cluster: Cluster) -> None:
     with ExitStack() as stack:
         silent = [
             stack.enter_context(socket.create_connection(split_address(address), DEADLINE_S))
-            for _ in range(MOST_CONNECTIONS + 1)
+            for _ in range(MAX_CONNECTIONS + 1)
         ]
         assert request(address, "/health") == (200, "up\n")
         assert silent[0].recv(1) == b""
         with suppress(ConnectionError):
-            silent[-1].sendall(b"\xff" * (LONGEST_REQUEST + 1))
+            silent[-1].sendall(b"\xff" * (MAX_REQUEST_BYTES + 1))
             assert silent[-1].recv(1) == b""
 
 

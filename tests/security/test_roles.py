@@ -320,7 +320,7 @@ def test_forged_keys_are_refused(cluster: Cluster) -> None:
     server_key = keys.own_key()
     assert server_key is not None
     own, authority = certificates.issue(server_key, str(key.holder), key.secret)
-    private_key = certificates._private_key(key.secret, certificates._OF_HOLDER)
+    private_key = certificates._private_key(key.secret, certificates._HOLDER_PURPOSE)
     forgeries = [
         certificates.read_issued(key.secret, own.replace(str(key.holder).encode(), subject.encode()), authority)[1]
         for subject in (str(carol.holder), str(key.holder._replace(role="member")))
@@ -328,7 +328,7 @@ def test_forged_keys_are_refused(cluster: Cluster) -> None:
     self_made = read_named_key(new_named_key(os.urandom(32), carol.holder), "").certificate
     forgeries += [self_made, certificates.certificate_for(key.secret)]
     # The key holder acts as an intermediate certificate authority.
-    second = certificates._private_key(os.urandom(32), certificates._OF_HOLDER)
+    second = certificates._private_key(os.urandom(32), certificates._HOLDER_PURPOSE)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(certificates, "_AUTHORITY", str(key.holder))
         below = certificates._as_pem(second, [certificates._sign(private_key, TLS_NAME, second, FOREVER)], [])

@@ -18,7 +18,9 @@ MUTATIONS = (
     Mutation(
         "admit a process with an old state", _LOOPS + "_admit", "saved_round, loop.saved)", "loop.round, loop.saved)"
     ),
-    Mutation("close a round before all have the sum", _ROUNDS + "_is_complete", "all(each.has_sum", "any(each.has_sum"),
+    Mutation(
+        "close a round before all have the sum", _ROUNDS + "_is_complete", "all(report.has_sum", "any(report.has_sum"
+    ),
     Mutation("ignore a broken connection", _ROUNDS + "on_connections", "if connections.broken", "if False"),
     Mutation("give a new plan the old number", _ROUNDS + "_open", "self.plan.number + 1", "self.plan.number"),
     Mutation(
@@ -36,7 +38,7 @@ MUTATIONS = (
     Mutation("let any process run a block first", "server.script.blocks:Blocks.enter", "process == first and", ""),
     Mutation("tell every process that it is the main one", _PROCESSES + "tell", "return name == self.main", "return 1"),
     Mutation("keep the main process of a lost machine", _PROCESSES + "report", ">= SILENT_S", ">= math.inf"),
-    Mutation("ignore the echo of the main process", _PROCESSES + "report", "if each.is_main and", "if False and"),
+    Mutation("ignore the echo of the main process", _PROCESSES + "report", "if process.is_main and", "if False and"),
     Mutation("let nobody take over after the loop", _PROCESSES + "outcome", "self.restart[usable[0]] =", "_ ="),
     Mutation("end the job without a main process", _PROCESSES + "outcome", "not self._has_had_main and", ""),
 )

@@ -18,20 +18,21 @@ def make_optimizer(section: OptimizerSection, fuse: bool = kernels.AVAILABLE) ->
 
     With `fuse`, a compiled form is used if there is one. It is faster and gives bit-identical results.
     """
-    s = section
-    match s.name:
-        case "sgd" if fuse and s.momentum:
-            return fused.fused_momentum(s.momentum, s.nesterov, s.weight_decay)
+    match section.name:
+        case "sgd" if fuse and section.momentum:
+            return fused.fused_momentum(section.momentum, section.nesterov, section.weight_decay)
         case "sgd":
-            return elementwise.sgd(s.momentum, s.nesterov, s.weight_decay)
+            return elementwise.sgd(section.momentum, section.nesterov, section.weight_decay)
         case "adam" | "adamw":
             make = fused.fused_adam if fuse else elementwise.adam
-            return make(s.beta1, s.beta2, s.epsilon, s.weight_decay, decoupled=s.name == "adamw")
+            return make(
+                section.beta1, section.beta2, section.epsilon, section.weight_decay, decoupled=section.name == "adamw"
+            )
         case "adagrad":
-            return elementwise.adagrad(s.epsilon, s.initial_accumulator, s.weight_decay)
+            return elementwise.adagrad(section.epsilon, section.initial_accumulator, section.weight_decay)
         case "rmsprop":
-            return elementwise.rmsprop(s.rho, s.epsilon, s.momentum, s.weight_decay)
+            return elementwise.rmsprop(section.rho, section.epsilon, section.momentum, section.weight_decay)
         case "ftrl":
-            return elementwise.ftrl(s.l1, s.l2, s.beta)
+            return elementwise.ftrl(section.l1, section.l2, section.beta)
         case "lbfgs":
-            return lbfgs.lbfgs(s.curvature)
+            return lbfgs.lbfgs(section.curvature)

@@ -11,12 +11,12 @@ from paramserver.wire.job.methods import OptimizerStep, checked_result, generato
 
 def custom_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
     """Return the optimizer defined by a user's class."""
-    what = f"{name}.update"
+    method_name = f"{name}.update"
     init = state_with(**dict.fromkeys(getattr(method, "state", ()), 0))
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
         arrays = {key: array.copy() for key, array in state._asdict().items()}
-        with method_errors(what):
+        with method_errors(method_name):
             result = method.update(
                 theta.copy(),
                 gradient,
@@ -25,12 +25,13 @@ def custom_optimizer(method: methods.Optimizer, name: str) -> Optimizer:
                 generator(step.seed, step.number),
             )
         # Check all values before changing θ or the state.
-        values = checked_result(result, theta.shape, theta.dtype, what)
-        kept = [
-            checked_result(arrays.get(key), theta.shape, theta.dtype, f"{what}: state {key!r}") for key in state._fields
+        new_theta = checked_result(result, theta.shape, theta.dtype, method_name)
+        new_state = [
+            checked_result(arrays.get(key), theta.shape, theta.dtype, f"{method_name}: state {key!r}")
+            for key in state._fields
         ]
-        np.copyto(theta, values)
-        for target, array in zip(state, kept, strict=True):
+        np.copyto(theta, new_theta)
+        for target, array in zip(state, new_state, strict=True):
             np.copyto(target, array)
 
     return Optimizer(init, update, scratch_rows=0, needs_whole_gradient=True)

@@ -27,7 +27,8 @@ def sgd(momentum: float, nesterov: bool, weight_decay: float) -> Optimizer:
     """
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
-        work, direction = scratch[0, : theta.size], gradient
+        work = scratch[0, : theta.size]
+        direction = gradient
         add_decay(theta, gradient, weight_decay, work)
         if momentum:
             direction = state.velocity
@@ -172,10 +173,12 @@ def ftrl(l1: float, l2: float, beta: float) -> Optimizer:
     """
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, scratch: Array) -> None:
-        work, root = scratch[0, : theta.size], scratch[1, : theta.size]
+        work = scratch[0, : theta.size]
+        root = scratch[1, : theta.size]
         fresh = np.equal(state.square_sum, 0, out=scratch[2].view(np.bool_)[: theta.size])
         has_fresh = fresh.any()
-        z, inverse_rate = state.shifted_sum, 1.0 / step.learning_rate
+        z = state.shifted_sum
+        inverse_rate = 1.0 / step.learning_rate
         if has_fresh:
             np.multiply(theta, beta * inverse_rate + l2, out=work)
             np.multiply(np.sign(theta, out=root), l1, out=root)

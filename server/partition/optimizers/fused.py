@@ -98,7 +98,7 @@ def _squares_kernel(dtype: np.dtype[Any]) -> Callable[[Array], float]:
 
     def kernel(values: Array) -> Any:
         quarter = values.size // 4
-        first, second, third, fourth = zero, zero, zero, zero
+        first = second = third = fourth = zero
         for i in range(quarter):
             first += values[i] * values[i]
             second += values[i + quarter] * values[i + quarter]
@@ -109,10 +109,10 @@ def _squares_kernel(dtype: np.dtype[Any]) -> Callable[[Array], float]:
         return first + second + third + fourth
 
     # `reassoc` allows SIMD. A NaN or an infinity makes the sum non-finite in any order.
-    return compiled(kernel, _given(scalar), fastmath={"reassoc"})
+    return compiled(kernel, _read_only_type(scalar), fastmath={"reassoc"})
 
 
-def _given(scalar: Any) -> Any:
+def _read_only_type(scalar: Any) -> Any:
     """Return the most general array type: read-only and unaligned, like messages. Any other array fits it too."""
     import numba  # an extra, and slow to import
 
@@ -148,9 +148,9 @@ def _momentum_kernel(nesterov: bool, decay: bool, adds: bool, dtype: np.dtype[An
                 theta[i] = theta[i] - v * rate
 
     scalar = numba.from_dtype(dtype)
-    own = numba.types.Array(scalar, 1, "C")
-    given = _given(scalar)
-    return compiled(kernel, own, given, given, scalar, own, scalar, scalar, scalar)
+    writable = numba.types.Array(scalar, 1, "C")
+    read_only = _read_only_type(scalar)
+    return compiled(kernel, writable, read_only, read_only, scalar, writable, scalar, scalar, scalar)
 
 
 @lru_cache
@@ -163,9 +163,9 @@ def _adam_kernel(coupled: bool, decoupled: bool, dtype: np.dtype[Any]) -> Callab
         mean: Array,
         square: Array,
         beta1: Any,
-        rest1: Any,
+        one_minus_beta1: Any,
         beta2: Any,
-        rest2: Any,
+        one_minus_beta2: Any,
         epsilon: Any,
         rate: Any,
         decay: Any,
@@ -175,8 +175,8 @@ def _adam_kernel(coupled: bool, decoupled: bool, dtype: np.dtype[Any]) -> Callab
             g = gradient[i]
             if coupled:
                 g = g + w * decay
-            v = square[i] * beta2 + g * g * rest2
-            m = mean[i] * beta1 + g * rest1
+            v = square[i] * beta2 + g * g * one_minus_beta2
+            m = mean[i] * beta1 + g * one_minus_beta1
             square[i] = v
             mean[i] = m
             if decoupled:
@@ -184,5 +184,5 @@ def _adam_kernel(coupled: bool, decoupled: bool, dtype: np.dtype[Any]) -> Callab
             theta[i] = w - m / (np.sqrt(v) + epsilon) * rate
 
     scalar = numba.from_dtype(dtype)
-    own = numba.types.Array(scalar, 1, "C")
-    return compiled(kernel, own, _given(scalar), own, own, *[scalar] * 7)
+    writable = numba.types.Array(scalar, 1, "C")
+    return compiled(kernel, writable, _read_only_type(scalar), writable, writable, *[scalar] * 7)

@@ -14,10 +14,10 @@ from paramserver.wire.tensors import kernels
 from paramserver.wire.tensors.layout import Layout
 
 
-class Part(NamedTuple):
+class GroupRange(NamedTuple):
     """A part of a block whose tensors belong to the same group."""
 
-    #: Its range within the block.
+    #: The range within the block.
     place: slice
     #: None: the tensors are averaged.
     optimizer: Optimizer | None
@@ -26,13 +26,14 @@ class Part(NamedTuple):
 
     def update(self, theta: Array, gradient: Array, state: State, info: StepInfo, scratch: Array) -> None:
         """Update this part of a block of θ in place; `gradient` may be overwritten."""
-        values, change = theta[self.place], gradient[self.place]
+        values = theta[self.place]
+        change = gradient[self.place]
         if self.optimizer is None:
             values -= change
             return
-        own = slice_state(state, self.place.start, self.place.stop)
+        range_state = slice_state(state, self.place.start, self.place.stop)
         info = info._replace(learning_rate=info.learning_rate * self.rate)
-        self.optimizer.update(values, change, own, info, scratch)
+        self.optimizer.update(values, change, range_state, info, scratch)
 
 
 def optimizer_of(
@@ -54,18 +55,19 @@ def optimizer_of(
 
 def group_ranges_by_block(
     section: OptimizerSection, layout: Layout, blocks: Sequence[slice], fuse: bool
-) -> list[list[Part]]:
-    """Return the parts of each block, or [] if all tensors have the same settings."""
+) -> list[list[GroupRange]]:
+    """Return the group ranges of each block, or [] if all tensors have the same settings."""
     if not section.groups:
         return []
-    ranges, groups = [], section.groups_of([tensor.name for tensor in layout.tensors])
+    ranges = []
+    groups = section.groups_of([tensor.name for tensor in layout.tensors])
     for group, tensors in groupby(layout.tensors, lambda tensor: groups[tensor.name]):
-        same = [*tensors]
-        ranges.append((same[0].place.start, same[-1].place.stop, optimizer_of(section, group, fuse)))
+        members = [*tensors]
+        ranges.append((members[0].place.start, members[-1].place.stop, optimizer_of(section, group, fuse)))
     stops = [stop for _, stop, _ in ranges]
     return [
         [
-            Part(slice(max(start, block.start) - block.start, min(stop, block.stop) - block.start), *settings)
+            GroupRange(slice(max(start, block.start) - block.start, min(stop, block.stop) - block.start), *settings)
             for start, stop, settings in ranges[bisect(stops, block.start) : bisect(stops, block.stop) + 1]
             if max(start, block.start) < min(stop, block.stop)
         ]

@@ -19,30 +19,32 @@ from paramserver.wire.job.states import Ending
 #: Number of stored pairs (change of θ, change of the gradient). Together they take 320 bytes per element of θ.
 MEMORY = 20
 
-#: A search has converged after `PATIENCE` consecutive steps whose relative decrease of the loss is below `FLAT`.
-PATIENCE, FLAT = 3, 1e-8
+#: A search has converged after this many consecutive flat steps.
+PATIENCE = 3
+#: A step is flat if its relative decrease of the loss is below this.
+LOSS_TOLERANCE = 1e-8
 
-#: Relative norm of the gradient at which a search has converged, see `_small`.
-SMALL = 1e-8
+#: Relative norm of the gradient at which a search has converged, see `_converged_norm`.
+GRADIENT_TOLERANCE = 1e-8
 
 #: Curvatures that differ by less than this factor count as equal. Scaling by them would mix the directions that matter
 #: with directions that affect only the penalty, which converge slowly.
-ALIKE = 100
+EQUAL_CURVATURE_RATIO = 100
 
 #: The loss must fall by at least this fraction of the decrease that the slope predicts (Armijo's condition).
-PROMISED = 1e-4
+ARMIJO_FRACTION = 1e-4
 
 #: The next step keeps the direction if the slope is still steeper than this fraction of the slope before the step.
-STEEP = 0.5
+STEEP_SLOPE_FRACTION = 0.5
 
 #: The rounding error of a mean loss, in units in the last place. It matters only where the loss hardly changes.
-ROUNDING = 8
+ROUNDING_ULPS = 8
 
 #: Maximum number of trials in one direction.
-TRIALS = 20
+MAX_TRIALS = 20
 
 
-class Progress(NamedTuple):
+class SearchProgress(NamedTuple):
     """The scalars of the state. All are floats, so that they fit in one array."""
 
     #: Number of rounds so far, each with one loss and one gradient.
@@ -68,7 +70,7 @@ class Progress(NamedTuple):
 
 
 class LbfgsState(NamedTuple):
-    """The state of a search: float64 vectors whose lengths are multiples of θ's, and the fields of `Progress`."""
+    """The state of a search: float64 vectors whose lengths are multiples of θ's, and the fields of `SearchProgress`."""
 
     #: The best θ so far, and the gradient there.
     point: Array
@@ -101,7 +103,7 @@ def lbfgs(has_curvature: bool) -> Optimizer:
 
 
 def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:
-    zeros = map(np.zeros, (size, size, size, size, MEMORY * size, MEMORY * size, len(Progress._fields)))
+    zeros = map(np.zeros, (size, size, size, size, MEMORY * size, MEMORY * size, len(SearchProgress._fields)))
     state = LbfgsState(*zeros)
     state.scale[:] = 1
     return state
@@ -109,11 +111,11 @@ def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:
 
 def outcome(state: LbfgsState) -> Ending | None:
     """Return why the search has ended, or None if it continues. When it ends, θ is the best point found."""
-    now = Progress(*state.progress.tolist())
-    if now.length or not now.rounds:
+    search = SearchProgress(*state.progress.tolist())
+    if search.length or not search.rounds:
         return None
-    rounds = "1 round" if now.rounds == 1 else f"{now.rounds:.0f} rounds"
-    if now.has_converged:
+    rounds = "1 round" if search.rounds == 1 else f"{search.rounds:.0f} rounds"
+    if search.has_converged:
         return Ending("converged", f"converged after {rounds}")
     return Ending(
         "stalled",
@@ -125,27 +127,33 @@ def outcome(state: LbfgsState) -> Ending | None:
 def _update(
     has_curvature: bool, theta: Array, gradient: Array, state: LbfgsState, step: StepInfo, _scratch: Array
 ) -> None:
-    now = Progress(*state.progress.tolist())
-    now = now._replace(rounds=now.rounds + 1)
-    reached, slopes, loss = theta.astype(np.float64), gradient.astype(np.float64), step.loss
-    precision = ROUNDING * float(np.finfo(theta.dtype).eps)
+    search = SearchProgress(*state.progress.tolist())
+    search = search._replace(rounds=search.rounds + 1)
+    trial_point = theta.astype(np.float64)
+    slopes = gradient.astype(np.float64)
+    loss = step.loss
+    precision = ROUNDING_ULPS * float(np.finfo(theta.dtype).eps)
     # A trial step that overshot may give huge or non-finite values.
     with np.errstate(over="ignore", invalid="ignore"):
         slope = _dot(state.direction, slopes)
-        if has_curvature and now.rounds == 1:
-            state.point[:] = reached
+        if has_curvature and search.rounds == 1:
+            state.point[:] = trial_point
             _set_scale(state, slopes)
             # The next round is at the same θ.
-            now = now._replace(length=1.0)
-        elif not now.first_norm:
-            state.point[:], state.gradient[:] = reached, slopes
-            now = now._replace(loss=loss, first_loss=abs(loss), first_norm=_norm(slopes))
-            now = _turn(state, now) if now.first_norm else now._replace(length=0.0, has_converged=1.0)
-        elif _falls(now, loss, slope, precision):
-            now = _accept(state, now, reached, loss, slopes, slope, precision)
+            search = search._replace(length=1.0)
+        elif not search.first_norm:
+            state.point[:] = trial_point
+            state.gradient[:] = slopes
+            search = search._replace(loss=loss, first_loss=abs(loss), first_norm=_norm(slopes))
+            if search.first_norm:
+                search = _choose_direction(state, search)
+            else:
+                search = search._replace(length=0.0, has_converged=1.0)
+        elif _has_sufficient_decrease(search, loss, slope, precision):
+            search = _accept(state, search, trial_point, loss, slopes, slope, precision)
         else:
-            now = _shorten(state, now, loss, slope, precision)
-    state.progress[:] = now
+            search = _backtrack(state, search, loss, slope, precision)
+    state.progress[:] = search
     with np.errstate(over="ignore"):
         theta[:] = trial(state)
 
@@ -153,93 +161,106 @@ def _update(
 def trial(state: LbfgsState) -> Array:
     """Return the θ that the search tries next, in float64."""
     with np.errstate(over="ignore", invalid="ignore"):
-        point: Array = state.point + Progress(*state.progress.tolist()).length * state.direction
+        point: Array = state.point + SearchProgress(*state.progress.tolist()).length * state.direction
     return point
 
 
 def _set_scale(state: LbfgsState, curvature: Array) -> None:
     """Scale each parameter by its inverse curvature. An all-zero feature may have none; its weight stays as it is."""
     is_curved = curvature > 0
-    if is_curved.any() and curvature.max() > ALIKE * curvature[is_curved].min():
+    if is_curved.any() and curvature.max() > EQUAL_CURVATURE_RATIO * curvature[is_curved].min():
         np.divide(1, curvature, out=state.scale, where=is_curved)
 
 
-def _error(now: Progress, loss: float, precision: float) -> float:
+def _rounding_error(search: SearchProgress, loss: float, precision: float) -> float:
     """Estimate the rounding error of a loss.
 
     For a squared loss that has become tiny, the squared rounding errors of the labels dominate.
     """
-    return precision * abs(loss) + precision**2 * now.first_loss
+    return precision * abs(loss) + precision**2 * search.first_loss
 
 
-def _falls(now: Progress, loss: float, slope: float, precision: float) -> bool:
+def _has_sufficient_decrease(search: SearchProgress, loss: float, slope: float, precision: float) -> bool:
     """Return whether the loss has fallen by enough of the decrease that its slope predicted."""
-    if not loss <= now.loss + PROMISED * now.length * now.slope + _error(now, now.loss, precision):
+    if not loss <= search.loss + ARMIJO_FRACTION * search.length * search.slope + _rounding_error(
+        search, search.loss, precision
+    ):
         return False
-    return loss < now.loss or slope <= -0.8 * now.slope
+    return loss < search.loss or slope <= -0.8 * search.slope
 
 
-def _shorten(state: LbfgsState, now: Progress, loss: float, slope: float, precision: float) -> Progress:
+def _backtrack(
+    state: LbfgsState, search: SearchProgress, loss: float, slope: float, precision: float
+) -> SearchProgress:
     """Shorten a step that overshot, or abandon its direction."""
-    now = now._replace(failed=now.failed + 1)
-    if now.failed == TRIALS or -now.length * now.slope <= _error(now, now.loss, precision):
+    search = search._replace(failed=search.failed + 1)
+    if search.failed == MAX_TRIALS or -search.length * search.slope <= _rounding_error(search, search.loss, precision):
         # The memory may be wrong. If the gradient itself leads nowhere, the search is over.
-        return _turn(state, now._replace(pairs=0.0)) if now.pairs else now._replace(length=0.0)
+        return _choose_direction(state, search._replace(pairs=0.0)) if search.pairs else search._replace(length=0.0)
     factor = 0.5
     if not math.isfinite(loss):
         factor = 0.1
-    elif slope > now.slope:
+    elif slope > search.slope:
         # Step to where the slope would be 0 if it changed linearly, as it does for a squared loss.
-        factor = min(max(now.slope / (now.slope - slope), 0.01), 0.5)
-    return now._replace(length=now.length * factor)
+        factor = min(max(search.slope / (search.slope - slope), 0.01), 0.5)
+    return search._replace(length=search.length * factor)
 
 
 def _accept(
-    state: LbfgsState, now: Progress, reached: Array, loss: float, gradient: Array, slope: float, precision: float
-) -> Progress:
+    state: LbfgsState,
+    search: SearchProgress,
+    trial_point: Array,
+    loss: float,
+    gradient: Array,
+    slope: float,
+    precision: float,
+) -> SearchProgress:
     """Accept a better point, and choose the next one."""
-    pairs = _remember(state, now, reached - state.point, gradient - state.gradient)
-    state.point[:], state.gradient[:] = reached, gradient
-    error = _error(now, loss, precision)
-    flat = now.flat + 1 if now.loss - loss <= max(FLAT * abs(loss), error / ROUNDING) else 0.0
-    before, now = now, now._replace(loss=loss, pairs=pairs, flat=flat)
-    if flat >= PATIENCE or abs(loss) <= error or _norm(gradient) <= _small(now):
-        return now._replace(length=0.0, has_converged=1.0)
-    if before.slope < slope < STEEP * before.slope:
+    pairs = _store_pair(state, search, trial_point - state.point, gradient - state.gradient)
+    state.point[:] = trial_point
+    state.gradient[:] = gradient
+    error = _rounding_error(search, loss, precision)
+    flat = search.flat + 1 if search.loss - loss <= max(LOSS_TOLERANCE * abs(loss), error / ROUNDING_ULPS) else 0.0
+    before = search
+    search = search._replace(loss=loss, pairs=pairs, flat=flat)
+    if flat >= PATIENCE or abs(loss) <= error or _norm(gradient) <= _converged_norm(search):
+        return search._replace(length=0.0, has_converged=1.0)
+    if before.slope < slope < STEEP_SLOPE_FRACTION * before.slope:
         # Continue to where the slope would be 0 if it changed linearly.
         factor = min(slope / (before.slope - slope), 100.0)
-        return now._replace(length=now.length * factor, slope=slope, failed=0.0, continues=1.0)
-    return _turn(state, now)
+        return search._replace(length=search.length * factor, slope=slope, failed=0.0, continues=1.0)
+    return _choose_direction(state, search)
 
 
-def _small(now: Progress) -> float:
+def _converged_norm(search: SearchProgress) -> float:
     """Return the gradient norm at which a search has converged.
 
     The bound shrinks with the square root of the loss, as the gradient of a squared loss does. A fixed fraction of the
     first gradient would stop too early if the labels are far from 0, because the intercept dominates that gradient.
     """
-    share = min(1.0, abs(now.loss) / now.first_loss) if now.first_loss else 1.0
-    return SMALL * math.sqrt(share) * now.first_norm
+    share = min(1.0, abs(search.loss) / search.first_loss) if search.first_loss else 1.0
+    return GRADIENT_TOLERANCE * math.sqrt(share) * search.first_norm
 
 
-def _remember(state: LbfgsState, now: Progress, step: Array, change: Array) -> float:
+def _store_pair(state: LbfgsState, search: SearchProgress, step: Array, change: Array) -> float:
     """Store a change of θ and of the gradient, and return the new number of pairs."""
     curvature = _dot(step, change)
     if curvature <= 1e-14 * _norm(step) * _norm(change):
         # The loss is not convex here.
-        return now.pairs
+        return search.pairs
     # A second step in the same direction is more informative than the first, and replaces it.
-    number = now.pairs - now.continues
-    place = _place(state, number)
+    number = search.pairs - search.continues
+    place = _pair_range(state, number)
     state.steps[place] = step / math.sqrt(curvature)
     state.changes[place] = change / math.sqrt(curvature)
     return number + 1
 
 
-def _turn(state: LbfgsState, now: Progress) -> Progress:
+def _choose_direction(state: LbfgsState, search: SearchProgress) -> SearchProgress:
     """Choose the next direction, and the length of the first trial."""
-    direction, pairs = state.direction, int(now.pairs)
-    places = [_place(state, number) for number in range(max(0, pairs - MEMORY), pairs)]
+    direction = state.direction
+    pairs = int(search.pairs)
+    places = [_pair_range(state, number) for number in range(max(0, pairs - MEMORY), pairs)]
     factors = []
     np.negative(state.gradient, out=direction)
     for place in reversed(places):
@@ -254,11 +275,11 @@ def _turn(state: LbfgsState, now: Progress) -> Progress:
         direction += (factors.pop() - _dot(state.changes[place], direction)) * state.steps[place]
     slope = _dot(direction, state.gradient)
     # Without stored pairs the scale is unknown, so try the step that would halve the loss at a constant slope.
-    length = 1.0 if places else 0.5 * (abs(now.loss) or 1.0) / -slope
-    return now._replace(slope=slope, length=length, failed=0.0, continues=0.0)
+    length = 1.0 if places else 0.5 * (abs(search.loss) or 1.0) / -slope
+    return search._replace(slope=slope, length=length, failed=0.0, continues=0.0)
 
 
-def _place(state: LbfgsState, number: float) -> slice:
+def _pair_range(state: LbfgsState, number: float) -> slice:
     size = state.point.size
     start = int(number) % MEMORY * size
     return slice(start, start + size)

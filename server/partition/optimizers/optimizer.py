@@ -54,7 +54,7 @@ class Optimizer(NamedTuple):
     #: `update_by_terms(theta, terms, scale, state, step)` sums one or two read-only terms, scales them and updates in
     #: one pass, with the same bits. None if the optimizer cannot do that.
     update_by_terms: Callable[[Array, Sequence[Array], float, State, StepInfo], None] | None = None
-    #: Whether numba has compiled it.
+    #: Whether numba has compiled the update.
     is_compiled: bool = False
     #: Whether `update` gets the whole vector, in place, and not blocks of it.
     needs_whole_gradient: bool = False

@@ -22,7 +22,8 @@ def learning_rate(section: OptimizerSection, number: int, total_steps: int) -> f
     if number < section.warmup_steps:
         return peak * number / section.warmup_steps
     start = max(section.warmup_steps, 1)
-    elapsed, length = number - start, total_steps - start + 1
+    elapsed = number - start
+    length = total_steps - start + 1
     if elapsed == 0 or section.schedule == "constant":
         return peak
     if section.schedule == "step":

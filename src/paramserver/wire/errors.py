@@ -147,8 +147,8 @@ def from_rpc_error(error: grpc.RpcError, address: str) -> ParamserverError:
     is_broken = code is grpc.StatusCode.UNKNOWN and details.startswith("Stream removed")
     if is_broken or code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
         return Unreachable(f"no server answers at {address}: {details or code.name}")
-    for kind, known in STATUS_CODES:
-        if code == known:
+    for kind, error_code in STATUS_CODES:
+        if code == error_code:
             return kind(details)
     return ParamserverError(f"{address}: {code.name}: {details}")
 
@@ -164,11 +164,11 @@ _FAILURES: dict[str, type[ParamserverError]] = {
 
 def failure_kind(error: Exception) -> str:
     """Return the `states.FailureKind` of an error."""
-    return next((kind for kind, known in _FAILURES.items() if isinstance(error, known)), "")
+    return next((kind for kind, error_class in _FAILURES.items() if isinstance(error, error_class)), "")
 
 
 def failure(kind: str, reason: str) -> ParamserverError:
-    """Return the error that a client raises for a failed job. Values that are not finite are no wrong request."""
+    """Return the error that a client raises for a failed job. A non-finite value is not the request's fault."""
     return JobFailed(reason) if kind == "not_finite" else _FAILURES.get(kind, JobFailed)(reason)
 
 
@@ -194,8 +194,8 @@ def how_to_set(key: str, value: bool) -> str:
     return f"{key.partition('.')[2]}={value} (in a job file: {key} = {str(value).lower()})"
 
 
-def did_you_mean(given: str, allowed: Iterable[str]) -> str:
+def did_you_mean(word: str, allowed: Iterable[str]) -> str:
     """Return ", did you mean 'x'?" for the nearest allowed spelling, or an empty string."""
-    spellings = {each.lower(): each for each in allowed}
-    close = difflib.get_close_matches(given[:NAME].lower(), spellings, n=1, cutoff=0.6)
+    spellings = {spelling.lower(): spelling for spelling in allowed}
+    close = difflib.get_close_matches(word[:NAME].lower(), spellings, n=1, cutoff=0.6)
     return f", did you mean {spellings[close[0]]!r}?" if close else ""

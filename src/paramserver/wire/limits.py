@@ -13,8 +13,11 @@ MOST_COUNT = 2**53
 #: Examples in one push of a program. Their total over a job must stay a valid counter.
 PROGRAM_SAMPLES = 2**32
 
-#: Characters of a name or an id, and of a reason or another sentence.
-NAME, TEXT = 256, 2000
+#: Characters of a name or an id.
+NAME = 256
+
+#: Characters of a reason or another sentence.
+TEXT = 2000
 
 #: Shards of a job, and so the entries of most lists.
 MOST_ENTRIES = 1 << 16
@@ -28,10 +31,13 @@ JOB_VALUE = 4096
 #: Dots in the name of a module.
 MODULE_DEPTH = 32
 
-#: Fields of a message, and messages within it, at any depth. Decoding takes about 100 bytes for each of the latter.
-MOST_FIELDS, MOST_NESTED = 1 << 21, 1 << 18
+#: Fields of a message, at any depth.
+MAX_FIELDS = 1 << 21
 
-#: Only the size of the message limits this.
+#: Messages within a message, at any depth. Decoding needs about 100 bytes for each.
+MAX_NESTED = 1 << 18
+
+#: Marks a field that is limited only by the size of its message.
 ANY = maxsize
 
 _COLUMNS = "ShardStats.columns", "ShardStats.names", "Categories.values"
@@ -92,23 +98,32 @@ LARGE_CALLS = {
 }
 OPEN_LARGE_CALLS = 4
 
-#: Rows that one read can select by their keys, and the values in those rows.
-SELECTED_KEYS, SELECTED_VALUES = 1 << 20, 1 << 26
+#: Rows that one read can select by their keys.
+SELECTED_KEYS = 1 << 20
+
+#: Values in the rows that one read selects.
+SELECTED_VALUES = 1 << 26
 
 #: Seconds for which the calls of a named key may keep all other calls waiting.
 SLICE_S = 0.05
 
-#: Seconds for which a stopped script may keep sending its state, and the same if an admin stops another key's script.
-LAST_STATE_S, FOREIGN_STATE_S = 600.0, 60.0
+#: Seconds for which a stopped script may keep sending its state.
+LAST_STATE_S = 600.0
+
+#: Replaces `LAST_STATE_S` if an admin stops another key's script.
+FOREIGN_STATE_S = 60.0
 
 #: Bytes of the statistics of all shards, if each were as large as the largest.
 STATISTICS_BYTES = 512 << 20
 
-#: Shards of a named key's job. Dealing them out takes quadratic time.
+#: Shards of a named key's job. Assigning them takes quadratic time.
 SHARDS = 1024
 
-#: Characters of the patterns with wildcards in `optimizer.groups`, and their product with those of the tensors' names.
-PATTERN_TEXT, PATTERN_WORK = 10_000, 5 * 10**8
+#: Characters of the patterns with wildcards in `optimizer.groups`.
+PATTERN_TEXT = 10_000
+
+#: The total length of the wildcard patterns times the total length of the tensors' names.
+PATTERN_WORK = 5 * 10**8
 
 #: Tensors whose values `task.start` gives in the job itself.
 START_TENSORS = 4096
@@ -116,8 +131,11 @@ START_TENSORS = 4096
 #: Connections to the gRPC port, unless the limit for open files is lower.
 CONNECTIONS = 1 << 14
 
-#: The waiting jobs of a named key, and those of the server's own key.
-WAITING_JOBS, OWN_WAITING_JOBS = 100, 1000
+#: The waiting jobs of a named key.
+WAITING_JOBS = 100
+
+#: The waiting jobs of the server's own key.
+OWN_WAITING_JOBS = 1000
 
 #: Characters of settings in the list of jobs, for the waiting jobs of a key and again for its finished ones.
 LISTED_TEXT = 4 * JOB_TEXT
@@ -131,12 +149,20 @@ DESCRIPTION_WEIGHT = 100
 #: Bytes that a named key has uploaded for jobs that it has not submitted.
 UNCLAIMED_BYTES = 300 * 10**6
 
-#: Bytes that a server keeps during one job about the workers and processes of a named key, and the bytes charged for
-#: each of their names.
-REMEMBERED_BYTES, NAME_BYTES = 64 << 20, 8 << 10
+#: Bytes that a server keeps during one job about the workers and processes of a named key.
+REMEMBERED_BYTES = 64 << 20
 
-#: Bytes of the header of a snapshot, the JSON values in it, and the levels of its nested records.
-SNAPSHOT_HEADER, SNAPSHOT_VALUES, SNAPSHOT_DEPTH = 32 << 20, 1 << 20, 8
+#: Bytes that the name of each worker or process counts towards `REMEMBERED_BYTES`.
+NAME_BYTES = 8 << 10
+
+#: Bytes of the header of a snapshot.
+SNAPSHOT_HEADER = 32 << 20
+
+#: JSON values in the header of a snapshot.
+SNAPSHOT_VALUES = 1 << 20
+
+#: Levels of nested records in the header of a snapshot.
+SNAPSHOT_DEPTH = 8
 
 #: Bytes of the largest header that the safetensors library reads.
 READABLE_HEADER = 10**8

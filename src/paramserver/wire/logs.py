@@ -39,7 +39,9 @@ class _Json(logging.Formatter):
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         line = {"time": at, "level": record.levelname.lower(), "logger": record.name, "message": record.getMessage()}
         fields = getattr(record, "fields", None)
-        for key, value in fields.items() if isinstance(fields, dict) else ():
+        if not isinstance(fields, dict):
+            fields = {}
+        for key, value in fields.items():
             # JSON has no NaN and no infinity.
             line.setdefault(key, str(value) if isinstance(value, float) and not math.isfinite(value) else value)
         if record.exc_info:

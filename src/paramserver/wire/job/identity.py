@@ -48,7 +48,8 @@ def differences(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
     """
     phrases = []
     for name in sorted(before.keys() | now.keys()):
-        old, new = before.get(name, NONE), now.get(name, NONE)
+        old = before.get(name, NONE)
+        new = now.get(name, NONE)
         if old == new or (name.startswith(FILE) and not (name in before and name in now)):
             continue
         is_digest = old.startswith(DIGEST) or new.startswith(DIGEST)

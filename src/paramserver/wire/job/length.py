@@ -8,10 +8,12 @@ from collections.abc import Sequence
 from paramserver.wire.job.schema import DEFAULT_STEPS, MAX_STEPS, Job
 
 #: If neither `train.epochs` nor `train.steps` is set, a job takes this many epochs, or more for `train.min_steps`.
-DEFAULT_EPOCHS, MOST_DEFAULT_EPOCHS = 10, 100
+DEFAULT_EPOCHS = 10
+#: `train.min_steps` can raise the default number of epochs up to this limit.
+MAX_DEFAULT_EPOCHS = 100
 
 #: Step limit for an optimizer that stops by itself, if neither `train.epochs` nor `train.steps` is set.
-MOST_STEPS = 1000
+MAX_LINE_SEARCH_STEPS = 1000
 
 
 def total_steps(job: Job, rows: Sequence[int]) -> int:
@@ -19,12 +21,12 @@ def total_steps(job: Job, rows: Sequence[int]) -> int:
     if job.train.steps is not None:
         return job.train.steps
     if job.optimizer.uses_line_search and job.train.epochs is None:
-        return MOST_STEPS
+        return MAX_LINE_SEARCH_STEPS
     epochs = DEFAULT_EPOCHS if job.train.epochs is None else job.train.epochs
     steps = math.ceil(epochs * _batches_per_epoch(job, rows) / job.train.local_steps)
     if job.train.epochs is None:
         # On a small dataset, the default epochs give too few steps to learn anything.
-        batches = min(job.train.min_steps, max(DEFAULT_STEPS, MOST_DEFAULT_EPOCHS * _batches_per_epoch(job, rows)))
+        batches = min(job.train.min_steps, max(DEFAULT_STEPS, MAX_DEFAULT_EPOCHS * _batches_per_epoch(job, rows)))
         steps = max(steps, math.ceil(batches / job.train.local_steps))
     return min(MAX_STEPS, steps)
 

@@ -35,7 +35,7 @@ class Aggregation(Protocol):
         Args:
             gradients: the mean gradient of each shard, of shape (shards, size). They may be overwritten.
             samples: the number of examples behind each of them.
-            rng: see the module.
+            rng: a random generator that follows from the job's seed and the step.
         """
 
 
@@ -51,7 +51,7 @@ class Consistency(Protocol):
         Args:
             shard: the shard that asks.
             clocks: the number of steps that each shard has finished.
-            rng: see the module.
+            rng: a random generator that follows from the job's seed and the step.
         """
 
 
@@ -81,7 +81,7 @@ class Optimizer(Protocol):
             gradient: the mean gradient.
             state: the arrays that `state` names, as long as θ. They can be changed or replaced.
             step: the learning rate and other numbers.
-            rng: see the module.
+            rng: a random generator that follows from the job's seed and the step.
         """
 
 
@@ -164,7 +164,7 @@ def policy_allows_start(policy: Consistency, shard: int, clocks: Sequence[int], 
 
 
 @contextmanager
-def method_errors(what: str) -> Iterator[None]:
+def method_errors(method_name: str) -> Iterator[None]:
     """Wrap any error from the block in one that names the user's method.
 
     Raises:
@@ -177,10 +177,10 @@ def method_errors(what: str) -> Iterator[None]:
         frames = traceback.extract_tb(error.__traceback__)[2:]
         lines = [frame.lineno for frame in frames if frame.filename == frames[0].filename]
         where = f" (line {lines[-1]})" if lines else ""
-        raise ModelError(f"{what} raised {type(error).__name__}: {error}{where}") from error
+        raise ModelError(f"{method_name} raised {type(error).__name__}: {error}{where}") from error
 
 
-def checked_result(result: Any, shape: tuple[int, ...], dtype: np.dtype[Any], what: str) -> Array:
+def checked_result(result: Any, shape: tuple[int, ...], dtype: np.dtype[Any], method_name: str) -> Array:
     """Check the result of a user's method, and return it as an array of this dtype.
 
     Raises:
@@ -188,9 +188,9 @@ def checked_result(result: Any, shape: tuple[int, ...], dtype: np.dtype[Any], wh
     """
     values = np.asarray(result, dtype, order="C")
     if values.shape != shape:
-        raise ModelError(f"{what} returned an array of shape {values.shape}, expected is {shape}")
+        raise ModelError(f"{method_name} returned an array of shape {values.shape}, expected is {shape}")
     if not is_finite(values):
-        raise ModelError(f"{what} returned a value that is not finite")
+        raise ModelError(f"{method_name} returned a value that is not finite")
     return values
 
 

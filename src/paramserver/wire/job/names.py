@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Container
-from itertools import count
 
 from paramserver.system.processes import user_name
 from paramserver.wire.errors import RequestError
@@ -33,9 +32,14 @@ def default_name(job: Job) -> str:
     return name[:LONGEST_NAME].strip(" -") or "job"
 
 
-def unique_name(name: str, taken: Container[str]) -> str:
+def unique_name(name: str, used_names: Container[str]) -> str:
     """Return `name`, or the first of `name-2`, `name-3`, … that is not taken."""
-    return next(each for n in count(1) if (each := name if n == 1 else f"{name}-{n}") not in taken)
+    candidate = name
+    number = 1
+    while candidate in used_names:
+        number += 1
+        candidate = f"{name}-{number}"
+    return candidate
 
 
 def user_and_host() -> str:

@@ -103,12 +103,12 @@ class OptimizerSection(Section):
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
-        taken = OPTIMIZER_OPTIONS.get(self.name, ())
+        supported = OPTIMIZER_OPTIONS.get(self.name, ())
         for option in sorted(ALL_OPTIONS):
             value = getattr(self, option)
-            if option not in taken and value != self.default_of(option):
-                takes = ", ".join(taken) or "no options"
-                raise ValueError(f"{option} = {value} has no meaning for {self.name}, which takes {takes}")
+            if option not in supported and value != self.default_of(option):
+                listed = ", ".join(supported) or "no options"
+                raise ValueError(f"{option} = {value} has no meaning for {self.name}, which takes {listed}")
         if self.nesterov and self.momentum == 0:
             raise ValueError("nesterov = true needs momentum above 0")
         if self.schedule == "step" and self.decay_steps == 0:
@@ -123,15 +123,15 @@ class OptimizerSection(Section):
                 f"schedule = {self.schedule!r} with warmup_steps = {self.warmup_steps} has no meaning for"
                 " ftrl: its state holds terms of all steps at one learning rate; use 'constant' and 0"
             )
-        for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm") if self.uses_line_search else ():
+        for key in ("learning_rate", "schedule", "warmup_steps", "clip_norm"):
             value = getattr(self, key)
-            if value != self.default_of(key):
+            if self.uses_line_search and value != self.default_of(key):
                 raise ValueError(f"{key} = {value} has no meaning for {self.name}, which finds the length of its steps")
         if self.groups and (self.name in ("ftrl", "lbfgs") or is_custom(self.name)):
             # The client adds the group for these statistics.
             averages = any(group.average for group in self.groups)
-            such = ", such as that for the running statistics of a batch normalisation," if averages else ""
-            raise ValueError(f"groups{such} cannot be combined with {self.name}: use 'sgd' or 'adamw'")
+            example = ", such as that for the running statistics of a batch normalisation," if averages else ""
+            raise ValueError(f"groups{example} cannot be combined with {self.name}: use 'sgd' or 'adamw'")
         return self
 
     def groups_of(self, tensors: Collection[str]) -> dict[str, TensorGroup | None]:
@@ -140,20 +140,20 @@ class OptimizerSection(Section):
         Raises:
             JobError: if matching could take more than about a second.
         """
-        first = {name: number for number, group in [*enumerate(self.groups)][::-1] for name in group.tensors}
-        patterns = {name: first.pop(name) for name in [*first] if re.search(r"[*?[]", name)}
+        first_group = {name: number for number, group in [*enumerate(self.groups)][::-1] for name in group.tensors}
+        patterns = {name: first_group.pop(name) for name in [*first_group] if re.search(r"[*?[]", name)}
         # A range of characters takes time for each character in it.
-        if wide := next((name for name in patterns if "[" in name and not name.isascii()), None):
-            raise JobError(f"optimizer.groups: {wide!r:.80} has brackets, so it must be ASCII: use ? instead")
+        if non_ascii := next((name for name in patterns if "[" in name and not name.isascii()), None):
+            raise JobError(f"optimizer.groups: {non_ascii!r:.80} has brackets, so it must be ASCII: use ? instead")
         # Beginning a match costs about as much as 50 characters.
-        if (size := sum(map(len, patterns))) > PATTERN_TEXT or size * sum(
-            len(name) + 50 for name in tensors
-        ) > PATTERN_WORK:
+        names_cost = sum(len(name) + 50 for name in tensors)
+        patterns_length = sum(map(len, patterns))
+        if patterns_length > PATTERN_TEXT or patterns_length * names_cost > PATTERN_WORK:
             raise JobError(
                 f"optimizer.groups has {len(patterns):,} patterns with wildcards, which are too many or too long for "
                 f"{len(tensors):,} tensors: use fewer, or list the exact names"
             )
-        numbers = {name: first.get(name, len(self.groups)) for name in tensors}
+        numbers = {name: first_group.get(name, len(self.groups)) for name in tensors}
         for pattern, number in patterns.items():
             for name in filter(re.compile(translate(pattern)).match, tensors):
                 numbers[name] = min(numbers[name], number)

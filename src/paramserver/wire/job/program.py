@@ -89,7 +89,8 @@ def check_parameters(job: Job) -> None:
         RequestError: if there are none, a name or shape is not allowed, or a setting does not work with tables.
     """
     try:
-        layout, tables = layout_of(job), tables_of(job)
+        layout = layout_of(job)
+        tables = tables_of(job)
     except TensorError as error:
         raise JobError(f"init: {error}") from None
     if tables:

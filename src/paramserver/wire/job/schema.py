@@ -166,10 +166,10 @@ class DataSection(Section):
 
     @field_validator("sites", mode="before")
     @classmethod
-    def _number_of_sites(cls, given: Any) -> Any:
-        if isinstance(given, bool):
+    def _number_of_sites(cls, value: Any) -> Any:
+        if isinstance(value, bool):
             raise ValueError("the number of sites to wait for is expected, such as sites = 2")
-        return given
+        return value
 
     @field_validator("label")
     @classmethod
@@ -179,15 +179,15 @@ class DataSection(Section):
 
     @field_validator("class_weight", mode="before")
     @classmethod
-    def _labels_as_text(cls, given: Any) -> Any:
-        if given is None or (isinstance(given, str) and given == "balanced"):
-            return given
-        is_valid = isinstance(given, dict) and all(
-            isinstance(weight, Real) and 0 <= float(weight) < math.inf for weight in given.values()
+    def _labels_as_text(cls, value: Any) -> Any:
+        if value is None or (isinstance(value, str) and value == "balanced"):
+            return value
+        is_valid = isinstance(value, dict) and all(
+            isinstance(weight, Real) and 0 <= float(weight) < math.inf for weight in value.values()
         )
         if not is_valid:
             raise ValueError("'balanced' or a weight of 0 or more for each label is expected, such as {'spam': 5}")
-        return {label_text(label): float(weight) for label, weight in given.items()}
+        return {label_text(label): float(weight) for label, weight in value.items()}
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -293,13 +293,13 @@ class TrainSection(Section):
     def _local_steps_fit(self) -> Self:
         if self.local_learning_rate is not None and not self.uses_local_steps:
             raise ValueError(f"local_learning_rate = {self.local_learning_rate} has no meaning with local_steps = 1")
-        how = self.local_update
-        if how != "gradient" and self.local_learning_rate is None:
+        update = self.local_update
+        if update != "gradient" and self.local_learning_rate is None:
             raise ValueError(
-                f"local_update = {how!r} needs local_learning_rate: optimizer.learning_rate is that of the server"
+                f"local_update = {update!r} needs local_learning_rate: optimizer.learning_rate is that of the server"
             )
-        if how != "gradient" and self.reduce != "mean":
-            raise ValueError(f"local_update = {how!r} needs reduce = 'mean', found {self.reduce!r}")
+        if update != "gradient" and self.reduce != "mean":
+            raise ValueError(f"local_update = {update!r} needs reduce = 'mean', found {self.reduce!r}")
         return self
 
     @property
@@ -380,9 +380,9 @@ class WireSection(Section):
         if self.error_feedback and not is_custom(self.push):
             raise ValueError(f"error_feedback is only for your own compressor, found push = {self.push!r}")
         if not self.has_residual and self.exact_every != self.default_of("exact_every"):
-            found = "error_feedback = false" if is_custom(self.push) else f"push = {self.push!r}"
+            actual = "error_feedback = false" if is_custom(self.push) else f"push = {self.push!r}"
             raise ValueError(
-                f"exact_every = {self.exact_every} is only for your own compressor with error feedback, found {found}"
+                f"exact_every = {self.exact_every} is only for your own compressor with error feedback, found {actual}"
             )
         return self
 
@@ -475,9 +475,9 @@ class Job(Section):
     versions: dict[str, str] = Field(default_factory=dict)
     #: SHA-256 of the archive of the files that travel with the job; empty if none do. The client fills it in.
     project: str = Field(default="", max_length=64)
-    #: That archive, on the client that has packed it.
+    #: The archive that `project` names, on the client that has packed it.
     _archive: bytes = PrivateAttr(default=b"")
-    #: See `folder`. It is not part of the job, and is never sent.
+    #: The base of relative paths. It is not part of the job, and is never sent.
     _folder: Path | None = PrivateAttr(default=None)
 
     def __eq__(self, other: object) -> bool:
@@ -577,7 +577,8 @@ class Job(Section):
     @model_validator(mode="after")
     def _averages_fit(self) -> Self:
         """Refuse settings that would break the averaging of `average` groups, or count their tensors in a norm."""
-        train, push = self.train, self.wire.push
+        train = self.train
+        push = self.wire.push
         for is_set, key, instead in (
             (train.reduce != "mean", f"train.reduce = {train.reduce!r}", "'mean'"),
             (is_custom(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'median'"),
@@ -593,11 +594,13 @@ class Job(Section):
 
     @model_validator(mode="after")
     def _search_fits(self) -> Self:
-        for key, needed in NEEDED_BY_SEARCH.items() if self.optimizer.uses_line_search else ():
+        if not self.optimizer.uses_line_search:
+            return self
+        for key, needed in NEEDED_BY_SEARCH.items():
             value = attrgetter(key)(self)
             # The client fills in the batch size if the user has not set it.
-            is_open = key == "data.batch_size" and "batch_size" not in self.data.model_fields_set
-            if value != needed and not is_open:
+            is_unset = key == "data.batch_size" and "batch_size" not in self.data.model_fields_set
+            if value != needed and not is_unset:
                 raise ValueError(
                     f"{key} = {value!r} cannot be combined with optimizer.name = {self.optimizer.name!r}: "
                     f"set {key.partition('.')[2]}={needed!r}"
@@ -609,7 +612,9 @@ class Job(Section):
         """Refuse settings that need whole gradients if θ is divided over several servers."""
         if self.server.partitions == 1:
             return self
-        train, name, push = self.train, self.optimizer.name, self.wire.push
+        train = self.train
+        name = self.optimizer.name
+        push = self.wire.push
         for is_set, key, instead in (
             (is_custom(train.aggregate), f"train.aggregate = {train.aggregate!r}", "'median'"),
             (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "aggregate='median'"),
@@ -617,7 +622,7 @@ class Job(Section):
             (is_custom(push), f"wire.push = {push!r}", "'int8'"),
             # θ is then cut at other places than the blocks of a norm.
             (
-                self.wire.pulls_changes and (self.optimizer.clip_norm or self.stop.tolerance),
+                self.wire.pulls_changes and (self.optimizer.clip_norm > 0 or self.stop.tolerance > 0),
                 f"optimizer.clip_norm or stop.tolerance with wire.pull = {self.wire.pull!r}",
                 "'bf16'",
             ),
@@ -678,16 +683,16 @@ class Job(Section):
             here = f"job: this process has paramserver {version('paramserver')}; the job may need another version"
             raise JobError(f"{error}\n{here}") from None
 
-    def check_without_sites(self, what: str) -> None:
-        """Check that the job can run on workers that all read the same data; `what` names the caller.
+    def check_without_sites(self, caller: str) -> None:
+        """Check that the job can run on workers that all read the same data; `caller` names the caller.
 
         Raises:
             JobError: if it has `data.sites`.
         """
         if self.data.sites:
             raise JobError(
-                f"sites = {self.data.sites} needs workers that have their own data, but {what} starts workers that all "
-                "read the same. Start a server, run `paramserver work --site DIR` at each site, and train with "
+                f"sites = {self.data.sites} needs workers that have their own data, but {caller} starts workers that "
+                "all read the same. Start a server, run `paramserver work --site DIR` at each site, and train with "
                 "--server (in Python: server=…). See docs/privacy.md"
             )
 

@@ -27,7 +27,7 @@ EXAMPLES = {
     ("wire.push", "sign"): "sign.py:Sign",
     ("wire.push", "randomk"): "random_k.py:RandomK",
 }
-#: Options of these aggregations, which are not keys of a job.
+#: Options of the example aggregations, which are not keys of a job.
 OPTIONS_OF_EXAMPLES = {"byzantine": "krum", "trim": "trimmedmean", "clip_shard_norm": "clippedmean"}
 #: The default learning rate does not suit these optimizers.
 _RATES = {"lars": 1, "lamb": 0.003, "yogi": 0.01}
@@ -41,9 +41,9 @@ _MAX_DESCRIBED = 10_000
 _MAX_CHARACTERS = 2000
 
 #: Shortens long values and keys in messages.
-_shown = reprlib.Repr()
-_shown.maxstring = _shown.maxother = _shown.maxlong = 200
-_shown.maxlist = _shown.maxdict = 20
+_short_repr = reprlib.Repr()
+_short_repr.maxstring = _short_repr.maxother = _short_repr.maxlong = 200
+_short_repr.maxlist = _short_repr.maxdict = 20
 
 
 def explain_faults(error: ValidationError, job: type[BaseModel], origin: str) -> str:
@@ -59,7 +59,7 @@ def explain_faults(error: ValidationError, job: type[BaseModel], origin: str) ->
 
 def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
     """Return a message with the wrong key, its value and the allowed values; `job` is the class of jobs."""
-    path = [str(part)[: _shown.maxstring] for part in detail["loc"]]
+    path = [str(part)[: _short_repr.maxstring] for part in detail["loc"]]
     key = ".".join(path)
     value = detail["input"]
     is_object = not isinstance(value, int | float | dict | None)
@@ -72,9 +72,9 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
             # The client fills in these.
             allowed = [name for name in _keys_at(path[:-1], job) if name not in ("project", "script", "program")]
             # Advice names keys without their section, as Python does.
-            homes = [name for name in _sections(job) if len(path) <= 2 and path[-1] in _keys_at([name], job)]
-            if homes:
-                return f"unknown key {key!r}: {path[-1]!r} belongs in the section [{'] or ['.join(homes)}]"
+            sections = [name for name in _sections(job) if len(path) <= 2 and path[-1] in _keys_at([name], job)]
+            if sections:
+                return f"unknown key {key!r}: {path[-1]!r} belongs in the section [{'] or ['.join(sections)}]"
             return f"unknown key {key!r}{did_you_mean(path[-1], allowed) or '.'} Allowed: {', '.join(sorted(allowed))}"
         case "missing":
             return f"{key!r} is missing"
@@ -88,18 +88,19 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
                 f"{key!r} is of type {type(value).__name__}; a name is expected. Give the data to train() itself, or "
                 f"{NAME_ARRAYS}"
             )
-        case "literal_error" if (key, short := str(value)[:20].lower().replace("_", "")) in EXAMPLES:
-            return f"{key!r} is {value!r}, which is not built in: {use_example(key, short)}"
+        case "literal_error" if (key, _example_name(value)) in EXAMPLES:
+            return f"{key!r} is {value!r}, which is not built in: {use_example(key, _example_name(value))}"
         case "literal_error" if key in ("wire.push", "wire.pull") and value in ("fp16", "float16"):
             return f"{key!r} is {value!r}, which is not built in: use 'bf16', which also has two bytes for each value"
         case "literal_error":
-            hint = did_you_mean(value[: _shown.maxstring], _literals(detail)) if isinstance(value, str) else ""
-            return f"{key!r} is {_shown.repr(value)}{hint or '.'} Allowed: {detail.get('ctx', {}).get('expected', '')}"
+            hint = did_you_mean(value[: _short_repr.maxstring], _literals(detail)) if isinstance(value, str) else ""
+            expected = detail.get("ctx", {}).get("expected", "")
+            return f"{key!r} is {_short_repr.repr(value)}{hint or '.'} Allowed: {expected}"
         case "value_error":
             reason = detail["msg"].removeprefix("Value error, ")
             return f"{key}: {reason}" if key else reason
         case _:
-            return f"{key!r} is {_shown.repr(value)}: {detail['msg'][:1].lower()}{detail['msg'][1:]}"
+            return f"{key!r} is {_short_repr.repr(value)}: {detail['msg'][:1].lower()}{detail['msg'][1:]}"
 
 
 def use_example(key: str, method: str) -> str:
@@ -107,6 +108,11 @@ def use_example(key: str, method: str) -> str:
     example = EXAMPLES[key, method]
     rate = f" with learning_rate = {_RATES[method]}" if method in _RATES else ""
     return f"copy examples/methods/{example.partition(':')[0]} to your folder and set {key} = {example!r}{rate}"
+
+
+def _example_name(value: Any) -> str:
+    """Return a value in the spelling of the keys of `EXAMPLES`."""
+    return str(value)[:20].lower().replace("_", "")
 
 
 def _literals(detail: ErrorDetails) -> list[str]:

@@ -30,9 +30,9 @@ class Watched(NamedTuple):
         Raises:
             ValueError: if the text does not tell whether higher or lower is better.
         """
-        way, _, name = text.partition(" ")
-        if way in ("max", "min") and name.strip():
-            return cls(name.strip(), way == "max")
+        direction, _, name = text.partition(" ")
+        if direction in ("max", "min") and name.strip():
+            return cls(name.strip(), direction == "max")
         if text not in KNOWN:
             raise ValueError(
                 f"{text!r} is no built-in score. Allowed: {', '.join(KNOWN)}; for a score of your own model, say "
@@ -43,4 +43,6 @@ class Watched(NamedTuple):
     def value(self, loss: float, metrics: dict[str, float]) -> float | None:
         """Return the watched score of a validation, negated if higher is better; None if it has no such score."""
         score = ({"loss": loss} | metrics).get(self.name)
-        return None if score is None else -score if self.is_higher_better else score
+        if score is None:
+            return None
+        return -score if self.is_higher_better else score

@@ -13,8 +13,9 @@ from paramserver.wire.security import keys
 
 log = logging.getLogger(__name__)
 
-#: The files of the key and of the earlier keys, in the state directory of a backup.
-KEY, OLD_KEYS = "server.key", "server.key.old"
+# The files of the key and of the earlier keys, in the state directory of a backup.
+KEY = "server.key"
+OLD_KEYS = "server.key.old"
 
 
 def may_travel(name: str) -> bool:
@@ -35,29 +36,36 @@ def restore_key(state: Path) -> None:
     Raises:
         RequestError: if the user has a different key, or the key cannot be moved.
     """
-    saved, own, given = state / KEY, keys.key_file(), os.environ.get(keys.KEY_VARIABLE)
+    saved = state / KEY
+    key_file = keys.key_file()
+    env_key = os.environ.get(keys.KEY_VARIABLE)
     is_backup = os.path.exists(saved) and os.path.exists(state / "server.json")
-    if not is_backup or given == keys.INSECURE or os.environ.get(keys.RUN_VARIABLE) or own.resolve() == saved.resolve():
+    if (
+        not is_backup
+        or env_key == keys.INSECURE
+        or os.environ.get(keys.RUN_VARIABLE)
+        or key_file.resolve() == saved.resolve()
+    ):
         return
     try:
         key = keys.read_key(saved)
-        if not given and not own.exists():
+        if not env_key and not key_file.exists():
             _copy(state / OLD_KEYS, keys.old_key_file())
-            keys.write_key(own, key)
-            sync_folder(own.parent)
-            log.info("the key of the backup is now in %s", own)
+            keys.write_key(key_file, key)
+            sync_folder(key_file.parent)
+            log.info("the key of the backup is now in %s", key_file)
         if keys.encoded_key() != key:
-            way = f"unset {keys.KEY_VARIABLE}" if given else f"set {keys.FILE_VARIABLE} to a new file"
+            advice = f"unset {keys.KEY_VARIABLE}" if env_key else f"set {keys.FILE_VARIABLE} to a new file"
             raise StateError(
                 f"{state} is the backup of a server whose key differs from the one in "
-                f"{keys.KEY_VARIABLE if given else own}, so its workers and named keys would be locked out. To use the "
-                f"key of the backup, {way}. To keep yours, delete {saved}"
+                f"{keys.KEY_VARIABLE if env_key else key_file}, so its workers and named keys would be locked out. "
+                f"To use the key of the backup, {advice}. To keep yours, delete {saved}"
             )
         # Otherwise the server would refuse to start after the next change of its key.
         (state / OLD_KEYS).unlink(missing_ok=True)
         saved.unlink()
     except OSError as error:
-        raise StateError(f"the key {saved} cannot be moved to {own}: {error.strerror}") from None
+        raise StateError(f"the key {saved} cannot be moved to {key_file}: {error.strerror}") from None
 
 
 def _copy(source: Path, target: Path) -> None:

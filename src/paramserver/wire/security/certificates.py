@@ -32,10 +32,11 @@ FOREVER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 SECRET_BYTES = 32
 
 #: A chain has one certificate for each key change in a week.
-_LONGEST_CHAIN = 16
+_MAX_CHAIN_LENGTH = 16
 
-#: These keep the private keys apart that are derived from a secret.
-_OF_AUTHORITY, _OF_HOLDER = b"paramserver authority v1", b"paramserver holder v1"
+# A secret gives a different private key for each purpose.
+_AUTHORITY_PURPOSE = b"paramserver authority v1"
+_HOLDER_PURPOSE = b"paramserver holder v1"
 
 #: Order of the group of the curve P-256 (NIST SP 800-186, section 3.2.1.3).
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
@@ -68,25 +69,29 @@ def certificate_for(key: bytes, others: tuple[Key, ...] = (), only_as_client: bo
         others: keys whose holders are accepted too, and accept this certificate.
         only_as_client: restrict the certificate to clients, so that peers refuse a server that presents it.
     """
-    own = _private_key(secrets.token_bytes(SECRET_BYTES), _OF_HOLDER)
-    authorities = [(_private_key(each.secret, _OF_AUTHORITY), each.until) for each in (Key(key, FOREVER), *others)]
-    chain = [_sign(authorities[0][0], TLS_NAME, own, FOREVER, only_as_client)]
+    private_key = _private_key(secrets.token_bytes(SECRET_BYTES), _HOLDER_PURPOSE)
+    authorities = [(_private_key(each.secret, _AUTHORITY_PURPOSE), each.until) for each in (Key(key, FOREVER), *others)]
+    chain = [_sign(authorities[0][0], TLS_NAME, private_key, FOREVER, only_as_client)]
     # Each authority is signed by the next one, so that processes which know only one of them accept the chain.
-    for (authority, until), (signer, its_end) in pairwise(authorities):
-        chain.append(_sign(signer, _AUTHORITY, authority, min(until, its_end)))
-    return _as_pem(own, chain, [_sign(authority, _AUTHORITY, authority, until) for authority, until in authorities])
+    for (authority, until), (signer, signer_until) in pairwise(authorities):
+        chain.append(_sign(signer, _AUTHORITY, authority, min(until, signer_until)))
+    return _as_pem(
+        private_key, chain, [_sign(authority, _AUTHORITY, authority, until) for authority, until in authorities]
+    )
 
 
 def issue(key: bytes, subject: str, secret: bytes) -> tuple[bytes, bytes]:
     """Sign a client's certificate for the holder of `secret`. Return it and the authority's certificate, in DER."""
     from cryptography.hazmat.primitives.serialization import Encoding
 
-    authority = _private_key(key, _OF_AUTHORITY)
-    own = _sign(authority, subject, _private_key(secret, _OF_HOLDER), FOREVER, only_as_client=True)
-    return own.public_bytes(Encoding.DER), _sign(authority, _AUTHORITY, authority, FOREVER).public_bytes(Encoding.DER)
+    authority = _private_key(key, _AUTHORITY_PURPOSE)
+    issued = _sign(authority, subject, _private_key(secret, _HOLDER_PURPOSE), FOREVER, only_as_client=True)
+    return issued.public_bytes(Encoding.DER), _sign(authority, _AUTHORITY, authority, FOREVER).public_bytes(
+        Encoding.DER
+    )
 
 
-def read_issued(secret: bytes, own: bytes, authority: bytes) -> tuple[str, Certificate]:
+def read_issued(secret: bytes, issued: bytes, authority: bytes) -> tuple[str, Certificate]:
     """Return the subject of a result of `issue`, and what its holder presents.
 
     Raises:
@@ -94,7 +99,8 @@ def read_issued(secret: bytes, own: bytes, authority: bytes) -> tuple[str, Certi
     """
     from cryptography.x509 import load_der_x509_certificate
 
-    private_key, certificate = _private_key(secret, _OF_HOLDER), load_der_x509_certificate(own)
+    private_key = _private_key(secret, _HOLDER_PURPOSE)
+    certificate = load_der_x509_certificate(issued)
     if certificate.public_key() != private_key.public_key():
         raise ValueError("the certificate is for another secret")
     subject = certificate.subject.rfc4514_string().removeprefix("CN=")
@@ -102,10 +108,10 @@ def read_issued(secret: bytes, own: bytes, authority: bytes) -> tuple[str, Certi
 
 
 @lru_cache(maxsize=1024)
-def signing_key(shown: bytes, keys: tuple[bytes, ...]) -> bytes | None:
-    """Return the key whose authority has signed the first certificate in `shown` (PEM); None if none of `keys` has.
+def signing_key(chain_pem: bytes, keys: tuple[bytes, ...]) -> bytes | None:
+    """Return the key whose authority has signed the first certificate in `chain_pem`; None if none of `keys` has.
 
-    The signature may be indirect, through the authorities that follow in `shown`. Names and ids do not count,
+    The signature may be indirect, through the authorities that follow in `chain_pem`. Names and ids do not count,
     because the holder of an old key can write any of them into a certificate.
     """
     from cryptography import x509
@@ -120,11 +126,11 @@ def signing_key(shown: bytes, keys: tuple[bytes, ...]) -> bytes | None:
 
     authorities = {key: x509.load_pem_x509_certificate(certificate_for(key).authority) for key in keys}
     try:
-        chain = x509.load_pem_x509_certificates(shown)
+        chain = x509.load_pem_x509_certificates(chain_pem)
     except ValueError:
         return None
     path = chain[:1]
-    for issuer in chain[1:_LONGEST_CHAIN]:
+    for issuer in chain[1:_MAX_CHAIN_LENGTH]:
         if is_signed(path[-1], issuer):
             path.append(issuer)
     return next((key for each in path for key in keys if is_signed(each, authorities[key])), None)
@@ -174,8 +180,10 @@ def _sign(
     return builder.sign(authority, SHA256())
 
 
-def _as_pem(own: PrivateKey, chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> Certificate:
+def _as_pem(private_key: PrivateKey, chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> Certificate:
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-    shown, authorities = (b"".join(each.public_bytes(Encoding.PEM) for each in part) for part in (chain, trusted))
-    return Certificate(own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), shown, authorities)
+    chain_pem, authorities = (b"".join(each.public_bytes(Encoding.PEM) for each in part) for part in (chain, trusted))
+    return Certificate(
+        private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), chain_pem, authorities
+    )

@@ -20,12 +20,12 @@ _WHOLE = re.compile(rb"(?=[\w-]{42}[AEIMQUYcgkosw048](\s*\Z| \d{4}-))(?=([^a-z ]
 
 def key_search() -> Callable[[bytes], bool]:
     """Return a function that says whether bytes contain the user's key, or text in the form of a key."""
-    own = []
+    user_keys = []
     with suppress(RequestError):
-        own = [base64.urlsafe_b64encode(key).rstrip(b"=") for key in accepted_keys()]
+        user_keys = [base64.urlsafe_b64encode(key).rstrip(b"=") for key in accepted_keys()]
 
     def has_key(content: bytes) -> bool:
         has_form = _WHOLE.match(content) is not None or any(form.search(content) for form in _ANYWHERE)
-        return has_form or any(key in content for key in own)
+        return has_form or any(key in content for key in user_keys)
 
     return has_key

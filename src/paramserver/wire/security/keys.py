@@ -35,12 +35,12 @@ INSECURE = "insecure"
 CHANGE = timedelta(days=7)
 
 #: The keys of `use_key_for`, by address.
-_of_servers: dict[str, bytes] = {}
+_keys_by_server: dict[str, bytes] = {}
 
 _KEY_BYTES = 32
 
 #: Minimum number of distinct bytes in a key. A random key has fewer with a probability below 10^-15.
-_DIFFERENT_BYTES = 16
+_MIN_DISTINCT_BYTES = 16
 
 
 def key_file() -> Path:
@@ -59,14 +59,14 @@ def use_no_key() -> None:
 def use_key_for(server: str, key: str) -> None:
     """Use a separate key for the server at an address; with an empty key, use this process's key again."""
     if key:
-        _of_servers[server] = _decode(key, server)
+        _keys_by_server[server] = _decode(key, server)
     else:
-        _of_servers.pop(server, None)
+        _keys_by_server.pop(server, None)
 
 
 def run_key_for(server: str) -> str:
     """Return the key that `use_key_for` has set for a server; empty if there is none."""
-    return _encode(_of_servers[server]) if server in _of_servers else ""
+    return _encode(_keys_by_server[server]) if server in _keys_by_server else ""
 
 
 def key_beside(address_file: Path) -> Path:
@@ -84,7 +84,7 @@ def use_key_beside(address_file: Path, server: str) -> None:
     with suppress(OSError):
         # Another user's key would make this process trust their server.
         if is_own_file(file):
-            _of_servers[server] = _decode(_read(file).strip(), str(file))
+            _keys_by_server[server] = _decode(_read(file).strip(), str(file))
 
 
 def own_key(server: str = "") -> bytes | None:
@@ -98,8 +98,8 @@ def own_key(server: str = "") -> bytes | None:
 
 def _run_key(server: str) -> bytes | None:
     """Return the key of the run that a server or this process belongs to; None if there is none."""
-    if server in _of_servers:
-        return _of_servers[server]
+    if server in _keys_by_server:
+        return _keys_by_server[server]
     text = os.environ.get(RUN_VARIABLE, "").strip()
     if not text.startswith("@"):
         return _decode(text, RUN_VARIABLE) if text else None
@@ -121,7 +121,10 @@ def named_key() -> NamedKey | None:
 
 def own_name(server: str) -> str:
     """Return the name of the key that is used for `server`. Raises as `own_key`."""
-    return ROOT if _run_key(server) or (key := named_key()) is None else key.holder.name
+    if _run_key(server):
+        return ROOT
+    key = named_key()
+    return ROOT if key is None else key.holder.name
 
 
 def _user_key() -> bytes | None:
@@ -130,13 +133,15 @@ def _user_key() -> bytes | None:
 
 
 def _read_user_key() -> bytes | NamedKey | None:
-    text, where = os.environ.get(KEY_VARIABLE), KEY_VARIABLE
+    text = os.environ.get(KEY_VARIABLE)
+    where = KEY_VARIABLE
     if text == INSECURE:
         return None
     path = key_file()
     try:
         if not text:
-            text, where = _read(path), str(path)
+            text = _read(path)
+            where = str(path)
     except FileNotFoundError:
         raise RequestError(
             f"there is no key at {path}, and {KEY_VARIABLE} is not set. Run `paramserver key` on the server's machine, "
@@ -154,12 +159,12 @@ def own_certificate(server: str = "", only_as_client: bool = False) -> Certifica
     """
     if key := _run_key(server):
         return certificate_for(key)
-    own = _read_user_key()
-    if own is None:
+    user_key = _read_user_key()
+    if user_key is None:
         return None
-    if isinstance(own, NamedKey):
-        return own.certificate
-    return certificate_for(own, _valid_old_keys(own), only_as_client)
+    if isinstance(user_key, NamedKey):
+        return user_key.certificate
+    return certificate_for(user_key, _valid_old_keys(user_key), only_as_client)
 
 
 def accepted_keys() -> tuple[bytes, ...]:
@@ -170,11 +175,14 @@ def accepted_keys() -> tuple[bytes, ...]:
     """
     if key := _run_key(""):
         return (key,)
-    return () if (own := _user_key()) is None else (own, *(old.secret for old in _valid_old_keys(own)))
+    user_key = _user_key()
+    if user_key is None:
+        return ()
+    return (user_key, *(old.secret for old in _valid_old_keys(user_key)))
 
 
-def _valid_old_keys(own: bytes) -> tuple[Key, ...]:
-    return tuple(old for old in _old_keys() if old.until > datetime.now(UTC) and old.secret != own)
+def _valid_old_keys(user_key: bytes) -> tuple[Key, ...]:
+    return tuple(old for old in _old_keys() if old.until > datetime.now(UTC) and old.secret != user_key)
 
 
 def ensure_key() -> None:
@@ -272,13 +280,14 @@ def change_key() -> datetime | None:
         OSError: if the files cannot be written.
         RequestError: if the user's key is a named one.
     """
-    path, until = key_file(), None
+    path = key_file()
+    until = None
     try:
         old = encoded_key()
-        kept = "".join(f"{_encode(key.secret)} {key.until.isoformat()}\n" for key in _old_keys())
+        older_lines = "".join(f"{_encode(key.secret)} {key.until.isoformat()}\n" for key in _old_keys())
     except RequestError:
         # Others know this key, or could guess it.
-        old = kept = ""
+        old = older_lines = ""
     if ":" in old:
         raise RequestError(
             f"{path} holds a named key, which only its server can renew: ask an admin to run `paramserver key add` "
@@ -286,7 +295,7 @@ def change_key() -> datetime | None:
         )
     if old:
         until = datetime.now(UTC).replace(microsecond=0) + CHANGE
-        write_text(old_key_file(), f"{old} {until.isoformat()}\n{kept}", PRIVATE)
+        write_text(old_key_file(), f"{old} {until.isoformat()}\n{older_lines}", PRIVATE)
     write_key(path, new_key(), replace=True)
     return until
 
@@ -370,7 +379,9 @@ def _decode(text: str, where: str) -> bytes:
             f"{where} does not contain a valid key. A key has 43 characters: letters, digits, '-' and '_'. To get it, "
             "run `paramserver key` on the server's machine"
         )
-    if len(set(key)) < _DIFFERENT_BYTES:
-        way = "run `paramserver key --new`" if where != KEY_VARIABLE else f"unset {where} and run `paramserver key`"
-        raise RequestError(f"the key in {where} is not random, so others could guess it. To make a random one, {way}")
+    if len(set(key)) < _MIN_DISTINCT_BYTES:
+        advice = "run `paramserver key --new`" if where != KEY_VARIABLE else f"unset {where} and run `paramserver key`"
+        raise RequestError(
+            f"the key in {where} is not random, so others could guess it. To make a random one, {advice}"
+        )
     return key

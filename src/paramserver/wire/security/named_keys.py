@@ -81,9 +81,9 @@ def signer_of(server_key: bytes) -> str:
 def new_named_key(server_key: bytes, holder: Holder) -> str:
     """Return the text of a new key, signed by the authority of a server's key."""
     secret = secrets.token_bytes(SECRET_BYTES)
-    own, authority = issue(server_key, str(holder), secret)
+    certificate, authority = issue(server_key, str(holder), secret)
     # Compression makes the line shorter, and its checksum reveals an incomplete copy.
-    data = zlib.compress(secret + len(own).to_bytes(2, "big") + own + authority, 9)
+    data = zlib.compress(secret + len(certificate).to_bytes(2, "big") + certificate + authority, 9)
     return f"{holder}:{base64.urlsafe_b64encode(data).decode().rstrip('=')}"
 
 
@@ -97,7 +97,8 @@ def read_named_key(text: str, where: str) -> NamedKey:
     subject, _, encoded = text.rpartition(":")
     try:
         data = zlib.decompress(base64.urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4)))
-        secret, start = data[:SECRET_BYTES], SECRET_BYTES + 2
+        secret = data[:SECRET_BYTES]
+        start = SECRET_BYTES + 2
         end = start + int.from_bytes(data[SECRET_BYTES:start], "big")
         signed, certificate = read_issued(secret, data[start:end], data[end:])
         if signed == subject and (holder := holder_of(subject)) is not None:

@@ -49,7 +49,7 @@ def make_printable(message: Message) -> None:
                 value[printable(key)] = value.pop(key)
         elif isinstance(value, MutableSequence) and value:
             if isinstance(value[0], Message):
-                for each in value:
-                    make_printable(each)
+                for entry in value:
+                    make_printable(entry)
             elif isinstance(value[0], str) and any(map(_CONTROLS.search, value)):
                 value[:] = map(printable, value)

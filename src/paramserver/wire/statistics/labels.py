@@ -22,8 +22,9 @@ MANY_CLASSES = 20
 
 #: If a column has at most this many categories, each gets a feature, even if it occurs only once.
 FEW_TEXTS = 100
-#: Default and limit of `data.max_categories`.
-FEW_CATEGORIES, MAX_CATEGORIES = 1000, 100_000
+# Default and limit of `data.max_categories`.
+FEW_CATEGORIES = 1000
+MAX_CATEGORIES = 100_000
 
 #: The largest whole number that float64 represents exactly.
 _LARGEST = 2**53
@@ -61,7 +62,9 @@ def merge_labels(shards: Iterable[Sequence[int]]) -> Sequence[int]:
 
 def common_type(types: Collection[str]) -> str:
     """Return the common label type of several parts; a mix of integers and floats is "float"."""
-    return next(iter(types)) if len({*types}) == 1 else "float" if "float" in types else "integer"
+    if len(set(types)) == 1:
+        return next(iter(types))
+    return "float" if "float" in types else "integer"
 
 
 def kind_of_labels(stats: pb.ShardStats | pb.DatasetStats) -> Literal["classes", "values", "unknown"]:
@@ -86,7 +89,8 @@ def class_numbers(y: NDArray[Any], labels: Sequence[int]) -> NDArray[np.int64]:
 
 def format_labels(labels: Sequence[int] | Sequence[str]) -> str:
     """Return labels as text, such as `0 to 9`, `2, 4` or `apple, pear`."""
-    first, last = labels[0], labels[-1]
+    first = labels[0]
+    last = labels[-1]
     if isinstance(first, int) and isinstance(last, int) and 1 < len(labels) == last - first + 1:
         return f"{first} to {last}"
     if len(labels) > 10:

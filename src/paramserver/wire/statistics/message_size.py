@@ -52,12 +52,14 @@ def check_statistics(stats: pb.ShardStats | pb.DatasetStats, moments_nbytes: int
         (_length(stats.columns), "the names of the columns take", "use shorter names"),
         (_length(stats.names), f"the class names of the label {stats.label!r} take", "use shorter names"),
     ]
-    for each in stats.categories:
-        name = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
+    for categories in stats.categories:
+        name = (
+            repr(stats.columns[categories.column]) if categories.column < len(stats.columns) else str(categories.column)
+        )
         advice = f"leave the column out: ignore = [{name}]"
-        parts.append((_length(each.values), f"the categories of column {name} take", advice))
-    nbytes, what, advice = max(parts)
-    raise DataError(f"{what} {_mib(nbytes)}; {_mib(MAX_BYTES)} are allowed for all statistics of the data: {advice}")
+        parts.append((_length(categories.values), f"the categories of column {name} take", advice))
+    nbytes, subject, advice = max(parts)
+    raise DataError(f"{subject} {_mib(nbytes)}; {_mib(MAX_BYTES)} are allowed for all statistics of the data: {advice}")
 
 
 def _length(strings: Iterable[str]) -> int:

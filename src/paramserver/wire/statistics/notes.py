@@ -6,8 +6,10 @@ import re
 
 #: Maximum number of notes about the data.
 MAX_NOTES = 20
-#: Maximum number of warnings from a worker, and of characters in a warning.
-MAX_WARNINGS, MAX_WARNING = 10, 500
+#: Maximum number of warnings from a worker.
+MAX_WARNINGS = 10
+#: Maximum number of characters in a warning.
+MAX_WARNING = 500
 
 
 def left_out_note(missing: str, rows: int) -> str:
@@ -20,5 +22,6 @@ def warning_pattern(warning: str) -> str:
 
     The name of a site, which begins a note such as "site b2, test.csv: …", is kept.
     """
-    site = match[0] if (match := re.match(r"site .+?, ", warning)) else ""
+    match = re.match(r"site .+?, ", warning)
+    site = match[0] if match else ""
     return site + re.sub(r"\d+", "0", warning.removeprefix(site))

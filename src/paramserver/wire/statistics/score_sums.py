@@ -14,7 +14,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 #: The histograms for the area under the curve have this many bins for each unit of asinh(log odds). So a bin is 0.002
 #: wide at even odds, and confident predictions are still told apart.
-BINS_PER_UNIT, LAST_BIN = 512, 4096
+BINS_PER_UNIT = 512
+LAST_BIN = 4096
 
 
 def bins_of(probabilities: NDArray[np.float64]) -> NDArray[np.int64]:
@@ -34,14 +35,15 @@ def area_under_curve(positives: NDArray[np.float64], negatives: NDArray[np.float
 @np.errstate(all="ignore")
 def combined_scores(sites: Sequence[pb.ScoreSums]) -> tuple[float, dict[str, float]]:
     """Return the mean loss and the other scores over the rows of all sites. The order of `sites` decides the bits."""
-    weight, scores = np.sum([site.weight for site in sites]), dict[str, float]()
+    weight = np.sum([site.weight for site in sites])
+    scores = dict[str, float]()
     means = {
         name: float(np.sum([site.totals[name] for site in sites]) / weight)
         for name in ("log_loss", "squared_error", "poisson_deviance")
         if all(name in site.totals for site in sites)
     }
     if all(site.class_weights for site in sites):
-        sizes, correct = _added([site.class_weights for site in sites], [site.correct for site in sites])
+        sizes, correct = _add_histograms([site.class_weights for site in sites], [site.correct for site in sites])
         scores["accuracy"] = float(correct.sum() / sizes.sum())
         scores["balanced_accuracy"] = float(np.mean(correct / sizes))
     if (squared := means.pop("squared_error", None)) is not None:
@@ -49,16 +51,16 @@ def combined_scores(sites: Sequence[pb.ScoreSums]) -> tuple[float, dict[str, flo
         if variance := _label_variance(sites):
             scores["r2"] = 1 - squared / variance
     scores |= means
-    positives, negatives = _added([site.positives for site in sites], [site.negatives for site in sites])
+    positives, negatives = _add_histograms([site.positives for site in sites], [site.negatives for site in sites])
     if positives.any() and negatives.any():
         scores["auc"] = area_under_curve(positives, negatives)
     loss = np.sum([site.loss for site in sites]) / np.sum([site.denominator for site in sites])
     # A score of the model's own may have the name of a built-in one.
-    own = {name for site in sites for name in site.left_out}
-    return float(loss), {name: value for name, value in scores.items() if name not in own}
+    custom_scores = {name for site in sites for name in site.left_out}
+    return float(loss), {name: value for name, value in scores.items() if name not in custom_scores}
 
 
-def _added(*histograms: Sequence[Mapping[int, float]]) -> list[NDArray[np.float64]]:
+def _add_histograms(*histograms: Sequence[Mapping[int, float]]) -> list[NDArray[np.float64]]:
     """Add each kind of histogram over the sites. The results have the same keys, in ascending order."""
     keys = sorted({key for kind in histograms for site in kind for key in site})
     return [np.sum([[site.get(key, 0.0) for key in keys] for site in kind], axis=0) for kind in histograms]

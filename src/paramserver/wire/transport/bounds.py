@@ -97,8 +97,8 @@ def check_encoding(data: bytes, kind: type[Message]) -> None:
     while pending:
         descriptor, position, end = pending.pop()
         inner_types = _inner_types(descriptor)
-        max_fields = limits.MOST_FIELDS if _has_long_lists(descriptor) else limits.MOST_NESTED
-        max_fields = min(fields + max_fields, limits.MOST_FIELDS)
+        max_fields = limits.MAX_FIELDS if _has_long_lists(descriptor) else limits.MAX_NESTED
+        max_fields = min(fields + max_fields, limits.MAX_FIELDS)
         while position < end:
             tag, position = read_varint(data, position)
             if tag & 7 in _FIXED_BYTES:
@@ -115,7 +115,7 @@ def check_encoding(data: bytes, kind: type[Message]) -> None:
             else:
                 raise DecodeError(f"it has a field of wire type {tag & 7}")
             fields += 1
-            if fields > max_fields or nested > limits.MOST_NESTED:
+            if fields > max_fields or nested > limits.MAX_NESTED:
                 raise DecodeError("it has too many fields")
 
 
