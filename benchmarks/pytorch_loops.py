@@ -104,7 +104,7 @@ def with_join(settings: Any, model: Any, optimizer: Any, data: Any) -> Iterator[
             step.backward(cross_entropy(model(x), y))
         optimizer.step()
         optimizer.zero_grad()
-        yield step.number, len(run._loop.inner.own)
+        yield step.number, len(run._loop.inner.computed_parts)
 
 
 def main() -> None:

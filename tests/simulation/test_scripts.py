@@ -31,7 +31,7 @@ MUTATIONS = (
     ),
     Mutation("send a sum before it is complete", _REDUCTION + "_store_sum", "self.total.is_complete and", ""),
     Mutation("add a chunk of an earlier plan", _PARTICIPANT + "_accept_chunk", "attempt != self._attempt or", ""),
-    Mutation("drop a chunk that comes early", _PARTICIPANT + "post", "self._accept_chunk(attempt, each)", "pass"),
+    Mutation("drop a chunk that comes early", _PARTICIPANT + "post", "self._accept_chunk(attempt, chunk)", "pass"),
     Mutation("use the memory of a kept sum again", _PARTICIPANT + "_on_result", "if each is not total", ""),
     Mutation("admit more processes than shards", _CONTROLLER + "_begin_loop", "].shards)", "].shards // 2 + 1)"),
     Mutation("forget the number of shards", _CONTROLLER + "save", '"shards": loop.shards', '"shards": 1'),

@@ -1,1 +1,1 @@
-"""How the processes of a script add their vectors among themselves, by the server's plan."""
+"""The all-reduce with which the processes of a script sum their gradients. See docs/architecture-scripts.md."""

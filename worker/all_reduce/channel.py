@@ -21,16 +21,16 @@ from paramserver.wire.transport.shared_memory import MemoryOffer, MemorySocket, 
 from paramserver.wire.transport.tcp import identity_of
 from paramserver.worker.all_reduce.vectors import Vector
 
-#: More than any message needs besides its payload.
+#: Maximum size of a message without its payload.
 _HEADER_BYTES = 512
 
-#: Fewer bytes say more about the round trip than about the rate.
+#: Minimum number of bytes for measuring a rate. With fewer, the latency dominates.
 _MEASURABLE_BYTES = 1 << 18
 
 #: The number of rounds for which unused memory of the other process stays mapped.
 _MAPPED_ROUNDS = 3
 
-#: Maximum number of its vectors that stay mapped.
+#: Maximum number of the other process's vectors that stay mapped.
 _MAX_MAPPED = 64
 
 T = TypeVar("T")
@@ -43,15 +43,16 @@ def split(message: pb.Peer, data: Array | None) -> Iterator[tuple[pb.Peer, Array
         return
     for start in range(0, data.size, MAX_PIECE_BYTES):
         part = pb.Peer(piece=message.piece)
-        part.piece.start, part.piece.stop = start, min(start + MAX_PIECE_BYTES, data.size)
+        part.piece.start = start
+        part.piece.stop = min(start + MAX_PIECE_BYTES, data.size)
         yield part, data[start : start + MAX_PIECE_BYTES]
 
 
-class _Recent(Generic[T]):
+class _RecentVectors(Generic[T]):
     """The vectors that the last chunks have named. Both ends keep the same list, so the sender knows what is mapped."""
 
     def __init__(self) -> None:
-        #: Each with the last round that has used it, the least recently used first.
+        #: Each vector with the last round that has used it. The least recently used one comes first.
         self._entries: dict[int, tuple[T, int]] = {}
         self._rounds = deque[int](maxlen=_MAPPED_ROUNDS)
 
@@ -72,7 +73,7 @@ class PeerChannel:
 
     Args:
         is_local: whether the connection uses the loopback address.
-        take: gets a message, its payload, and its vector if that is in shared memory.
+        deliver: gets a message, its payload, and its vector if that is in shared memory.
         on_failure: called if a message may have been lost.
     """
 
@@ -80,11 +81,13 @@ class PeerChannel:
         self,
         connection: Connection,
         is_local: bool,
-        take: Callable[[pb.Peer, memoryview, Vector | None], None],
+        deliver: Callable[[pb.Peer, memoryview, Vector | None], None],
         on_failure: Callable[[PeerChannel], None],
     ) -> None:
         allow_bursts(connection.socket)
-        self._descriptor, self.is_local, self._take = connection.socket.fileno(), is_local, take
+        self._descriptor = connection.socket.fileno()
+        self.is_local = is_local
+        self._deliver = deliver
         self._channel = DataChannel(connection, self._on_message, lambda: None, lambda _error: on_failure(self))
         self._channel.expect_answers()
         self.greeted = asyncio.Event()
@@ -92,15 +95,17 @@ class PeerChannel:
         #: The sockets for the vectors of this process and of the other one; None if they travel as payloads.
         self._outgoing: MemorySocket | None = None
         self._incoming: MemorySocket | None = None
-        #: The numbers of this process's vectors by their serials, and the other's vectors by their numbers.
-        self._sent, self._mapped = _Recent[int](), _Recent[SharedVector]()
-        #: The scope of the other's offer; None once its `Hello` has arrived.
+        #: The numbers under which this process has sent its vectors, by their serials.
+        self._sent = _RecentVectors[int]()
+        #: The vectors of the other process, by their numbers.
+        self._mapped = _RecentVectors[SharedVector]()
+        #: The scope of the other process's memory offer; None once its `Hello` has arrived.
         self._scope: str | None = identity_of(connection.socket, is_server=False)
         self._offer = MemoryOffer(identity_of(connection.socket, is_server=True)) if is_local else None
         self.send(pb.Peer(hello=pb.Hello(memory_secret=self._offer.secret if self._offer else b"")), None, None)
 
     @property
-    def shares(self) -> bool:
+    def shares_memory(self) -> bool:
         """Whether the other process can read the memory of this one."""
         return self._outgoing is not None
 
@@ -112,16 +117,19 @@ class PeerChannel:
     def send(self, message: pb.Peer, data: Array | None, whole: Vector | None) -> int:
         """Send a message without waiting, and return the bytes of its payload."""
         if self._outgoing is not None and whole is not None and whole.memory is not None:
-            serial, chunk = whole.memory.location.serial, message.piece
+            serial = whole.memory.location.serial
+            chunk = message.piece
             if number := self._sent.pop(serial) or self._outgoing.send(whole.memory):
                 self._sent.put(serial, number, chunk.round)
-                chunk.memory, chunk.stamp, data = number, whole.stamp, None
+                chunk.memory = number
+                chunk.stamp = whole.stamp
+                data = None
         for part, payload in split(message, data):
             self._channel.send(frame(pb.TrainResponse(peer=part), payload))
         return 0 if data is None else data.size
 
     def rate(self) -> float:
-        """Return the bytes per second since the last result, while there were any to send; 0 if that is unknown."""
+        """Return the bytes sent per busy second since the last measurement; 0 if the rate is unknown."""
         sent, busy_s = (0, 0.0) if self.is_local else sent_so_far(self._descriptor)
         if sent < self._measured[0] + _MEASURABLE_BYTES or busy_s <= self._measured[1]:
             return 0.0
@@ -131,23 +139,25 @@ class PeerChannel:
     def close(self) -> None:
         """Close the socket, and release the shared memory now rather than at garbage collection."""
         self._channel.close()
-        self._mapped = _Recent()
+        self._mapped = _RecentVectors()
         self._offer = self._outgoing = self._incoming = None
 
     def _on_message(self, data: Data) -> None:
         try:
             response, payload = decode_server_message(data)
-            message, kind = response.peer, response.peer.WhichOneof("kind")
+            message = response.peer
+            kind = response.peer.WhichOneof("kind")
             # A chunk that is kept holds on to its whole message.
             if payload.nbytes and len(memoryview(payload.obj)) > payload.nbytes + _HEADER_BYTES:
                 raise ProtocolError(f"a process has sent more than {_HEADER_BYTES} bytes besides a payload")
             if kind == "hello":
                 self._on_hello(message.hello)
             elif kind == "reads":
-                self._outgoing, self._offer = self._offer.accept() if self._offer else None, None
+                self._outgoing = self._offer.accept() if self._offer else None
+                self._offer = None
                 self.greeted.set()
             elif kind in ("piece", "fetch", "gone"):
-                self._take(message, payload, self._map(message.piece) if message.piece.memory else None)
+                self._deliver(message, payload, self._map(message.piece) if message.piece.memory else None)
         except ProtocolError as error:
             self._channel.fail(error)
 

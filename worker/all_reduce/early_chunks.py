@@ -6,7 +6,7 @@ from collections import Counter
 
 from paramserver.worker.all_reduce.reduction import Chunk
 
-#: One try at a round: its number, and that of the plan.
+#: One try at a round: the number of the round, and the number of the plan.
 Attempt = tuple[int, int]
 
 #: The memory of a chunk besides its values.
@@ -27,7 +27,8 @@ class EarlyChunks:
 
     def pop(self, attempt: Attempt) -> list[Chunk]:
         """Remove and return the chunks of an attempt."""
-        for chunk in (chunks := self._chunks.pop(attempt, [])):
+        chunks = self._chunks.pop(attempt, [])
+        for chunk in chunks:
             self._bytes[chunk.sender] -= _cost(chunk)
         return chunks
 
@@ -36,9 +37,9 @@ class EarlyChunks:
         for attempt in [each for each in self._chunks if each[0] < round]:
             self.pop(attempt)
 
-    def trim(self, most_bytes: int) -> str:
+    def trim(self, max_bytes: int) -> str:
         """Above a limit, drop all chunks of the sender that has the most bytes, and return its name."""
-        if self._bytes.total() <= most_bytes:
+        if self._bytes.total() <= max_bytes:
             return ""
         [(sender, _)] = self._bytes.most_common(1)
         for attempt in [*self._chunks]:

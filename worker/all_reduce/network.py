@@ -41,10 +41,14 @@ from paramserver.worker.all_reduce.vectors import Vector
 
 log = logging.getLogger(__name__)
 
-#: The longest wait for an answer of another process, and the time until a call that has failed is repeated.
-ANSWER_S, RETRY_S = 10.0, 60.0
+#: The longest wait for an answer from another process.
+ANSWER_S = 10.0
 
-_LOOPBACK, _MAX_HOSTS = "127.0.0.1", 4
+#: The time until a failed call is repeated.
+RETRY_S = 60.0
+
+_LOOPBACK = "127.0.0.1"
+_MAX_HOSTS = 4
 
 #: Lower ports are reserved for system services.
 _PORTS = range(1024, 1 << 16)
@@ -53,7 +57,7 @@ _PORTS = range(1024, 1 << 16)
 _MAX_CONNECTIONS = 8
 
 #: Maximum number of connections without a token on each port. A script may be allowed only 256 open files.
-_MAX_STRANGERS = 32
+_MAX_UNAUTHENTICATED = 32
 
 #: A process gets no answers while this many messages wait for it.
 _MAX_UNSENT = 1 << 15
@@ -81,7 +85,7 @@ class _Peer:
     call_at: float = -math.inf
     broke_at: float = -math.inf
     is_unreachable: bool = False
-    #: Its call and its invitations.
+    #: The tasks that call this peer or wait for it to accept an invitation.
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
 
@@ -93,13 +97,15 @@ class Network:
     """
 
     def __init__(self, participant: Participant, to_server: Callable[[pb.TrainRequest, Array | None], None]) -> None:
-        self._participant, self._to_server, self.machine = participant, to_server, machine_id()
+        self._participant = participant
+        self._to_server = to_server
+        self.machine = machine_id()
         #: The address of the current stream.
         self.server = ""
-        #: See `Progress.sent`.
+        #: The bytes of vectors that were sent and received since the last `Progress`.
         self.sent = self.received = 0
         self._peers = defaultdict[str, _Peer](_Peer)
-        #: By the address on which they listen. A run on one machine opens no port to the network.
+        #: The listening ports, by their addresses. A run on one machine opens no port to the network.
         self._ports: dict[str, DataPort] = {}
         self._early_bytes = max(_MIN_EARLY_BYTES, available_bytes() // 4)
 
@@ -112,7 +118,7 @@ class Network:
             _start(peer, self._call(name, peer, peer.invitation))
 
     def send(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None:
-        """See `ParticipantOutputs.to_peer`."""
+        """Send a message to another process without waiting. Without a connection, the server relays it."""
         peer = self._peers[name]
         self.call(name)
         for channel in peer.channels:
@@ -135,7 +141,8 @@ class Network:
         peer = self._peers[name]
         match message.WhichOneof("kind"):
             case "piece":
-                chunk, self.received = message.piece, self.received + payload.nbytes
+                chunk = message.piece
+                self.received = self.received + payload.nbytes
                 data = np.frombuffer(payload, np.uint8) if whole is None else whole.values[chunk.start : chunk.stop]
                 self._participant.on_chunk(name, chunk, data if data.flags.writeable else data.copy(), whole)
                 if dropped := self._participant.trim_early(self._early_bytes):
@@ -155,7 +162,7 @@ class Network:
         hosts = [_LOOPBACK] if is_local else await self._own_hosts()
         host = _LOOPBACK if is_local else any_host()
         try:
-            port = self._ports[host] = self._ports.get(host) or DataPort(host, 0, _MAX_STRANGERS)
+            port = self._ports[host] = self._ports.get(host) or DataPort(host, 0, _MAX_UNAUTHENTICATED)
         except RequestError as error:
             warn_once(log, f"{error}. Gradients may have to pass through the server, which is slower")
             self._relay(name, pb.Peer(invitation=pb.Invitation()))
@@ -173,8 +180,9 @@ class Network:
         with suppress(OSError, ValueError):
             host, port = split_address(self.server)
             [(*_, address), *_] = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            if not ipaddress.ip_address(own := host_towards(str(address[0]), port)).is_loopback:
-                return ["", own] if own == address[0] else [own]
+            local_host = host_towards(str(address[0]), port)
+            if not ipaddress.ip_address(local_host).is_loopback:
+                return ["", local_host] if local_host == address[0] else [local_host]
         return ["", *own_hosts()]
 
     async def _call(self, name: str, peer: _Peer, invited: asyncio.Future[pb.Peer]) -> None:
@@ -209,43 +217,48 @@ class Network:
         return False
 
     async def _open(self, name: str, connection: Connection, is_local: bool) -> bool:
-        channel = PeerChannel(connection, is_local, partial(self.on_message, name), partial(self._lose, name))
+        channel = PeerChannel(
+            connection, is_local, partial(self.on_message, name), partial(self._on_channel_lost, name)
+        )
         self._peers[name].channels.append(channel)
         try:
             async with asyncio.timeout(ANSWER_S):
                 await channel.greeted.wait()
         except TimeoutError:
-            self._lose(name, channel)
+            self._on_channel_lost(name, channel)
             return False
-        if is_local and not channel.shares:
+        if is_local and not channel.shares_memory:
             warn_once(log, "the processes of a machine cannot share memory here, so they use a slower connection")
         self._flush(name)
         return True
 
     def _flush(self, name: str) -> None:
         waiting, self._peers[name].waiting = self._peers[name].waiting, []
-        for each in waiting:
-            self.send(name, *each)
+        for message, data, whole in waiting:
+            self.send(name, message, data, whole)
 
-    def _lose(self, name: str, channel: PeerChannel) -> None:
-        peer, now = self._peers.get(name), time.monotonic()
+    def _on_channel_lost(self, name: str, channel: PeerChannel) -> None:
+        peer = self._peers.get(name)
+        now = time.monotonic()
         if peer is None or channel not in peer.channels:
             return
-        for each in [*peer.channels] if channel.greeted.is_set() else [channel]:
-            each.close()
-            peer.channels.remove(each)
+        lost_channels = [*peer.channels] if channel.greeted.is_set() else [channel]
+        for lost_channel in lost_channels:
+            lost_channel.close()
+            peer.channels.remove(lost_channel)
         if channel.greeted.is_set():
             # If connections keep breaking, the way through the server is better.
-            peer.call_at, peer.broke_at = peer.broke_at + RETRY_S, now
+            peer.call_at = peer.broke_at + RETRY_S
+            peer.broke_at = now
             self.report(broken=name)
 
     def report(self, broken: str = "") -> None:
-        """Tell the server of the connections."""
+        """Tell the server which processes are unreachable, and whose connection has just broken."""
         unreachable = [name for name, peer in self._peers.items() if peer.is_unreachable]
         self._to_server(pb.TrainRequest(connections=pb.Connections(unreachable=unreachable, broken=broken)), None)
 
     def rate(self) -> float:
-        """See `Progress.bytes_per_s`."""
+        """Return the bytes per second of the fastest connection to another machine; 0 if unknown."""
         return max((each.rate() for peer in self._peers.values() for each in peer.channels), default=0.0)
 
     def _forget(self, name: str) -> None:
@@ -279,7 +292,13 @@ def _is_own_machine(host: str) -> bool:
 
 
 def _start(peer: _Peer, work: Coroutine[Any, Any, None]) -> None:
-    peer.tasks.add(task := asyncio.create_task(work))
+    task = asyncio.create_task(work)
+    peer.tasks.add(task)
     task.add_done_callback(peer.tasks.discard)
-    # An error goes to the handler of the event loop.
-    task.add_done_callback(lambda _: task.cancelled() or task.result())
+    task.add_done_callback(_raise_if_failed)
+
+
+def _raise_if_failed(task: asyncio.Task[None]) -> None:
+    """Pass the error of a task to the exception handler of the event loop."""
+    if not task.cancelled():
+        task.result()

@@ -1,4 +1,4 @@
-"""One process of a script between its loop, the server and the other processes.
+"""Connects the loop of one process to the server's plans and to the all-reduce with the other processes.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -27,7 +27,7 @@ _MAX_FETCHES = 8
 
 
 class RoundAssigned(NamedTuple):
-    """The loop is to compute its shards of a round. This replaces any earlier assignment."""
+    """Tells the loop to compute its shards of a round. This replaces any earlier assignment."""
 
     round: int
     role: ProcessRole
@@ -63,23 +63,26 @@ class Participant:
     """
 
     def __init__(self, name: str, outputs: ParticipantOutputs) -> None:
-        self._name, self._outputs, self.pool = name, outputs, VectorPool()
+        self._name = name
+        self._outputs = outputs
+        self.pool = VectorPool()
         #: The first round whose result the loop has not been given; None until it has a state.
         self.round: int | None = None
         self._is_loop_waiting = False
         self.role: ProcessRole | None = None
         self._attempt: Attempt | None = None
         self._reduction: Reduction | None = None
-        #: What the server has heard of the attempt; None until the loop has computed all its shards.
+        #: The report on this attempt that was sent to the server; None until the loop has computed all its shards.
         self._reported: pb.Progress | None = None
         self._early = EarlyChunks()
         #: The length of the longest vector that the loop has written.
-        self._longest = 0
-        #: Complete sums, the oldest first, and those of them whose memory may be used again.
-        self._kept: dict[Attempt, Vector] = {}
+        self._max_vector_bytes = 0
+        #: The complete sums that are kept, the oldest first.
+        self._sums: dict[Attempt, Vector] = {}
+        #: The attempts whose sums are in memory that may be reused.
         self._reusable: set[Attempt] = set()
-        #: Those that only the loop needs, because others fetch sums from reducers.
-        self._unneeded = deque[Attempt]()
+        #: The attempts whose sums only the loop needs, because other processes fetch sums from reducers.
+        self._local_only = deque[Attempt]()
         #: How many times each process has fetched each kept sum.
         self._fetches: dict[Attempt, Counter[str]] = {}
         #: A round that this process has missed, while its sum arrives.
@@ -88,28 +91,28 @@ class Participant:
     @property
     def kept_bytes(self) -> int:
         """The memory of the complete sums."""
-        return sum(each.values.size for each in self._kept.values())
+        return sum(each.values.size for each in self._sums.values())
 
     def ask(self, round: int) -> None:
-        """Note that the loop has nothing to compute in a round."""
+        """Ask the server for a plan or a result, because the loop has nothing to compute in this round."""
         if round == self.round:
             self._is_loop_waiting = True
             if self._attempt is None or self._attempt[0] != round:
                 self._outputs.to_server(pb.Progress(round=round))
 
     def post(self, attempt: Attempt, encoding: VectorEncoding, node: Node, vector: Vector, starts: list[int]) -> None:
-        """Take chunks from the loop; see `Post`."""
-        self._longest = max(self._longest, encoding.nbytes)
+        """Pass chunks that the loop has written to the all-reduce, unless their attempt was replaced."""
+        self._max_vector_bytes = max(self._max_vector_bytes, encoding.nbytes)
         if attempt == self._attempt and self.role is not None:
             self._reduction = self._reduction or Reduction(
                 self.role, encoding, partial(self._send, attempt, encoding.nbytes)
             )
             self._reduction.add_local(node, vector, starts)
-            for each in self._early.pop(attempt):
-                self._accept_chunk(attempt, each)
+            for chunk in self._early.pop(attempt):
+                self._accept_chunk(attempt, chunk)
 
     def finish(self, attempt: Attempt, parts: Sequence[pb.Part], computing_s: float) -> None:
-        """Note that the loop has computed all its shards."""
+        """Tell the server that the loop has computed all its shards."""
         if attempt != self._attempt:
             self.ask(attempt[0])
             return
@@ -121,8 +124,8 @@ class Participant:
 
     def _keep_sum(self, attempt: Attempt, reduction: Reduction) -> bool:
         if reduction.total.is_complete:
-            self._kept[attempt] = reduction.total.vector
-            if any(each is reduction.total.vector for each in reduction.own.values()):
+            self._sums[attempt] = reduction.total.vector
+            if any(each is reduction.total.vector for each in reduction.local_vectors.values()):
                 self._reusable.add(attempt)
         return reduction.total.is_complete
 
@@ -135,39 +138,44 @@ class Participant:
             self.ask(self.round)
 
     def on_round(self, message: pb.Round) -> None:
-        """Act on a message of the server."""
+        """Handle the result of a round, a new plan or a new assignment from the server."""
         if message.HasField("result") and message.result.round == self.round:
             self._on_result(message)
-        while self._kept and (oldest := next(iter(self._kept)))[0] < message.keep_from:
+        while self._sums:
+            oldest = next(iter(self._sums))
+            if oldest[0] >= message.keep_from:
+                break
             self._forget(oldest, reuses=oldest[0] == message.keep_from - 1)
         if message.HasField("plan"):
             before, self.role = self.role, ProcessRole(message.plan, self._name)
             if before is not None and len(self.role.shards) < len(before.shards):
                 self.pool.free = []
-            for attempt in [each for each in self._kept if each[0] == message.number]:
+            for attempt in [each for each in self._sums if each[0] == message.number]:
                 self._forget(attempt, reuses=False)
         if message.follows and self.role is not None:
-            self._attempt, self._reported = (message.number, message.follows), None
+            self._attempt = (message.number, message.follows)
+            self._reported = None
             self._reduction = None
             self._early.drop_before(message.number)
-            self.pool.shares = len(self._kept) < _MAX_SHARED
+            self.pool.uses_shared_memory = len(self._sums) < _MAX_SHARED
             self._outputs.to_loop(RoundAssigned(message.number, self.role, message.is_main))
 
     def _forget(self, attempt: Attempt, reuses: bool) -> None:
-        if (total := self._kept.pop(attempt, None)) is not None and reuses and attempt in self._reusable:
+        if (total := self._sums.pop(attempt, None)) is not None and reuses and attempt in self._reusable:
             self.pool.free.append(total)
         self._reusable.discard(attempt)
         self._fetches.pop(attempt, None)
 
     def _on_result(self, message: pb.Round) -> None:
         result = message.result
-        total = self._kept.get(attempt := (result.round, result.plan))
+        attempt = (result.round, result.plan)
+        total = self._sums.get(attempt)
         if attempt == self._attempt and self._reduction is not None and total is not None:
-            self.pool.free.extend(each for each in self._reduction.own.values() if each is not total)
+            self.pool.free.extend(each for each in self._reduction.local_vectors.values() if each is not total)
             if self.role is not None and self.role.reducer != self._name:
-                self._unneeded.append(attempt)
-            if len(self._unneeded) > 1:
-                self._forget(self._unneeded.popleft(), reuses=True)
+                self._local_only.append(attempt)
+            if len(self._local_only) > 1:
+                self._forget(self._local_only.popleft(), reuses=True)
             self._reduction = None
         if total is None and result.source:
             self._fetching = message, GatherBuffer(Vector(np.empty(result.vector_bytes, np.uint8)))
@@ -176,11 +184,13 @@ class Participant:
         self._close(message, total)
 
     def _close(self, message: pb.Round, total: Vector | None) -> None:
-        self.round, self._fetching, self._is_loop_waiting = message.result.round + 1, None, False
+        self.round = message.result.round + 1
+        self._fetching = None
+        self._is_loop_waiting = False
         self._outputs.to_loop(RoundClosed(message, total))
 
     def on_chunk(self, sender: str, chunk: pb.Piece, data: Array, whole: Vector | None) -> None:
-        """Take a chunk from another process. One that does not fit is ignored, as if it had not been sent."""
+        """Accept a chunk from another process. A chunk that does not fit the plan is ignored."""
         node = chunk.shard, chunk.shards
         self._accept_chunk((chunk.round, chunk.plan), Chunk(sender, node, chunk.vector_bytes, chunk.start, data, whole))
 
@@ -200,37 +210,50 @@ class Participant:
 
     def trim_early(self, spare_bytes: int) -> str:
         """Limit early chunks to what the plan can need and `spare_bytes` more; see `EarlyChunks.trim`."""
-        return self._early.trim(spare_bytes + (0 if self.role is None else len(self.role.senders) * self._longest))
+        return self._early.trim(
+            spare_bytes + (0 if self.role is None else len(self.role.senders) * self._max_vector_bytes)
+        )
 
     def _fetch_of(self, attempt: Attempt, sender: str) -> tuple[pb.Round, GatherBuffer] | None:
-        result = None if self._fetching is None else self._fetching[0].result
-        return self._fetching if result and (result.round, result.plan, result.source) == (*attempt, sender) else None
+        """Return the running fetch if it waits for this attempt's sum from this sender."""
+        if self._fetching is None:
+            return None
+        result = self._fetching[0].result
+        if (result.round, result.plan) != attempt or result.source != sender:
+            return None
+        return self._fetching
 
     def on_fetch(self, sender: str, message: pb.Peer) -> None:
-        """Send a sum to a process that has missed it, or hear that another one cannot."""
+        """Send a sum to a process that has missed it, or handle the answer that a requested sum is gone."""
         if message.HasField("gone"):
             if (fetching := self._fetch_of((message.gone.round, message.gone.plan), sender)) is not None:
                 self._close(fetching[0], None)
             return
-        total = self._kept.get(attempt := (message.fetch.round, message.fetch.plan))
+        attempt = (message.fetch.round, message.fetch.plan)
+        total = self._sums.get(attempt)
         if total is None or self._fetches.setdefault(attempt, Counter())[sender] == _MAX_FETCHES:
             self._outputs.to_peer(sender, pb.Peer(gone=pb.Piece(round=attempt[0], plan=attempt[1])))
         else:
             self._fetches[attempt][sender] += 1
-            # Nothing says when the last chunk has left.
+            # The memory cannot be reused, because it is unknown when the last chunk has been sent.
             self._reusable.discard(attempt)
             self._send(attempt, total.values.size, sender, SUM, 0, total.values, total)
 
     def close(self) -> None:
         """Free all vectors now. A reference cycle would keep them until garbage collection."""
         self._attempt = self._reduction = self._fetching = None
-        self._early, self._kept, self.pool = EarlyChunks(), {}, VectorPool()
+        self._early = EarlyChunks()
+        self._sums = {}
+        self.pool = VectorPool()
 
     def _send(
         self, attempt: Attempt, nbytes: int, name: str, node: Node, start: int, data: Array, whole: Vector | None
     ) -> None:
         message = pb.Peer()
         chunk = message.piece
-        (chunk.round, chunk.plan), (chunk.shard, chunk.shards) = attempt, node
-        chunk.vector_bytes, chunk.start, chunk.stop = nbytes, start, start + data.size
+        chunk.round, chunk.plan = attempt
+        chunk.shard, chunk.shards = node
+        chunk.vector_bytes = nbytes
+        chunk.start = start
+        chunk.stop = start + data.size
         self._outputs.to_peer(name, message, data, whole)

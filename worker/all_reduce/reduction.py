@@ -1,9 +1,11 @@
-"""Adds the chunks of one round under one plan.
+"""The all-reduce of one round under one plan.
 
-A chunk goes from a process to the reducer of its machine, and on to the reducer that owns it. The sum returns to every
-reducer, and from there to the processes. All additions follow the sum tree, so the bits depend neither on timing, nor on
-the chunks, nor on the plan. This is a reduce-scatter and an all-gather, with the sum within each machine of Jiang et
-al., "A Unified Architecture for Accelerating Distributed DNN Training in Heterogeneous GPU/CPU Clusters", 2020.
+In the reduce-scatter, a chunk goes from a process to the reducer of its machine, and on to the reducer that owns it. In
+the all-gather, its sum goes to every reducer, and from there to the other processes. All additions follow the sum tree,
+so the result does not depend on the timing, the chunks or the plan.
+
+Source: the sum within each machine is from Jiang et al., "A Unified Architecture for Accelerating Distributed DNN
+Training in Heterogeneous GPU/CPU Clusters", 2020.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -24,7 +26,7 @@ from paramserver.worker.all_reduce.vectors import Vector, VectorEncoding, chunk_
 #: Stands in for the node of a finished sum.
 SUM: Node = (0, 0)
 
-#: Sends a process a chunk: its node, its first byte, its values, and the vector that contains it, if any.
+#: Sends a chunk. Gets the receiver, the node, the first byte, the values, and the vector that contains them, if any.
 Send = Callable[[str, Node, int, Array, Vector | None], None]
 
 
@@ -36,36 +38,46 @@ class Chunk(NamedTuple):
     vector_bytes: int
     start: int
     data: Array
-    #: Its vector, if that is in shared memory.
+    #: The vector that contains the chunk, if it is in shared memory.
     whole: Vector | None
 
-    def is_cut(self, nbytes: int, length: int) -> bool:
+    def fits_chunking(self, nbytes: int, length: int) -> bool:
         """Return whether this is one of the ranges that result from cutting `nbytes` bytes every `length` bytes."""
         rest = nbytes - self.start
         return self.vector_bytes == nbytes and not self.start % length and 0 < self.data.size == min(length, rest)
 
     def is_of_finished_sum(self, nbytes: int) -> bool:
         """Return whether this is a whole sum of `nbytes` bytes, or one of the messages in which it travels."""
-        return self.node == SUM and (self.is_cut(nbytes, MAX_PIECE_BYTES) or self.is_cut(nbytes, nbytes or 1))
+        return self.node == SUM and (
+            self.fits_chunking(nbytes, MAX_PIECE_BYTES) or self.fits_chunking(nbytes, nbytes or 1)
+        )
 
 
 class ProcessRole:
     """What a plan means for one of its processes."""
 
     def __init__(self, plan: pb.Plan, name: str) -> None:
-        self.name, self.plan = name, plan.number
-        [machine] = [each.processes for each in plan.machines if any(p.name == name for p in each.processes)]
-        [self.shards] = [[*each.shards] for each in machine if each.name == name]
-        self.tree = sum_tree(sum(len(p.shards) for each in plan.machines for p in each.processes))
-        #: The reducer of this machine, its other processes, and the subtrees that it sends.
-        self.reducer, *self.others = (each.name for each in machine)
-        self.subtrees = {*self.tree.cover(shard for each in machine for shard in each.shards)}
-        self.reducers = [each.processes[0].name for each in plan.machines]
-        self.owners = [each.processes[0].name for each in plan.machines if each.owns]
+        self.name = name
+        self.plan = plan.number
+        machines = [machine.processes for machine in plan.machines]
+        [local] = [processes for processes in machines if any(process.name == name for process in processes)]
+        [self.shards] = [[*process.shards] for process in local if process.name == name]
+        self.tree = sum_tree(sum(len(process.shards) for processes in machines for process in processes))
+        #: The reducer of this machine.
+        self.reducer = local[0].name
+        #: The processes of this machine, except its reducer.
+        self.local_peers = [process.name for process in local[1:]]
+        #: The subtrees whose sums this machine sends.
+        self.subtrees = {*self.tree.cover(shard for process in local for shard in process.shards)}
+        self.reducers = [processes[0].name for processes in machines]
+        #: The reducers that compute the final sums of chunks.
+        self.owners = [machine.processes[0].name for machine in plan.machines if machine.owns]
         #: The subtrees that the reducer of this machine receives, with their senders.
-        self.senders = {node: each.name for each in machine[1:] for node in self.tree.cover(each.shards)}
-        for other in (each.processes for each in plan.machines if each.processes[0].name != self.reducer):
-            self.senders |= dict.fromkeys(self.tree.cover(s for each in other for s in each.shards), other[0].name)
+        self.senders = {node: process.name for process in local[1:] for node in self.tree.cover(process.shards)}
+        for processes in machines:
+            if processes[0].name != self.reducer:
+                subtrees = self.tree.cover(shard for process in processes for shard in process.shards)
+                self.senders |= dict.fromkeys(subtrees, processes[0].name)
 
     @property
     def peers(self) -> list[str]:
@@ -73,14 +85,16 @@ class ProcessRole:
         if self.name != self.reducer:
             return [self.reducer]
         remote = self.reducers if self.name in self.owners else self.owners
-        return [*self.others, *(each for each in remote if each != self.name)]
+        return [*self.local_peers, *(each for each in remote if each != self.name)]
 
 
 class GatherBuffer:
-    """A sum whose chunks arrive in any order, perhaps twice."""
+    """Collects the chunks of a sum, which arrive in any order, perhaps twice."""
 
     def __init__(self, vector: Vector) -> None:
-        self.vector, self._missing, self._starts = vector, vector.values.size, set[int]()
+        self.vector = vector
+        self._missing = vector.values.size
+        self._starts = set[int]()
 
     @property
     def is_complete(self) -> bool:
@@ -88,9 +102,10 @@ class GatherBuffer:
         return self._missing <= 0
 
     def put(self, start: int, data: Array, whole: Vector | None = None) -> None:
-        """Take a chunk, or the whole sum in the memory of another process."""
+        """Store a chunk, or refer to the whole sum in the memory of another process."""
         if whole is not None:
-            self.vector, self._missing = whole, 0
+            self.vector = whole
+            self._missing = 0
         elif not self.is_complete and start not in self._starts:
             # numpy copies nothing if the chunk is already in its place.
             self.vector.values[start : start + data.size] = data
@@ -99,7 +114,7 @@ class GatherBuffer:
 
 
 class Reduction:
-    """The work of one process. Unless it is the reducer of its machine, it only sends its chunks and gets the sum.
+    """One process's share of an all-reduce. A process that is not a reducer only sends chunks and receives the sum.
 
     The sum overwrites the last vector of this process. That is safe, because each chunk is used before its sum exists.
     """
@@ -108,68 +123,83 @@ class Reduction:
     total: GatherBuffer
 
     def __init__(self, role: ProcessRole, encoding: VectorEncoding, send: Send) -> None:
-        self._role, self.encoding, self._send = role, encoding, send
+        self._role = role
+        self.encoding = encoding
+        self._send = send
         self._chunk_bytes = chunk_bytes(encoding, len(role.reducers))
         #: The vectors of this process, by their subtrees.
-        self.own: dict[Node, Vector] = {}
+        self.local_vectors: dict[Node, Vector] = {}
         #: The chunks that wait for their other half, each with whether it may be overwritten.
         self._waiting: dict[tuple[int, Node], tuple[Array, bool]] = {}
-        self._taken: set[tuple[int, Node]] = set()
+        self._received: set[tuple[int, Node]] = set()
 
     def add_local(self, node: Node, vector: Vector, starts: list[int]) -> None:
-        """Take chunks of this process; see `Post`."""
-        if node not in self.own:
-            self.own[node], self.total = vector, GatherBuffer(vector)
+        """Add the chunks that this process has computed for a subtree. `starts` has their first bytes."""
+        if node not in self.local_vectors:
+            self.local_vectors[node] = vector
+            self.total = GatherBuffer(vector)
         for start in starts:
             data = vector.values[start : start + self._chunk_bytes]
             if self._role.name == self._role.reducer:
-                self._reduce_scatter(node, start, data, is_own=True)
+                self._reduce_scatter(node, start, data, is_writable=True)
             else:
                 self._send(self._role.reducer, node, start, data, vector)
 
     def receive(self, chunk: Chunk) -> bool:
-        """Take a chunk from another process; return False if it is a duplicate or has no place in the plan."""
-        if (chunk.start, chunk.node) in self._taken or not self._expects(chunk):
+        """Accept a chunk from another process; return False if it is a duplicate or has no place in the plan."""
+        if (chunk.start, chunk.node) in self._received or not self._expects(chunk):
             return False
-        self._taken.add((chunk.start, chunk.node))
+        self._received.add((chunk.start, chunk.node))
         if chunk.node == SUM:
             self._store_sum(chunk.start, chunk.data, chunk.whole)
         else:
-            self._reduce_scatter(chunk.node, chunk.start, chunk.data, is_own=chunk.whole is None)
+            self._reduce_scatter(chunk.node, chunk.start, chunk.data, is_writable=chunk.whole is None)
         return True
 
     def _expects(self, chunk: Chunk) -> bool:
-        role, sender, owner = self._role, chunk.sender, self._owner(chunk.start)
+        role = self._role
+        sender = chunk.sender
+        owner = self._owner(chunk.start)
         if role.name != role.reducer:
             return sender == role.reducer and chunk.is_of_finished_sum(self.encoding.nbytes)
-        if not chunk.is_cut(self.encoding.nbytes, self._chunk_bytes):
+        if not chunk.fits_chunking(self.encoding.nbytes, self._chunk_bytes):
             return False
         if chunk.node == SUM:
             return sender == owner and chunk.whole is None
-        return sender == role.senders.get(chunk.node) and (owner == role.name or sender in role.others)
+        return sender == role.senders.get(chunk.node) and (owner == role.name or sender in role.local_peers)
 
     def _owner(self, start: int) -> str:
-        # In turn, so that every stretch of the backward pass keeps every link busy.
+        # Chunks are assigned round-robin, so that every stretch of the backward pass keeps every link busy.
         return self._role.owners[start // self._chunk_bytes % len(self._role.owners)]
 
-    def _reduce_scatter(self, node: Node, start: int, data: Array, is_own: bool) -> None:
-        role, tree, owner = self._role, self._role.tree, self._owner(start)
+    def _reduce_scatter(self, node: Node, start: int, data: Array, is_writable: bool) -> None:
+        """Add a chunk up the sum tree until it must wait for its other half, goes to its owner, or is complete."""
+        role = self._role
+        tree = self._role.tree
+        owner = self._owner(start)
         while node != tree.root:
             if owner != role.name and node in role.subtrees:
                 self._send(owner, node, start, data, None)
                 return
-            left, right = tree.halves[parent := tree.parent[node]]
+            parent = tree.parent[node]
+            left, right = tree.halves[parent]
             if (waiting := self._waiting.pop((start, right if node == left else left), None)) is None:
-                self._waiting[start, node] = data, is_own
+                self._waiting[start, node] = data, is_writable
                 return
-            other, is_other_own = waiting
+            other, is_other_writable = waiting
             if parent == tree.root:
                 out = self.total.vector.values[start : start + data.size]
+            elif is_writable:
+                out = data
+            elif is_other_writable:
+                out = other
             else:
-                out = data if is_own else other if is_other_own else np.empty_like(data)
+                out = np.empty_like(data)
             first, second = (data, other) if node == left else (other, data)
             self.encoding.add(first, second, out, start, parent)
-            node, data, is_own = parent, out, True
+            node = parent
+            data = out
+            is_writable = True
         self._all_gather(start, data)
 
     def _all_gather(self, start: int, data: Array) -> None:
@@ -182,5 +212,5 @@ class Reduction:
     def _store_sum(self, start: int, data: Array, whole: Vector | None) -> None:
         self.total.put(start, data, whole)
         if self.total.is_complete and self._role.name == self._role.reducer:
-            for other in self._role.others:
+            for other in self._role.local_peers:
                 self._send(other, SUM, 0, self.total.vector.values, self.total.vector)

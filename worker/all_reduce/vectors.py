@@ -14,7 +14,9 @@ from paramserver.wire.transport import shared_memory
 from paramserver.wire.transport.shared_memory import SharedVector
 
 #: The last chunk cannot overlap with anything, so it should be short. But each chunk costs a message.
-_PIECES, _SHORTEST, _LONGEST = 64, 1 << 15, 1 << 20
+_TARGET_CHUNKS = 64
+_MIN_CHUNK_BYTES = 1 << 15
+_MAX_CHUNK_BYTES = 1 << 20
 
 
 class VectorEncoding(Protocol):
@@ -30,16 +32,20 @@ class VectorEncoding(Protocol):
 
 def chunk_bytes(encoding: VectorEncoding, machines: int) -> int:
     """Return the length of each chunk but the last."""
-    wanted = _LONGEST if machines == 1 else min(max(encoding.nbytes // _PIECES, _SHORTEST), _LONGEST)
-    return -(-wanted // encoding.unit) * encoding.unit
+    wanted = (
+        _MAX_CHUNK_BYTES
+        if machines == 1
+        else min(max(encoding.nbytes // _TARGET_CHUNKS, _MIN_CHUNK_BYTES), _MAX_CHUNK_BYTES)
+    )
+    return (wanted + encoding.unit - 1) // encoding.unit * encoding.unit
 
 
 class Vector(NamedTuple):
-    """One use of some memory."""
+    """A flat vector in memory that is reused in later rounds."""
 
-    #: uint8.
+    #: The bytes of the vector, as uint8.
     values: Array
-    #: None if other processes cannot read it.
+    #: The shared memory that holds the values; None if they are private.
     memory: SharedVector | None = None
     #: A random number, which the memory holds until its next use.
     stamp: int = 0
@@ -53,24 +59,25 @@ class Vector(NamedTuple):
 class VectorPool:
     """Keeps vectors for the next round, because new pages take longer than the addition.
 
-    Only the loop's thread takes vectors. Those of a round that has failed are never returned, so no late chunk of it
-    can reach a later round.
+    Only the loop's thread acquires vectors. The vectors of a failed round never return to the pool, so a late chunk
+    cannot reach a later round.
     """
 
     def __init__(self) -> None:
         self.free: list[Vector] = []
         #: Whether new vectors should be in shared memory.
-        self.shares = False
+        self.uses_shared_memory = False
 
     def acquire(self, nbytes: int) -> Vector:
-        """Return a vector with any content."""
-        shares, free = self.shares and shared_memory.AVAILABLE, self.free
+        """Return a vector whose content is undefined."""
+        uses_shared_memory = self.uses_shared_memory and shared_memory.AVAILABLE
+        free = self.free
         while free:
             values, memory, _ = free.pop()
-            if values.size == nbytes and (memory is not None or not shares):
+            if values.size == nbytes and (memory is not None or not uses_shared_memory):
                 break
         else:
-            memory = SharedVector.create(nbytes, np.dtype(np.uint8)) if shares else None
+            memory = SharedVector.create(nbytes, np.dtype(np.uint8)) if uses_shared_memory else None
             values = np.zeros(nbytes, np.uint8) if memory is None else memory.values
         if memory is None:
             return Vector(values)
@@ -100,19 +107,27 @@ class LocalSum:
         pool: VectorPool,
         post: Post,
     ) -> None:
-        self._tree, self._encoding, self._pool, self._post = tree, encoding, pool, post
+        self._tree = tree
+        self._encoding = encoding
+        self._pool = pool
+        self._post = post
         self._partial = PartialSums[Vector](tree, shards)
-        self.machines, self.chunk_bytes = machines, chunk_bytes(encoding, machines)
-        #: The subtree that ends with the current shard, and the nodes on the way there, each with its left half.
-        self._node, self._lefts = tree.root, list[tuple[Node, Vector]]()
+        self.machines = machines
+        self.chunk_bytes = chunk_bytes(encoding, machines)
+        #: The subtree that ends with the current shard.
+        self._node = tree.root
+        #: The nodes from the current shard up to `_node`, each with the sum of its left half.
+        self._left_halves: list[tuple[Node, Vector]] = []
         self._unwritten: set[int] = set()
 
     def begin(self, shard: int) -> None:
         """Begin a shard, whose vector the loop then writes to `values`."""
-        self._node, self._lefts, self._vector = (shard, 1), [], self._pool.acquire(self._encoding.nbytes)
+        self._node = (shard, 1)
+        self._left_halves = []
+        self._vector = self._pool.acquire(self._encoding.nbytes)
         while (left := self._partial.pop_left_of(self._node)) is not None:
             self._node = self._tree.parent[self._node]
-            self._lefts.append((self._node, left))
+            self._left_halves.append((self._node, left))
         self._unwritten = {*range(0, self._encoding.nbytes, self.chunk_bytes)}
 
     @property
@@ -121,24 +136,25 @@ class LocalSum:
         return self._vector.values
 
     @property
-    def leaves(self) -> bool:
+    def sends_chunks(self) -> bool:
         """Whether the chunks of the current shard leave this process as soon as they are written."""
         return self._node in self._partial.complete and self._node != self._tree.root
 
     def mark_written(self, starts: Iterable[int]) -> None:
-        """Take the chunks that begin at these bytes. The loop must not touch them again."""
+        """Add and post the chunks that begin at these bytes. The loop must not touch them again."""
         starts = sorted(starts)
         self._unwritten.difference_update(starts)
-        for start in starts if self._lefts else ():
-            own = self.values[start : start + self.chunk_bytes]
-            for node, left in self._lefts:
-                self._encoding.add(left.values[start : start + own.size], own, own, start, node)
+        if self._left_halves:
+            for start in starts:
+                chunk = self.values[start : start + self.chunk_bytes]
+                for node, left in self._left_halves:
+                    self._encoding.add(left.values[start : start + chunk.size], chunk, chunk, start, node)
         if starts and self._node in self._partial.complete:
             self._post(self._node, self._vector, starts)
 
     def end(self) -> None:
-        """End the shard, and take the rest of its chunks."""
+        """End the shard, and mark its remaining chunks as written."""
         self.mark_written(self._unwritten)
-        self._pool.free.extend(left for _, left in self._lefts)
+        self._pool.free.extend(left for _, left in self._left_halves)
         if self._node not in self._partial.complete:
             self._partial.pair(self._node, self._vector)

@@ -19,14 +19,15 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import HELD_OUT, DataSection
 
 #: No training reaches these epochs, so their orders are independent of the order of any batches.
-_DEALING_EPOCH, _HOLDING_OUT_EPOCH = 2**64 - 1, 2**64 - 2
+_DEALING_EPOCH = 2**64 - 1
+_HOLDING_OUT_EPOCH = 2**64 - 2
 #: Maximum number of blocks for each shard. More blocks make a shard a better sample, and fewer are faster to read.
 BLOCKS_PER_SHARD = 1024
 
 
 def steps_per_epoch(rows: int, batch_size: int) -> int:
     """Return the number of batches that cover these rows once; a batch size of 0 means all of them."""
-    return -(-rows // batch_size) if batch_size else 1
+    return (rows + batch_size - 1) // batch_size if batch_size else 1
 
 
 class ShardBatches(NamedTuple):
@@ -143,8 +144,8 @@ class BatchOrder:
 
     def _order_of(self, epoch: int) -> NDArray[np.int64]:
         # Two threads may read different epochs, so epoch and order are stored as one tuple.
-        known, order = self._order
-        if epoch != known:
+        cached_epoch, order = self._order
+        if epoch != cached_epoch:
             order = epoch_order(self._seed, self._shard, epoch, self._batches.rows)
             self._order = epoch, order
         return order
@@ -160,7 +161,8 @@ def dealt_rows(data: DataSection, seed: int, shard: int, rows: int) -> NDArray[n
         return np.arange(*shard_range(rows, data.shards, shard, data.shard_weights))
     if not data.sites:
         return _sample(seed, shard, data.shards, rows, data.shard_weights)
-    training, shards = split_rows(data, seed, rows)["source"], data.shards_per_site
+    training = split_rows(data, seed, rows)["source"]
+    shards = data.shards_per_site
     if len(training) < shards:
         raise DataError(
             f"this site has {len(training)} rows for training, but each of its {shards} shards needs one: set "
@@ -191,14 +193,16 @@ def _sample(seed: int, shard: int, shards: int, rows: int, weights: Sequence[flo
     takes its range of the rows in that order.
     """
     start, stop = shard_range(rows, shards, shard, weights)
-    length = -(-rows // (BLOCKS_PER_SHARD * shards))
-    firsts = _permutation(seed, -(-rows // length)) * length
+    max_blocks = BLOCKS_PER_SHARD * shards
+    length = (rows + max_blocks - 1) // max_blocks
+    blocks = (rows + length - 1) // length
+    first_rows = _permutation(seed, blocks) * length
     # Where each block begins and ends in the permuted rows. The last block of the data may be shorter.
-    sizes = np.minimum(length, rows - firsts)
+    sizes = np.minimum(length, rows - first_rows)
     ends = np.cumsum(sizes)
     begins = ends - sizes
-    taken = np.clip(ends, start, stop) - np.clip(begins, start, stop)
-    return np.sort(np.arange(start, stop) + np.repeat(firsts - begins, taken))
+    rows_in_shard = np.clip(ends, start, stop) - np.clip(begins, start, stop)
+    return np.sort(np.arange(start, stop) + np.repeat(first_rows - begins, rows_in_shard))
 
 
 @lru_cache(maxsize=1)
@@ -224,8 +228,10 @@ def shard_range(rows: int, shards: int, shard: int, weights: Sequence[float] = (
         return shard * rows // shards, (shard + 1) * rows // shards
     # Fractions are exact, so all machines round alike.
     shares = [Fraction(weight) for weight in weights]
-    total, before = sum(shares), sum(shares[:shard])
-    start, stop = int(rows * before / total), int(rows * (before + shares[shard]) / total)
+    total = sum(shares)
+    before = sum(shares[:shard])
+    start = int(rows * before / total)
+    stop = int(rows * (before + shares[shard]) / total)
     if start == stop:
         raise DataError(
             f"shard {shard} with weight {weights[shard]:g} of {float(total):g} gets none of the {rows} rows of data:"

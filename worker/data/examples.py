@@ -23,7 +23,7 @@ from paramserver.worker.data.row_digests import Digests, digests_of_examples
 from paramserver.worker.data.row_sketch import sketch_of_examples, values_of
 
 #: Keys of the section `data` that choose or change columns. If any is set, the data is treated as a table.
-_OF_TABLES = ("label", "standardize", "hash", "features", "ignore", "categories", "weight")
+_TABLE_KEYS = ("label", "standardize", "hash", "features", "ignore", "categories", "weight")
 
 
 class ExampleShard:
@@ -34,7 +34,9 @@ class ExampleShard:
     def __init__(self, job: Job, shard: int, examples: Examples) -> None:
         if job.privacy is not None and examples.has_repeats:
             raise DataError(REPEATED_ROWS)
-        self._job, self.number, self._examples = job, shard, examples
+        self._job = job
+        self.number = shard
+        self._examples = examples
         self._rows = dealt_rows(job.data, job.train.seed, shard, len(examples))
         self.rows = len(self._rows)
 
@@ -61,7 +63,8 @@ class ExampleDataset:
 
     def stats_of(self, shard: ExampleShard) -> tuple[pb.ShardStats, None]:
         """Return the number of examples, and the type of their targets."""
-        examples, names = self.examples, self.examples.names
+        examples = self.examples
+        names = self.examples.names
         return pb.ShardStats(
             shard=shard.number,
             rows=shard.rows,
@@ -83,7 +86,8 @@ class ExampleDataset:
         job = self.job
         if job.data.share_of(key):
             return batch_of(self.examples, split_rows(job.data, job.train.seed, len(self.examples))[key], job)
-        batch = all_examples(job, name := job.data.file_of(key), self.model, self.access)
+        name = job.data.file_of(key)
+        batch = all_examples(job, name, self.model, self.access)
         assert batch.examples is not None
         _check_classes(batch.examples, stats, name)
         return batch
@@ -136,7 +140,7 @@ def open_examples(job: Job, name: str, model: Model, access: Access) -> Examples
     Raises:
         DataError: if only a table can be trained on, or the data are malformed.
     """
-    if any(getattr(job.data, key) for key in _OF_TABLES) or job.data.missing != "error":
+    if any(getattr(job.data, key) for key in _TABLE_KEYS) or job.data.missing != "error":
         return None
     if not reads_examples(model):
         return None

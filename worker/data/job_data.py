@@ -35,7 +35,7 @@ from paramserver.worker.data.row_digests import Digests
 
 #: The sample has this many times √n of n rows. If all rows occur twice, it then has about 200 pairs of equal rows.
 SAMPLE_FACTOR = 20
-#: The mean number of copies per row from which there is a note. A few rows of different people may be equal.
+#: The mean number of copies per row at which the user is warned. A few rows of different people may be equal.
 MIN_COPIES = 0.1
 
 
@@ -49,7 +49,9 @@ class JobData:
     """
 
     def __init__(self, job: Job, model: Callable[[], Model], access: Access) -> None:
-        self.job, self._model, self._access = job, model, access
+        self.job = job
+        self._model = model
+        self._access = access
         #: The dataset statistics; empty until `prepare` is called.
         self.stats = pb.DatasetStats()
         self.moments: Moments | None = None
@@ -64,7 +66,9 @@ class JobData:
     @cached_property
     def dataset(self) -> Dataset[Any]:
         """The data, opened when they are first needed."""
-        job, model, known = self.job, self._model(), self.stats.source_version
+        job = self.job
+        model = self._model()
+        known = self.stats.source_version
         self._version = check_source(job, self._access, known)
         dataset: Dataset[Any]
         if (examples := open_examples(job, job.data.source, model, self._access)) is not None:
@@ -123,7 +127,9 @@ class JobData:
         check_same_version(self.job, self._version, stats.source_version)
         if self.job.privacy is not None:
             _check_delta(self.job.privacy.delta, stats.rows)
-        self.stats, self.moments, self._is_prepared = stats, moments, True
+        self.stats = stats
+        self.moments = moments
+        self._is_prepared = True
         for shard in self._shards.values():
             self.dataset.prepare(shard, stats, moments)
 

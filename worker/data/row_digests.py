@@ -34,7 +34,8 @@ def value_hashes(values: NDArray[Any], columns: NDArray[Any]) -> NDArray[np.uint
 
 def digests_of(blocks: Iterable[NDArray[np.uint64]]) -> Digests:
     """Return the digests of rows, given the hash of each in blocks of shape (rows,)."""
-    exact, total = hashlib.sha256(), 0
+    exact = hashlib.sha256()
+    total = 0
     for hashes in blocks:
         exact.update(hashes.astype("<u8").tobytes())
         total += int(_mixed(hashes).sum())

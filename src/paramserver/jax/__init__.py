@@ -80,7 +80,8 @@ def train(
         JobFailed: if training failed.
     """
     settings = with_canonical_names(settings)
-    if isinstance(optimizer := settings.get("optimizer"), str):
+    optimizer = settings.get("optimizer")
+    if isinstance(optimizer, str):
         settings = OPTAX_DEFAULTS.get(optimizer, {}) | settings
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
     refuse_shards(data)

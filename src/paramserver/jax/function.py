@@ -31,11 +31,12 @@ class JaxFunction(FrameworkModel):
     """
 
     def __init__(self, loss: Callable[..., Any], params: Any) -> None:
-        self._loss, self._tree = loss, jax.tree.map(np.asarray, params)
-        self._takes_key = _takes_key(loss)
+        self._loss = loss
+        self._tree = jax.tree.map(np.asarray, params)
+        self._takes_key = _accepts_key(loss)
         #: Compiled in each process when it is first needed.
         self._compiled: Callable[..., Any] | None = None
-        #: See `last_denominator`.
+        #: The denominator that the last loss has stated, if any.
         self._denominator: float | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -65,7 +66,7 @@ class JaxFunction(FrameworkModel):
         return float(loss), arrays_of(gradient)
 
     def sample(self) -> Sample:
-        """See `FrameworkModel`."""
+        """Return a sample of JAX's arithmetic on this machine."""
 
         def compute(x: Any, w: Any) -> Any:
             scores = x @ w
@@ -94,7 +95,9 @@ class JaxFunction(FrameworkModel):
 
     def evaluate(self, params: Params, batch: Batch) -> tuple[float, Scores]:
         """Return the loss of a batch, block by block; there is no score without a function that predicts."""
-        tree, losses, sizes = tree_of(self._tree, params), [], []
+        tree = tree_of(self._tree, params)
+        losses = []
+        sizes = []
         for part in blocks_of(batch):
             loss, stated = self._split_loss(tree, *self._arguments(part))
             if size := part.n if stated is None else checked_denominator(stated):
@@ -105,10 +108,12 @@ class JaxFunction(FrameworkModel):
     def _arguments(self, batch: Batch) -> tuple[Any, ...]:
         """Return the inputs and the targets of a batch, and a random key if the loss takes one."""
         if batch.examples is None:
-            x, y = batch.x, batch.whole_labels if self.classifies(batch) else batch.y
+            x = batch.x
+            y = batch.whole_labels if self.classifies(batch) else batch.y
         else:
             x, y = batch.examples.take(batch.x)
-        x, y = tree_map(_with_jax_integers, x), tree_map(_with_jax_integers, y)
+        x = tree_map(_with_jax_integers, x)
+        y = tree_map(_with_jax_integers, y)
         return (x, y, jax.random.key(batch.seed % 2**32)) if self._takes_key else (x, y)
 
 
@@ -135,7 +140,7 @@ class JaxPredictor(JaxFunction):
         return loss, scores | scores_of(target, predicted, None) if predicted.shape == target.shape else scores
 
 
-def _takes_key(loss: Callable[..., Any]) -> bool:
+def _accepts_key(loss: Callable[..., Any]) -> bool:
     """Return whether a loss function takes a random key, that is, has a fourth parameter without a default."""
     parameters = [*inspect.signature(loss).parameters.values()][3:]
     return any(each.default is each.empty and each.kind is not each.VAR_KEYWORD for each in parameters)
@@ -146,7 +151,8 @@ def _with_jax_integers(values: NDArray[Any]) -> NDArray[Any]:
     if values.dtype.kind not in "iu":
         return values
     ints = values.astype(jax.dtypes.canonicalize_dtype(values.dtype))
-    if (wrong := ints != values).any():
+    wrong = ints != values
+    if wrong.any():
         raise ModelError(
             f"the whole number {values[wrong][0]:.0f} does not fit {ints.dtype}, which JAX uses: set the environment "
             "variable JAX_ENABLE_X64=1"

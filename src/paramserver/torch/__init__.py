@@ -13,7 +13,7 @@ import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-# It observes the script from now on.
+# This import records the script's folder and arguments before the script can change them.
 from paramserver.torch.loop.replica import process  # noqa: F401
 from paramserver.wire.errors import RequestError
 

@@ -35,7 +35,8 @@ def sample(device: torch.device) -> Sample:
     try:
         with torch.autocast(device.type, enabled=False):
             scores = x @ w
-            images, filters = x.reshape(2, 32, 15, 20), w.flatten()[: 8 * 32 * 9].reshape(8, 32, 3, 3)
+            images = x.reshape(2, 32, 15, 20)
+            filters = w.flatten()[: 8 * 32 * 9].reshape(8, 32, 3, 3)
             results = scores, scores.log_softmax(1), scores.tanh(), x.sum(1), torch.conv2d(images, filters)
     finally:
         torch.set_num_threads(threads)

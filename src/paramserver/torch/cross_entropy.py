@@ -20,31 +20,38 @@ def backward_is_uneven(loss: torch.Tensor, rows: int, **options: Any) -> bool:
     """Call `loss.backward`, and return whether it has a cross entropy in which the rows do not count equally."""
     is_uneven = False
 
-    def look(of_scores: tuple[torch.Tensor | None, ...], of_result: tuple[torch.Tensor | None, ...]) -> None:
+    def check_shares(
+        grad_inputs: tuple[torch.Tensor | None, ...], grad_outputs: tuple[torch.Tensor | None, ...]
+    ) -> None:
         nonlocal is_uneven
         # With reduction="none", the user's own code decides how much a target counts.
-        if of_scores[0] is not None and of_result[0] is not None and not of_result[0].ndim:
+        if grad_inputs[0] is not None and grad_outputs[0] is not None and not grad_outputs[0].ndim:
             # The gradient of a target's log-probability is minus its share of the result.
-            shares = torch.atleast_2d(of_scores[0]).sum(dim=1) / -of_result[0]
+            shares = torch.atleast_2d(grad_inputs[0]).sum(dim=1) / -grad_outputs[0]
             is_regular = shares.numel() > 0 and shares.numel() % rows == 0
-            least, most = (each.item() for each in shares.aminmax()) if is_regular else (0, 0)
-            is_uneven |= least < most or most == 0
+            min_share, max_share = (each.item() for each in shares.aminmax()) if is_regular else (0, 0)
+            is_uneven |= min_share < max_share or max_share == 0
 
-    for node in _near(loss):
+    for node in _last_operations(loss):
         if node.name().startswith("NllLoss"):
-            node.register_hook(look)
+            node.register_hook(check_shares)
     loss.backward(**options)
     return is_uneven
 
 
-def _near(loss: torch.Tensor) -> set[Any]:
+def _last_operations(loss: torch.Tensor) -> set[Any]:
     """Return the last operations before a loss. Additions do not count, since a penalty may add one for each tensor."""
-    nodes, level = set(), [loss.grad_fn]
+    nodes = set()
+    level = [loss.grad_fn]
     for _ in range(_MAX_DISTANCE):
-        further = list[Any]()
+        next_level = list[Any]()
         while level:
             if (node := level.pop()) is not None and node not in nodes:
                 nodes.add(node)
-                (level if node.name().startswith("AddBackward") else further).extend(f for f, _ in node.next_functions)
-        level = further
+                inputs = [function for function, _ in node.next_functions]
+                if node.name().startswith("AddBackward"):
+                    level.extend(inputs)
+                else:
+                    next_level.extend(inputs)
+        level = next_level
     return nodes

@@ -14,9 +14,9 @@ from paramserver.tabular.saved_model import read_saved
 from paramserver.torch.model.arguments import (
     check_examples,
     check_module,
-    take_batch_size,
-    take_untrained,
+    copy_untrained,
     trainable,
+    use_batch_size_of,
 )
 from paramserver.torch.model.examples import examples_of
 from paramserver.torch.model.module import TorchModule, set_state
@@ -46,12 +46,12 @@ def train_module(
         )
     loss, device, amp, metrics = (settings.pop(key, None) for key in ("loss", "device", "amp", "metrics"))
     check_module(module, loss)
-    settings = _by_name(with_canonical_names(settings))
+    settings = _with_optimizer_name(with_canonical_names(settings))
     if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
         settings.setdefault("dtype", "float64")
     if (start := settings.get("start")) is not None:
         earlier = read_saved(Path(start)) if isinstance(start, str | Path) else start
-        take_untrained(module, earlier if isinstance(earlier, Mapping) else getattr(earlier, "theta", {}))
+        copy_untrained(module, earlier if isinstance(earlier, Mapping) else getattr(earlier, "theta", {}))
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
     model = TorchModule(module, loss, device or "", bool(amp), metrics)
     refuse_shards(data)
@@ -66,7 +66,7 @@ def train_module(
     }
     check_examples({"training": examples, **others})
     if isinstance(data, DataLoader):
-        take_batch_size(data, settings)
+        use_batch_size_of(data, settings)
     threads = torch.get_num_threads()
     try:
         result = train(model, examples, **others, **settings)
@@ -81,7 +81,7 @@ def train_module(
     return result
 
 
-def _by_name(settings: dict[str, Any]) -> dict[str, Any]:
+def _with_optimizer_name(settings: dict[str, Any]) -> dict[str, Any]:
     """Refuse PyTorch's optimizers and schedulers, and accept a name such as "AdamW" for the server's."""
     for key, value in settings.items():
         if _is_of_torch_optim(value):

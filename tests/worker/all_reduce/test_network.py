@@ -35,16 +35,16 @@ class Process(network.Network):
     """The test plays its server, and the process b."""
 
     def __init__(self, participant: Participant | None = None) -> None:
-        self.said: list[pb.TrainRequest] = []
-        super().__init__(participant or Participant("a", Mock()), lambda message, _: self.said.append(message))
+        self.requests: list[pb.TrainRequest] = []
+        super().__init__(participant or Participant("a", Mock()), lambda message, _: self.requests.append(message))
 
     def hear(self, **fields: Any) -> None:
         self.on_message("b", pb.Peer(**fields), memoryview(b""))
 
     async def invitation(self) -> pb.Invitation:
         self.hear(call=True, is_local=True)
-        await until(lambda: self.said)
-        return self.said.pop().peer.invitation
+        await until(lambda: self.requests)
+        return self.requests.pop().peer.invitation
 
     async def channel(self, is_local: bool = False) -> PeerChannel:
         invitation = await self.invitation()
@@ -70,7 +70,7 @@ def test_an_invitation_reaches_no_local_service(host: str, token: bytes, is_loca
             process.call("b")
             invitation = pb.Invitation(hosts=[host], port=service.getsockname()[1], token=token)
             process.hear(invitation=invitation, is_local=is_local)
-            await until(lambda: process.said[-1].connections.unreachable or select.select([service], [], [], 0)[0])
+            await until(lambda: process.requests[-1].connections.unreachable or select.select([service], [], [], 0)[0])
             assert bool(select.select([service], [], [], 0)[0]) == connects
 
     asyncio.run(main())
@@ -87,7 +87,7 @@ def test_calls_and_strangers_take_few_descriptors() -> None:
             for _ in range(200):
                 await asyncio.sleep(0)
                 assert psutil.Process().num_fds() < before + 40
-            assert len(process.said) < 8
+            assert len(process.requests) < 8
 
     asyncio.run(main())
 
@@ -101,8 +101,8 @@ def test_an_invalid_message_ends_only_its_connection(message: pb.Peer) -> None:
     async def main() -> None:
         with closing(Process()) as process, closing(await process.channel(is_local=True)) as channel:
             channel.send(message, np.zeros(1, np.uint8), None)
-            await until(lambda: process.said)
-            assert process.said[0].connections.broken == "b"
+            await until(lambda: process.requests)
+            assert process.requests[0].connections.broken == "b"
 
     asyncio.run(main())
 
@@ -111,8 +111,8 @@ def test_the_server_hears_of_early_chunks_that_were_dropped(monkeypatch: pytest.
     async def main() -> None:
         with closing(Process()) as process, closing(await process.channel()) as channel:
             channel.send(pb.Peer(piece=pb.Piece(round=2**60)), np.zeros(70 << 20, np.uint8), None)
-            await until(lambda: process.said)
-            assert process.said[0].connections.broken == "b"
+            await until(lambda: process.requests)
+            assert process.requests[0].connections.broken == "b"
 
     monkeypatch.setattr(network, "available_bytes", int)
     asyncio.run(main())
@@ -124,7 +124,7 @@ def test_a_shared_vector_is_sent_again_once_the_receiver_has_unmapped_it(chunks_
     async def main() -> None:
         arrived, pool = asyncio.Queue[int](), VectorPool()
         participant = Mock(on_chunk=lambda _name, _chunk, data, _whole: arrived.put_nowait(data[0]))
-        participant.trim_early.return_value, pool.shares = "", True
+        participant.trim_early.return_value, pool.uses_shared_memory = "", True
         vectors = [pool.acquire(1) for _ in range(100)]
         with closing(Process(participant)) as process, closing(await process.channel(is_local=True)) as channel:
             before = psutil.Process().num_fds()

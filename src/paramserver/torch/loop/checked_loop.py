@@ -18,7 +18,7 @@ from paramserver.launch.local.processes import wait_until
 from paramserver.launch.script_check import CHECK_VARIABLE, GRADIENT, WARNINGS, Trial
 from paramserver.system.processes import kill
 from paramserver.system.signals import exit_now
-from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.batch import DivisibleBatch
 from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.guards.files import saving_only
 from paramserver.torch.loop.loop import Loop
@@ -40,37 +40,41 @@ class CheckedLoop(Loop):
         (self._folder / f"{os.getpid()}.ready").touch()
         wait_until(lambda: len([*self._folder.glob("*.ready")]) >= self._trial.processes, timeout_s=_LOADING_S)
         # A few steps must not replace a real model outside the copy of the project.
-        self._until_exit, root = ExitStack(), self._folder.parent.resolve()
+        self._until_exit = ExitStack()
+        root = self._folder.parent.resolve()
         self._until_exit.enter_context(saving_only(lambda file: file.resolve().is_relative_to(root)))
         super().__init__(*arguments)
 
     def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
-        """See `Loop`. All trials begin from the objects and the seed of the first."""
+        """Yield the epochs. Every trial begins with the objects and the seed of the first trial."""
         for name in ("guards", "loop", "parts.step", "parts.inner_loop", "state"):
             handler = logging.FileHandler(self._folder / WARNINGS, encoding="utf-8")
             logging.getLogger(f"{__package__}.{name}").addHandler(handler)
-        if not (first := self._folder.with_name("first.safetensors")).exists():
+        first = self._folder.with_name("first.safetensors")
+        if not first.exists():
             first.write_bytes(b"".join(self.state.save()[1]))
         elif not self._resume.is_pending:
             self.state.restore(self.state.read([first.read_bytes()]))
         return super().epochs(count, has_code)
 
-    def _steps(self, source: Source, batch: Batch | None, is_counted: bool) -> Iterator[Step]:
-        position, trial = self.state.position, self._trial
-        most = max(2, trial.steps // min(self.state.epochs, _EPOCHS) // (1 if position.calls == 1 else 3))
-        for step in islice(super()._steps(source, batch, is_counted), most - position.index):
+    def _steps(self, source: Source, batch: DivisibleBatch | None, is_counted: bool) -> Iterator[Step]:
+        position = self.state.position
+        trial = self._trial
+        max_steps = max(2, trial.steps // min(self.state.epochs, _EPOCHS) // (1 if position.calls == 1 else 3))
+        for step in islice(super()._steps(source, batch, is_counted), max_steps - position.index):
             if not step.number:
                 step._parts = self._first_parts
             yield step
 
-    def _first_parts(self, step: Step, batch: Batch) -> Iterator[object]:
+    def _first_parts(self, step: Step, batch: DivisibleBatch) -> Iterator[object]:
         """Write down the first gradient. Dropout is off for it, because it would hide every other difference."""
-        step._parts, layers = self.inner.parts, self.state.objects.layers.all().values()
+        step._parts = self.inner.parts
+        layers = self.state.objects.layers.all().values()
         kinds = torch.nn.modules.dropout._DropoutNd, torch.nn.MultiheadAttention
         dropouts = [each.eval() for each in layers if isinstance(each, kinds) and each.training]
         yield from self.inner.parts(step, batch)
-        for each in dropouts:
-            each.train()
+        for layer in dropouts:
+            layer.train()
         if self.peers.is_main:
             parameters = self.state.objects.tensors().parameters.values()
             gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters if p.requires_grad]
@@ -79,8 +83,9 @@ class CheckedLoop(Loop):
                 torch.cat([each.detach().float().cpu().flatten() for each in gradients]).numpy(),
             )
 
-    def _checkpoint(self, batch: Batch, is_counted: bool, is_urgent: bool = False) -> None:
-        number, killed = self.state.position.number, self._folder / "killed"
+    def _checkpoint(self, batch: DivisibleBatch, is_counted: bool, is_urgent: bool = False) -> None:
+        number = self.state.position.number
+        killed = self._folder / "killed"
         if number >= self._trial.steps:
             self.leave()
         self._write_state()

@@ -17,7 +17,7 @@ from paramserver.torch.loop.local_loop import LocalLoop
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.main_first import broadcasts, last_loop
 from paramserver.torch.loop.outer_step import LocalSteps, OuterStep
-from paramserver.torch.loop.parts.vector import Wire
+from paramserver.torch.loop.parts.vector import GradientTransport
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import Alone, Peers
 from paramserver.torch.loop.replica.replica import Replica, find_server, replicas
@@ -33,7 +33,7 @@ from paramserver.wire.transport.address import Server
 log = logging.getLogger(__name__)
 
 #: The number of parts that the server has chosen for this script. Later loops keep it, even if processes have died.
-_chosen: list[int] = []
+_chosen_shards: list[int] = []
 
 
 def join(
@@ -95,63 +95,83 @@ def join(
         raise RequestError(f"wire is {wire!r}; it must be 'bfloat16' or None")
     if wire and local_steps != 1:
         raise RequestError("local_steps sends no gradients, so leave out wire; LocalSteps(bits=…) sets its rounding")
-    server, tracked = find_server(server), Objects(objects)
-    local = (
-        None if local_steps == 1 else local_steps if isinstance(local_steps, LocalSteps) else LocalSteps(local_steps)
-    )
+    server = find_server(server)
+    tracked = Objects(objects)
+    if local_steps == 1:
+        local = None
+    elif isinstance(local_steps, LocalSteps):
+        local = local_steps
+    else:
+        local = LocalSteps(local_steps)
     if local is None:
         ask_for_determinism(tracked.device)
     elif CHECK_VARIABLE in os.environ:
         raise RequestError("with local_steps, the bits depend on the processes. Check the script without that argument")
-    for each in objects:
-        if isinstance(each, torch.amp.GradScaler):
-            # It starts lazily, which would look like a change inside the first part.
-            each.scale(torch.zeros((), device=tracked.device))
+    for argument in objects:
+        if isinstance(argument, torch.amp.GradScaler):
+            # A scaler is initialised lazily, which would look like a change inside the first part.
+            argument.scale(torch.zeros((), device=tracked.device))
     settings = pb.Loop(shards=int(os.environ.get(process.SHARDS_VARIABLE, "0")) or shards)
-    is_halved = wire or all(p.dtype == torch.bfloat16 for p in tracked.exchanged)
-    settings.codec = local.codec if local else "bf16" if is_halved else "full"
+    uses_bfloat16 = wire or all(p.dtype == torch.bfloat16 for p in tracked.exchanged)
+    if local:
+        settings.codec = local.codec
+    else:
+        settings.codec = "bf16" if uses_bfloat16 else "full"
     settings.save_every_s = save_every_s or (300 if local else 30)
     outer = OuterStep(tracked, local) if local else None
-    return Run(partial(_open_loop, tracked, outer, Wire(rounds=bool(wire)), settings, server, name))
+    return Run(partial(_open_loop, tracked, outer, GradientTransport(uses_bfloat16=bool(wire)), settings, server, name))
 
 
 def _open_loop(
-    objects: Objects, outer: OuterStep | None, wire: Wire, settings: pb.Loop, server: Server, name: str, first_step: int
+    objects: Objects,
+    outer: OuterStep | None,
+    wire: GradientTransport,
+    settings: pb.Loop,
+    server: Server,
+    name: str,
+    first_step: int,
 ) -> Loop:
     peers: Peers = Alone(settings.shards or 1)
     number = len(replicas) if process.JOB_ID else None
     if server:
-        request = pb.Loop(number=number, shards=next(iter(_chosen), 0), blocks=broadcasts)
+        request = pb.Loop(number=number, shards=next(iter(_chosen_shards), 0), blocks=broadcasts)
         request.MergeFrom(settings)
         request.origin.update(identity.origin_of(objects) | ({SHARDS: str(settings.shards)} if settings.shards else {}))
         request.identity.update(identity.of_objects(objects) | ({"the name": name} if name else identity.of_script()))
         request.identity["local_steps"] = str(outer.settings if outer else 1)
-        request.identity["wire"] = "bfloat16" if wire.rounds else "None"
-        replicas.append(peers := _replica(server, request, name, sample(objects.device)))
-    kind = partial(LocalLoop, outer) if outer else CheckedLoop if CHECK_VARIABLE in os.environ else Loop
-    loop = kind(objects, peers, wire, number, first_step)
+        request.identity["wire"] = "bfloat16" if wire.uses_bfloat16 else "None"
+        peers = _replica(server, request, name, sample(objects.device))
+        replicas.append(peers)
+    loop: Loop
+    if outer:
+        loop = LocalLoop(outer, objects, peers, wire, number, first_step)
+    elif CHECK_VARIABLE in os.environ:
+        loop = CheckedLoop(objects, peers, wire, number, first_step)
+    else:
+        loop = Loop(objects, peers, wire, number, first_step)
     last_loop[:] = [loop] if process.JOB_ID else []
     if server and not settings.shards:
-        _chosen[:] = [loop.state.shards]
+        _chosen_shards[:] = [loop.state.shards]
     if server and peers.is_main:
         count = loop.state.shards
-        warn_once(log, f"each batch has {count} part{'s' * (count > 1)} in this run (--shards {count})")
+        noun = "parts" if count > 1 else "part"
+        warn_once(log, f"each batch has {count} {noun} in this run (--shards {count})")
     return loop
 
 
 def _replica(server: Server, loop: pb.Loop, name: str, arithmetic: Any) -> Replica:
     # In a notebook, the call after an interrupted loop continues that loop.
-    number = sum(bool(process.JOB_ID) or each.is_finished for each in replicas)
+    number = len(replicas) if process.JOB_ID else sum(replica.is_finished for replica in replicas)
     if not process.JOB_ID:
         script = (process.script_file() or process.STARTED_IN / "notebook").name
         # Each loop is a job here, so its place in the program and its files go into the id.
-        which = [] if name else [identity.hashed([number, identity.of_script()])]
+        arguments = [] if name else [identity.hashed([number, identity.of_script()])]
         loop.identity["the number of this call of join"] = "any" if name else str(number + 1)
-        return Replica(server, loop, arithmetic, job_of(script, arguments=which, name=name, is_running=True))
+        return Replica(server, loop, arithmetic, job_of(script, arguments=arguments, name=name, is_running=True))
     process.report_to_worker()
     for earlier in last_loop:
         earlier.leave()
-        # This loop may start from the model of that one.
+        # This loop may start from the model of the earlier loop.
         loop.identity["the result of the loop before"] = identity.hashed(earlier.result)
     facts = dict(process.learnt.get(str(number), {}))
     loop.is_longer = facts.pop("is_longer", False)

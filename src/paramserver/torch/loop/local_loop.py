@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.batch import DivisibleBatch
 from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.outer_step import OuterStep
@@ -27,13 +27,13 @@ from paramserver.worker.all_reduce.vectors import LocalSum
 log = logging.getLogger(__name__)
 
 
-def round_length(left: int, most: int) -> int:
+def round_length(steps_left: int, max_steps: int) -> int:
     """Return the steps of the next round. All have nearly equal length, or nothing would correct the last momentum.
 
     >>> round_length(7, 3), round_length(5, 3), round_length(3, 3)
     (2, 2, 3)
     """
-    return left // math.ceil(left / most) if left > 0 else most
+    return steps_left // math.ceil(steps_left / max_steps) if steps_left > 0 else max_steps
 
 
 class LocalState(LoopState):
@@ -42,16 +42,16 @@ class LocalState(LoopState):
     outer: OuterStep
 
     def values(self) -> dict[str, Any]:
-        """See `LoopState`."""
+        """Return everything that is saved, including the state of the outer step."""
         return super().values() | {"outer step": self.outer.state_dict()}
 
     def restore(self, saved: dict[str, Any]) -> None:
-        """See `LoopState`."""
+        """Restore the objects, the position and the outer step."""
         super().restore(saved)
         self.outer.load_state_dict(saved["outer step"])
 
     def comparable(self) -> dict[str, Any]:
-        """See `LoopState`."""
+        """Return the values that are equal in all processes after an exchange."""
         return {"the position": self.position.number, "the model": [self.outer.shared(), self.outer.state_dict()]}
 
 
@@ -75,16 +75,16 @@ class LocalLoop(Loop):
         return state
 
     def ask_is_main(self) -> bool:
-        """See `Loop`. It is False while this process repeats steps for a further shard, so each is logged once."""
+        """Return whether this process should log. It should not while it repeats steps for a further shard."""
         return super().ask_is_main() and len(self._begun) < 2
 
     def divide(self, data: Iterable[Any]) -> Iterator[Any]:
-        """See `Loop`."""
+        """Return this process's share of the batches. This is allowed only between rounds."""
         self._check_between_rounds()
         return super().divide(data)
 
     def broadcast(self, value: Any, call: str = "run.broadcast") -> Any:
-        """See `Loop`."""
+        """Return the main process's value. This is allowed only between rounds."""
         self._check_between_rounds()
         return super().broadcast(value, call)
 
@@ -94,7 +94,7 @@ class LocalLoop(Loop):
                 "with local_steps, the processes can share something only outside the loop over run.steps"
             )
 
-    def _steps(self, source: Source, batch: Batch | None, is_counted: bool) -> Iterator[Step]:
+    def _steps(self, source: Source, batch: DivisibleBatch | None, is_counted: bool) -> Iterator[Step]:
         while batch is not None:
             self._checkpoint(batch, is_counted)
             length = round_length((source.length or 0) - self.state.position.index, self._outer.settings.steps)
@@ -111,39 +111,48 @@ class LocalLoop(Loop):
                 self._begun = []
             batch = next(source, None)
 
-    def _round(self, batches: list[Batch]) -> Iterator[Step]:
-        state, outer, layout = self.state, self._outer, self._outer.layout
-        first, parts = (state.position.index, state.position.number), state.parts
-        # In the computer's memory, because that of a GPU is scarce.
-        start, change = dumps(state.objects.state()), np.empty(layout.size, np.float32)
+    def _round(self, batches: list[DivisibleBatch]) -> Iterator[Step]:
+        state = self.state
+        outer = self._outer
+        layout = self._outer.layout
+        first = (state.position.index, state.position.number)
+        parts = state.parts
+        # The copy is kept in host memory, because GPU memory is scarce.
+        start = dumps(state.objects.state())
+        change = np.empty(layout.size, np.float32)
         encoding = Quantized(layout.size, "full" if self.is_alone else outer.settings.codec, step=first[1])
         outer.begin_round()
 
         def compute(shard: int, out: LocalSum | None) -> Generator[Step, None, Values]:
             if self._begun:
                 state.objects.restore(loads(start, state.objects.device))
-            (state.position.index, state.position.number), state.parts = first, dict(parts)
+            state.position.index, state.position.number = first
+            state.parts = dict(parts)
             values = yield from self._local_steps(batches, shard)
             if out is not None:
                 outer.pack(layout.views(change), shard)
                 encoding.encode(change, out.values, 0, (shard, 1))
             return values
 
-        place, data = f"the exchange after step {first[1]}", batches[0].digest()
-        results = yield from self._rounds.run(place, compute, data, encoding, lambda s, _: encoding.decode(s, change))
+        place = f"the exchange after step {first[1]}"
+        data = batches[0].digest()
+        results = yield from self._rounds.run(
+            place, compute, data, encoding, lambda total, _: encoding.decode(total, change)
+        )
         if not self._begun:
             # A process that catches up gets no shard, but its scheduler has to advance too.
             yield from compute(0, None)
         outer.apply(layout.views(change), state.shards)
         self.inner.apply(results)
 
-    def _local_steps(self, batches: list[Batch], shard: int) -> Generator[Step, None, Values]:
+    def _local_steps(self, batches: list[DivisibleBatch], shard: int) -> Generator[Step, None, Values]:
         results: list[Values] = []
 
-        def part(step: Step, batch: Batch) -> Iterator[Any]:
+        def part(step: Step, batch: DivisibleBatch) -> Iterator[Any]:
             self.inner.begin(step, batch)
             results.append((yield from self.inner.compute(step, batch, shard)))
-            step.loss, self.state.parts[shard] = mean_loss(results[-1:]), results[-1]["state"]
+            step.loss = mean_loss(results[-1:])
+            self.state.parts[shard] = results[-1]["state"]
             if shard >= len(batch.sizes):
                 # Another shard has the same rows.
                 results[-1]["additions"] = []

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from paramserver.system.signals import Interruption
-from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.batch import DivisibleBatch
 from paramserver.torch.loop.data.loader import generators_of, source_of
 from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.guards.bytecode import instruction, is_exiting, is_left_on_purpose, line_of, script_frame
@@ -20,7 +20,7 @@ from paramserver.torch.loop.guards.variables import Watch, warn_of_aliases, warn
 from paramserver.torch.loop.parts.inner_loop import DIVIDE, InnerLoop
 from paramserver.torch.loop.parts.rounds import Rounds, restarting
 from paramserver.torch.loop.parts.step import Step
-from paramserver.torch.loop.parts.vector import Wire
+from paramserver.torch.loop.parts.vector import GradientTransport
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import Alone, FellBehind, Peers
 from paramserver.torch.loop.resume import Resume
@@ -65,16 +65,22 @@ class Loop:
         first_step: the number of steps in the earlier loops of the run.
     """
 
-    def __init__(self, objects: Objects, peers: Peers, wire: Wire, number: int | None, first_step: int) -> None:
-        self.peers, self._rounds, self.is_alone = peers, Rounds(peers, objects.device), isinstance(peers, Alone)
+    def __init__(
+        self, objects: Objects, peers: Peers, wire: GradientTransport, number: int | None, first_step: int
+    ) -> None:
+        self.peers = peers
+        self._rounds = Rounds(peers, objects.device)
+        self.is_alone = isinstance(peers, Alone)
         self.has_begun = self.is_closed = self._is_in_steps = False
         #: A digest of the last state; empty unless the loop has ended.
         self.result = ""
-        #: The script has heard, since the top of this step, that another process is the main one.
+        #: Whether `run.is_main` has returned False to the script during this step.
         self._has_skipped_main_code = False
         self._interruption: Interruption | None = None
-        #: The plain variables that the earlier epochs have changed, and all that a warning has named.
-        self._unsaved, self._reported = set[str](), set[str]()
+        #: The plain variables that the earlier epochs have changed.
+        self._unsaved: set[str] = set()
+        #: The variables that a warning has already named.
+        self._reported: set[str] = set()
         with ExitStack() as stack, restarting():
             stack.callback(peers.leave)
             start = peers.enter()
@@ -93,7 +99,7 @@ class Loop:
         return not (self.is_closed or self._resume.is_finished)
 
     def ask_is_main(self) -> bool:
-        """See `Run.is_main`."""
+        """Return whether this is the main process, and record if the script is told that it is not."""
         if self.inner.running == DIVIDE and self.state.shards > 1 and self.has_rounds:
             warn_once(log, MAIN_ONLY)
         self._has_skipped_main_code |= not self.peers.is_main
@@ -101,7 +107,9 @@ class Loop:
 
     def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
         """Yield the epochs that are left, and then end the loop. Without `has_code`, an epoch has only its steps."""
-        state, self.has_begun, self.state.epochs = self.state, True, count
+        state = self.state
+        self.has_begun = True
+        self.state.epochs = count
         if torch.initial_seed() != state.last_seed and not self._resume.is_pending:
             state.position.seed = torch.initial_seed()
         head = instruction()
@@ -123,27 +131,34 @@ class Loop:
         except GeneratorExit:
             if is_left_on_purpose(head):
                 self.leave()
-            elif not self.is_alone and is_exiting(frame := script_frame()):
-                log.warning(EXITS, line_of(frame))
+            elif not self.is_alone and is_exiting(script_frame()):
+                log.warning(EXITS, line_of(script_frame()))
             raise
         finally:
             self.close()
 
     def _epoch(self, has_code: bool) -> Iterator[int]:
-        state, watch = self.state, None if self.is_alone else Watch(self.state.objects, has_results=True)
+        state = self.state
+        watch = None if self.is_alone else Watch(self.state.objects, has_results=True)
         if self._resume.is_pending:
             self._resume.guard_moments()
         elif not self.is_alone:
-            state.note_top(has_code)
+            state.record_epoch_start(has_code)
         self.inner.reset("epoch", state.position.epoch)
         yield state.position.epoch
         self._check_open()
         if self._resume.is_pending:
             raise RequestError("the saved state is in a step of this epoch, but the epoch has ended without any step")
-        self._unsaved.update(self._find_unsaved(watch) if watch else ())
-        position, state.parts, state.unsaved = state.position, {}, lambda: sorted(self._unsaved)
-        position.epoch, position.index, position.calls = position.epoch + 1, 0, 0
-        position.data, position.before_steps = None, []
+        if watch:
+            self._unsaved.update(self._find_unsaved(watch))
+        position = state.position
+        state.parts = {}
+        state.unsaved = lambda: sorted(self._unsaved)
+        position.epoch += 1
+        position.index = 0
+        position.calls = 0
+        position.data = None
+        position.before_steps = []
 
     def _find_unsaved(self, watch: Watch) -> list[str]:
         """Return the plain variables that a loop has changed, and name them before a restart loses them."""
@@ -166,7 +181,9 @@ class Loop:
         self._check_open()
         if self._is_in_steps:
             raise RequestError("run.steps was called while another loop over it is open. To validate, use run.divide")
-        state, position, self._is_in_steps = self.state, self.state.position, True
+        state = self.state
+        position = self.state.position
+        self._is_in_steps = True
         seed = seed_of(position.seed, "order", position.epoch, position.calls)
         for generator in generators_of(data):
             # The code after the loop must find it in the same state if this process has skipped the loop.
@@ -176,18 +193,22 @@ class Loop:
                 if (first := next(source, None)) is not None:
                     yield from self._steps(source, self._open(source, first), is_counted)
         finally:
-            self._is_in_steps, state.batch_digest, state.unsaved = False, str, lambda: sorted(self._unsaved)
+            self._is_in_steps = False
+            state.batch_digest = str
+            state.unsaved = lambda: sorted(self._unsaved)
         self.inner.reset("after steps", state.position.epoch, state.position.number)
 
-    def _open(self, source: Source, first: Batch) -> Batch:
+    def _open(self, source: Source, first: DivisibleBatch) -> DivisibleBatch:
         """Return the batch at which this process begins."""
         state = self.state
         if not state.position.calls:
-            if None in (fingerprint := source.fingerprint(first)).values():
+            fingerprint = source.fingerprint(first)
+            if None in fingerprint.values():
                 warn_once(log, UNREPEATABLE)
             if (batch := self._resume.reach_step(source, first, fingerprint)) is None:
                 state.position.data = fingerprint
-                state.position.first_data = state.position.first_data if state.position.epoch else hashed(fingerprint)
+                if not state.position.epoch:
+                    state.position.first_data = hashed(fingerprint)
             if not self.is_alone:
                 watch = Watch(state.objects, has_results=True)
                 state.unsaved = lambda: sorted(
@@ -195,24 +216,28 @@ class Loop:
                 )
             if batch is not None:
                 return batch
-        state.position.calls, state.position.index, state.parts = state.position.calls + 1, 0, {}
+        state.position.calls += 1
+        state.position.index = 0
+        state.parts = {}
         return first
 
-    def _steps(self, source: Source, batch: Batch | None, is_counted: bool) -> Iterator[Step]:
+    def _steps(self, source: Source, batch: DivisibleBatch | None, is_counted: bool) -> Iterator[Step]:
         while batch is not None:
             self._checkpoint(batch, is_counted)
             yield self._next_step(batch, self.inner.parts)
             self._check_open()
-            source.expect(self.inner.own)
+            source.expect(self.inner.computed_parts)
             batch = next(source, None)
 
-    def _next_step(self, batch: Batch, parts: Any) -> Step:
-        position, self._has_skipped_main_code = self.state.position, False
+    def _next_step(self, batch: DivisibleBatch, parts: Any) -> Step:
+        position = self.state.position
+        self._has_skipped_main_code = False
         self.inner.reset("step", position.number)
-        position.index, position.number = position.index + 1, position.number + 1
+        position.index += 1
+        position.number += 1
         return Step(position.number - 1, position.index - 1, batch, self.state.shards, parts)
 
-    def _checkpoint(self, batch: Batch, is_counted: bool, is_urgent: bool = False) -> None:
+    def _checkpoint(self, batch: DivisibleBatch, is_counted: bool, is_urgent: bool = False) -> None:
         """Save or compare the state if it is time, and if a late process could reach this step."""
         if self.state.position.calls > 1 or (is_counted and self.state.position.index):
             return
@@ -224,11 +249,11 @@ class Loop:
             self.close()
 
     def divide(self, data: Iterable[Any]) -> Iterator[Any]:
-        """See `Run.divide`."""
+        """Return this process's share of the batches; all of them if the loop is not running."""
         return self.inner.divide(data, self.has_begun and not (self.is_closed or self._resume.is_pending))
 
     def broadcast(self, value: Any, call: str = "run.broadcast") -> Any:
-        """See `Run.broadcast`. `call` names it in messages."""
+        """Return the main process's value in every process. `call` names the user's call in messages."""
         self.inner.check_ended()
         position = self.state.position
         if self._resume.is_pending:
@@ -244,7 +269,8 @@ class Loop:
         while not (offers := [each["value"] for each in self._rounds.gather(place, offer) if each]):
             pass
         if not position.calls:
-            (position.before_steps if self.has_begun else position.before_loop).append(copied(offers[0]))
+            broadcasts = position.before_steps if self.has_begun else position.before_loop
+            broadcasts.append(copied(offers[0]))
         return offers[0]
 
     def leave(self) -> None:
@@ -264,6 +290,6 @@ class Loop:
     def close(self) -> None:
         """Stop taking part. It may be called again."""
         self.is_closed = True
-        self.state.forget_top()
+        self.state.forget_epoch_start()
         self.peers.leave()
         self._stack.close()

@@ -19,7 +19,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError, Unreachable
 from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
 
-_PAUSE_S, _ANSWER_S = 0.05, 30.0
+_PAUSE_S = 0.05
+_ANSWER_S = 30.0
 
 #: The last loop of this process, if a worker has started it. Earlier ones may free their memory.
 last_loop: list[Loop] = []
@@ -48,7 +49,8 @@ def main_first() -> Iterator[None]:
     find_server(None)
     if not process.JOB_ID:
         yield
-    elif last_loop and (loop := last_loop[0]).has_rounds:
+    elif last_loop and last_loop[0].has_rounds:
+        loop = last_loop[0]
         if not (is_main := loop.ask_is_main()):
             loop.broadcast(None, "main_first")
         yield
@@ -67,16 +69,16 @@ def broadcast_outside_loops(value: Any, loop: Loop) -> Any:
     """
     if not process.JOB_ID:
         return value
-    own = encoded(value) if loop.peers.is_main else b""
-    if (size := sum(map(len, (own, *broadcasts.values())))) > MAX_ATTACHED_BYTES:
+    offered = encoded(value) if loop.peers.is_main else b""
+    if (size := sum(map(len, (offered, *broadcasts.values())))) > MAX_ATTACHED_BYTES:
         raise RequestError(f"the values of run.broadcast take {size:,} bytes, but {MAX_ATTACHED_BYTES:,} are allowed")
-    with _block("broadcast", own) as shared:
-        if not (shared or own):
+    with _block("broadcast", offered) as shared:
+        if not (shared or offered):
             raise RequestError(
                 "run.broadcast has no value, because the main process has not made this call, or the server was "
                 "restarted since. All processes must make the call"
             )
-        return loads(shared or own, loop.state.objects.device)
+        return loads(shared or offered, loop.state.objects.device)
 
 
 @contextmanager
@@ -90,7 +92,8 @@ def _block(name: str, value: bytes) -> Iterator[bytes]:
     try:
         yield shared
     finally:
-        request.is_done, request.value = True, value
+        request.is_done = True
+        request.value = value
         _ask(request)
 
 
@@ -98,7 +101,9 @@ def _ask(request: pb.RunBlockRequest) -> bytes:
     # The worker ends this process if the job or the server is gone.
     while True:
         with suppress(Unreachable, NotReady), script_service(find_server(None)) as stub:
-            while not (answer := stub.RunBlock(request, timeout=_ANSWER_S)).HasField("value"):
+            while True:
+                answer = stub.RunBlock(request, timeout=_ANSWER_S)
+                if answer.HasField("value"):
+                    return bytes(answer.value)
                 time.sleep(_PAUSE_S)
-            return bytes(answer.value)
         time.sleep(_PAUSE_S)

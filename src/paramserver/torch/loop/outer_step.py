@@ -72,7 +72,8 @@ class OuterStep:
     """
 
     def __init__(self, objects: Objects, settings: LocalSteps) -> None:
-        self._objects, self.settings = objects, settings
+        self._objects = objects
+        self.settings = settings
         self._places = {
             name: (layer, key)
             for name, (layer, key) in objects.tensors().buffers.items()
@@ -83,7 +84,7 @@ class OuterStep:
         self._places = {name: each for name, each in self._places.items() if name.partition(".")[0] in owners}
         bits = 8 * sum(each.numel() * each.element_size() for each in self._copied())
         shapes = [(str(number), (each.numel(),)) for number, each in enumerate(self._averaged().values())]
-        self.layout = Layout([(EXACT, (-(-bits // BUCKET) * BUCKET,)), *shapes], "float32")
+        self.layout = Layout([(EXACT, (math.ceil(bits / BUCKET) * BUCKET,)), *shapes], "float32")
         #: The number of exchanges so far, and how far the last one has moved each trained parameter.
         self._rounds = 0
         self._velocity = [torch.zeros(p.numel(), dtype=torch.float32, device="cpu") for p in objects.trained.values()]
@@ -94,7 +95,9 @@ class OuterStep:
     def _buffers(self, is_averaged: bool) -> dict[str, torch.Tensor]:
         buffers = {key: getattr(module, name) for key, (module, name) in self._places.items()}
         return {
-            key: b for key, b in buffers.items() if b.numel() and (b.ndim > 1 and b.is_floating_point()) == is_averaged
+            key: buffer
+            for key, buffer in buffers.items()
+            if buffer.numel() and (buffer.ndim > 1 and buffer.is_floating_point()) == is_averaged
         }
 
     def _averaged(self) -> dict[str, torch.Tensor]:
@@ -112,17 +115,18 @@ class OuterStep:
         return {"rounds": self._rounds, "velocity": self._velocity}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over a state."""
-        self._rounds, self._velocity = state["rounds"], state["velocity"]
+        """Restore the result of `state_dict`."""
+        self._rounds = state["rounds"]
+        self._velocity = state["velocity"]
 
     def begin_round(self) -> None:
         """Remember the model."""
         self._before = [each.to("cpu", copy=True, memory_format=torch.contiguous_format) for each in self.shared()]
         # Nesterov's own sequence: 0, 0, 1/4, 2/5, … The first changes are the largest, and would overshoot.
         momentum = min(self.settings.outer_momentum, max(0, self._rounds - 1) / (self._rounds + 2))
-        self._momenta = [momentum * each.requires_grad for each in self._objects.trained.values()]
+        self._momenta = [momentum if each.requires_grad else 0.0 for each in self._objects.trained.values()]
 
-    def _ahead(self, number: int) -> torch.Tensor:
+    def _look_ahead(self, number: int) -> torch.Tensor:
         return self._velocity[number] * self._momenta[number]
 
     def _move(self, tensor: torch.Tensor, number: int, change: torch.Tensor) -> None:
@@ -131,7 +135,7 @@ class OuterStep:
     def begin_shard(self) -> None:
         """Move the parameters to where the local steps start."""
         for number, parameter in enumerate(self._objects.trained.values()):
-            self._move(parameter, number, self._ahead(number))
+            self._move(parameter, number, self._look_ahead(number))
 
     def pack(self, out: dict[str, Array], shard: int) -> None:
         """Write what the local steps of a shard have changed.
@@ -146,12 +150,13 @@ class OuterStep:
                 "them afterwards, or call join again"
             )
         for number, (name, tensor) in enumerate(self._averaged().items()):
-            before, now = self._before[number].view(-1), tensor.detach().cpu().reshape(-1)
+            before = self._before[number].view(-1)
+            now = tensor.detach().cpu().reshape(-1)
             wide = torch.promote_types(now.dtype, torch.float32)
             # A mask may hold infinity.
             change = torch.where(now == before, 0, now.to(wide) - before)
             if number < len(self._velocity):
-                change -= self._ahead(number)
+                change -= self._look_ahead(number)
             out[str(number)][:] = change.numpy()
             if not is_finite(out[str(number)]):
                 raise NotFinite(
@@ -168,13 +173,14 @@ class OuterStep:
         for number, tensor in enumerate(self._averaged().values()):
             change = torch.from_numpy(total[str(number)] / np.float32(shards))
             if number < len(self._velocity):
-                change = self._velocity[number] = self._ahead(number) + change * self.settings.outer_rate
+                change = self._velocity[number] = self._look_ahead(number) + change * self.settings.outer_rate
             self._move(tensor, number, change)
         data = torch.from_numpy(np.packbits(total[EXACT] > 0))
         for buffer in self._copied():
-            own, data = data.tensor_split([buffer.numel() * buffer.element_size()])
-            buffer.detach().copy_(own.clone().view(buffer.dtype).view(buffer.shape))
-        self._rounds, self._before = self._rounds + 1, []
+            buffer_bytes, data = data.tensor_split([buffer.numel() * buffer.element_size()])
+            buffer.detach().copy_(buffer_bytes.clone().view(buffer.dtype).view(buffer.shape))
+        self._rounds += 1
+        self._before = []
 
     def cancel(self) -> None:
         """End the round without an exchange: return to the model at its beginning."""

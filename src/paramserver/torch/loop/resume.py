@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any, NoReturn
 
-from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.batch import DivisibleBatch
 from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.guards.files import is_new, saving_only
 from paramserver.torch.loop.parts.inner_loop import InnerLoop
 from paramserver.torch.loop.parts.rounds import OTHER_DATA
 from paramserver.torch.loop.replica import process
-from paramserver.torch.loop.replica.peers import Peers, Start
+from paramserver.torch.loop.replica.peers import LoopStart, Peers
 from paramserver.torch.loop.state.identity import DATA, EPOCHS, hashed
 from paramserver.torch.loop.state.loop_state import LoopState, Position
 from paramserver.torch.loop.state.variables import copied
@@ -56,16 +56,20 @@ class Resume:
         number: the number of the loop in its script; None unless a worker can start the script again.
     """
 
-    def __init__(self, state: LoopState, start: Start, number: int | None, peers: Peers) -> None:
-        self._state, self._start, self._number, self._peers = state, start._replace(state=None), number, peers
+    def __init__(self, state: LoopState, start: LoopStart, number: int | None, peers: Peers) -> None:
+        self._state = state
+        self._start = start._replace(state=None)
+        self._number = number
+        self._peers = peers
         self._saved = {} if start.state is None else state.read(start.state)
         self._target = Position(**copied(self._saved["position"])) if self._saved else state.position
-        #: Those for the code that this process repeats.
+        #: The guards that are active while this process repeats the code before the saved step.
         self.guards = ExitStack()
         if self._target.number > state.position.number:
             self.guards.enter_context(saving_only(is_new))
         self._learnt = process.learnt.get(str(number), {})
-        self.is_finished, state.position.seed = start.is_finished, self._target.seed
+        self.is_finished = start.is_finished
+        state.position.seed = self._target.seed
         if start.takes_over:
             self._saved["position"] |= {"data": None, "first_data": ""}
         may_differ = number is not None and start.is_finished and start.is_earlier and not start.takes_over
@@ -77,12 +81,17 @@ class Resume:
         """Whether the process has yet to reach the saved state. Until then, it takes part in no round."""
         return bool(self._saved)
 
-    def repeat_broadcast(self, is_in_loop: bool, own: Any) -> Any:
-        """Return what the next `broadcast` has returned to the others; `own` if an edited script has another."""
+    def repeat_broadcast(self, is_in_loop: bool, local_value: Any) -> Any:
+        """Return the saved result of the next `broadcast`; `local_value` if an edited script has an additional call."""
         values = self._target.before_steps if is_in_loop else self._target.before_loop
         if not values or (is_in_loop and self.is_checking_data):
-            return own
-        if self._start.is_earlier and self._peers.is_main and not is_in_loop and hashed(own) != hashed(values[0]):
+            return local_value
+        if (
+            self._start.is_earlier
+            and self._peers.is_main
+            and not is_in_loop
+            and hashed(local_value) != hashed(values[0])
+        ):
             log.warning(
                 "run.broadcast before the loop returns the value from the first start of this run, not a new one"
             )
@@ -111,26 +120,28 @@ class Resume:
         if saved["unsaved"] and (self._peers.is_main or not self.is_finished):
             warn_once(log, NOT_RESTORED.format(", ".join(f"`{name}`" for name in saved["unsaved"])))
         if saved["top"] and self._target.epoch < self._state.epochs:
-            self._state.restore_top(saved)
+            self._state.restore_epoch_start(saved)
             self._state.position.epoch = self._target.epoch
         else:
             self._state.restore(saved)
             self._saved = {}
 
-    def compare_constants(self, own: dict[str, int]) -> None:
+    def compare_constants(self, checksums: dict[str, int]) -> None:
         """Warn if the loop uses a plain tensor or array that differs between the processes."""
-        self._state.constants, theirs = own, {} if self._start.takes_over else self._saved.get("constants", {})
-        for name in [name for name in own if theirs.get(name, own[name]) != own[name]][:1]:
-            log.warning(OTHER_CONSTANT, name)
+        self._state.constants = checksums
+        saved = {} if self._start.takes_over else self._saved.get("constants", {})
+        differing = [name for name in checksums if name in saved and saved[name] != checksums[name]]
+        if differing:
+            log.warning(OTHER_CONSTANT, differing[0])
 
     def guard_moments(self) -> None:
         """Warn if the script uses an optimizer's state before `reach_step`."""
-        for each in self._state.objects.optimizers.values():
-            if self._target.epoch and hasattr(each, "_optimizer_state_dict_pre_hooks"):
-                self.guards.enter_context(each.register_state_dict_pre_hook(lambda _: warn_once(log, NO_MOMENTS)))
-                self.guards.enter_context(each.register_step_pre_hook(lambda *_: warn_once(log, NO_MOMENTS)))
+        for optimizer in self._state.objects.optimizers.values():
+            if self._target.epoch and hasattr(optimizer, "_optimizer_state_dict_pre_hooks"):
+                self.guards.enter_context(optimizer.register_state_dict_pre_hook(lambda _: warn_once(log, NO_MOMENTS)))
+                self.guards.enter_context(optimizer.register_step_pre_hook(lambda *_: warn_once(log, NO_MOMENTS)))
 
-    def reach_step(self, source: Source, first: Batch, fingerprint: dict[str, Any]) -> Batch | None:
+    def reach_step(self, source: Source, first: DivisibleBatch, fingerprint: dict[str, Any]) -> DivisibleBatch | None:
         """Restore the saved state, and return its batch; None if there is nothing to restore.
 
         Raises:
@@ -140,11 +151,12 @@ class Resume:
             self._check_length({DATA: hashed(fingerprint)})
         if not (saved := self._saved):
             return None
-        theirs, index = saved["position"]["data"] or fingerprint, self._target.index
+        saved_fingerprint = saved["position"]["data"] or fingerprint
+        index = self._target.index
         differing = [
-            f"{key}: {value} here, {theirs[key]} there"
+            f"{key}: {value} here, {saved_fingerprint[key]} there"
             for key, value in fingerprint.items()
-            if None not in (value, theirs.get(key)) and value != theirs[key]
+            if None not in (value, saved_fingerprint.get(key)) and value != saved_fingerprint[key]
         ]
         batch = source.skip(index - 1) if index and not differing else first
         if not differing and (batch is None or not (self._start.takes_over or batch.digest() == saved["batch"])):
@@ -155,15 +167,19 @@ class Resume:
             raise RequestError(f"this process has other data than the run ({'; '.join(differing)}). {OTHER_DATA}")
         self.guards.close()
         self._state.restore(saved)
-        self._state.position.data, self._saved = theirs, {}
+        self._state.position.data = saved_fingerprint
+        self._saved = {}
         return batch
 
     def _check_length(self, facts: dict[str, Any]) -> None:
         """Start again if the state of an earlier start has more epochs than this one, or has ended too early for it."""
-        position, start, count = self._target, self._start, self._state.epochs
+        position = self._target
+        start = self._start
+        count = self._state.epochs
         if not start.is_earlier:
             return
-        if position.epoch + (position.index > 0) > count and not start.takes_over:
+        epochs_begun = position.epoch + 1 if position.index > 0 else position.epoch
+        if epochs_begun > count and not start.takes_over:
             self._start_again({EPOCHS: str(count)} | facts)
         if start.is_finished and position.epoch < count and not position.has_left:
             self._start_again({"is_longer": True} | facts)

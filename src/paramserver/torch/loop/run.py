@@ -26,7 +26,8 @@ class Iterations(Generic[T]):
     """An iterable with the length of another, if that has one."""
 
     def __init__(self, like: Any, begin: Callable[[], Iterator[T]]) -> None:
-        self._like, self._begin = like, begin
+        self._like = like
+        self._begin = begin
 
     def __iter__(self) -> Iterator[T]:
         # Nothing else refers to the generator, so `break` closes it even if a progress bar keeps this object.
@@ -53,7 +54,8 @@ class Run:
     """
 
     def __init__(self, open_loop: Callable[[int], Loop]) -> None:
-        self._open_loop, self._loop = open_loop, open_loop(0)
+        self._open_loop = open_loop
+        self._loop = open_loop(0)
         #: How many loops each line of the script has begun.
         self._begun_at = Counter[str]()
 
@@ -80,7 +82,8 @@ class Run:
             self._loop = self._open_loop(self._loop.state.position.number)
         elif self._loop.has_begun:
             raise RequestError("run.epochs cannot be nested. Inside it, use `range`, and call run.steps each time")
-        self._begun_at[line := line_of(script_frame())] += 1
+        line = line_of(script_frame())
+        self._begun_at[line] += 1
         if self._begun_at[line] == 3 and not self._loop.is_alone:
             log.warning("%s: this line saves a separate state each time. Use run.epochs for the outer loop", line)
         return self._loop
@@ -96,14 +99,16 @@ class Run:
             RequestError: if the data cannot be divided, or differ from those of the other processes.
             JobFailed: if the job was stopped.
         """
-        batches, is_counted = iterable_of(data), is_counting(script_frame())
+        batches = iterable_of(data)
+        is_counted = is_counting(script_frame())
         return Iterations(batches, lambda: self._steps(batches, is_counted or is_counting(script_frame())))
 
     def _steps(self, data: Iterable[Any], is_counted: bool) -> Iterator[Step]:
         if _is_progress_bar(data):
-            yield from _showing(data, lambda batches: self._steps(batches, is_counted))
+            yield from _with_progress_bar(data, lambda batches: self._steps(batches, is_counted))
             return
-        is_counted |= is_counting(frame := script_frame())
+        frame = script_frame()
+        is_counted |= is_counting(frame)
         if is_counted and not self._loop.is_alone:
             warn_once(
                 log,
@@ -113,7 +118,8 @@ class Run:
         if self._loop.has_begun and not self._loop.is_closed:
             yield from self._loop.steps(data, is_counted)
             return
-        with closing((loop := self._next_loop()).epochs(1, has_code=False)) as epochs:
+        loop = self._next_loop()
+        with closing(loop.epochs(1, has_code=False)) as epochs:
             for _ in epochs:
                 try:
                     yield from loop.steps(data, is_counted)
@@ -147,7 +153,7 @@ class Run:
         """
         batches = iterable_of(data)
         if _is_progress_bar(batches):
-            return _showing(batches, self._loop.divide)
+            return _with_progress_bar(batches, self._loop.divide)
         return Iterations(None, lambda: self._loop.divide(batches))
 
     def broadcast(self, value: T) -> T:
@@ -174,9 +180,9 @@ def _is_progress_bar(data: Any) -> bool:
     return type(data).__module__.startswith("tqdm")
 
 
-def _showing(bar: Any, begin: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+def _with_progress_bar(bar: Any, begin: Callable[[Any], Iterator[T]]) -> Iterator[T]:
     """Iterate over what is inside `tqdm(loader)`, so that a process loads only its own rows."""
     with bar:
-        for each in begin(bar.iterable):
-            yield each
+        for item in begin(bar.iterable):
+            yield item
             bar.update()

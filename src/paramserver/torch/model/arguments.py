@@ -82,16 +82,18 @@ def check_module(module: Any, loss: Any) -> None:
             "the loss has reduction='sum', so the length of a step would depend on the number of shards: use 'mean', "
             "with the learning rate multiplied by the number of examples in a batch"
         )
-    own = {*module.parameters()}
-    for name, parameter in loss.named_parameters() if isinstance(loss, torch.nn.Module) else ():
-        if parameter.requires_grad and parameter not in own:
+    module_parameters = {*module.parameters()}
+    if not isinstance(loss, torch.nn.Module):
+        return
+    for name, parameter in loss.named_parameters():
+        if parameter.requires_grad and parameter not in module_parameters:
             raise RequestError(
                 f"the loss has the parameter {name!r}, which would not be trained: compute the loss in forward(), and "
                 "give loss=None"
             )
 
 
-def take_untrained(module: torch.nn.Module, theta: Mapping[str, Any]) -> None:
+def copy_untrained(module: torch.nn.Module, theta: Mapping[str, Any]) -> None:
     """Copy frozen parameters and buffers from an earlier result. The trained parameters are loaded through `start`."""
     plain = without_compiler(module)
     frozen = {name: each for name, each in plain.named_parameters() if not each.requires_grad}
@@ -101,7 +103,7 @@ def take_untrained(module: torch.nn.Module, theta: Mapping[str, Any]) -> None:
                 tensor.copy_(torch.from_numpy(np.array(theta[name])))
 
 
-def take_batch_size(loader: DataLoader[Any], settings: dict[str, Any]) -> None:
+def use_batch_size_of(loader: DataLoader[Any], settings: dict[str, Any]) -> None:
     """Use the batch size of a `DataLoader`.
 
     Raises:
@@ -116,9 +118,9 @@ def take_batch_size(loader: DataLoader[Any], settings: dict[str, Any]) -> None:
 
 def check_examples(named: Mapping[str, Any]) -> None:
     """Refuse training, validation or test data without examples or targets."""
-    for what, each in named.items():
-        if isinstance(each, TorchExamples):
-            if not len(each):
-                raise RequestError(f"the {what} data have no examples")
+    for purpose, examples in named.items():
+        if isinstance(examples, TorchExamples):
+            if not len(examples):
+                raise RequestError(f"the {purpose} data have no examples")
             # Fail early if an example has no target.
-            _ = each.label_type
+            _ = examples.label_type

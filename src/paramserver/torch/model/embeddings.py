@@ -24,16 +24,20 @@ def sparse_weights(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     Raises:
         ModelError: if an embedding changes its rows while it looks them up.
     """
-    of_embeddings, of_others = set[torch.nn.Parameter](), set[torch.nn.Parameter]()
-    for path, part in module.named_modules():
-        is_sparse = isinstance(part, torch.nn.Embedding | torch.nn.EmbeddingBag) and part.sparse
-        if is_sparse and part.max_norm is not None:
+    embedding_weights = set[torch.nn.Parameter]()
+    other_weights = set[torch.nn.Parameter]()
+    for path, layer in module.named_modules():
+        is_sparse = isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag) and layer.sparse
+        if is_sparse and layer.max_norm is not None:
             raise ModelError(
-                f"{path or type(part).__name__}: max_norm = {part.max_norm:g} changes rows while they are looked up, "
+                f"{path or type(layer).__name__}: max_norm = {layer.max_norm:g} changes rows while they are looked up, "
                 "which cannot be combined with sparse=True: leave out max_norm, and normalise the output instead"
             )
-        (of_embeddings if is_sparse else of_others).update(part.parameters(recurse=False))
-    weights = of_embeddings - of_others
+        if is_sparse:
+            embedding_weights.update(layer.parameters(recurse=False))
+        else:
+            other_weights.update(layer.parameters(recurse=False))
+    weights = embedding_weights - other_weights
     return {name: weight for name, weight in module.named_parameters() if weight in weights and weight.requires_grad}
 
 
@@ -52,7 +56,7 @@ def with_whole_weights(theta: Mapping[str, NDArray[Any]], module: torch.nn.Modul
     return whole
 
 
-class _AllKnown(Exception):
+class _AllLookupsKnown(Exception):
     """Ends a forward pass early, once all of its lookups are known."""
 
 
@@ -68,14 +72,14 @@ class SparseEmbeddings:
         self.weights = sparse_weights(module)
         self._initial = {name: weight.data for name, weight in self.weights.items()}
         #: The weights with rows of θ. In a step, rows that it does not look up are NaN, so it cannot use stale values.
-        self._of_steps = {name: torch.empty_like(weight) for name, weight in self.weights.items()}
-        #: Whether all rows in `_of_steps` are NaN.
+        self._step_weights = {name: torch.empty_like(weight) for name, weight in self.weights.items()}
+        #: Whether all rows in `_step_weights` are NaN.
         self._is_blank = False
-        self._parts = [
-            (name, part)
-            for part in module.modules()
+        self._layers = [
+            (name, layer)
+            for layer in module.modules()
             for name, weight in self.weights.items()
-            if getattr(part, "weight", None) is weight
+            if getattr(layer, "weight", None) is weight
         ]
         #: Whether a forward pass calls each embedding once, as nearly all modules do; None before the first pass.
         self._is_simple: bool | None = None
@@ -88,23 +92,26 @@ class SparseEmbeddings:
         looked_up = {name: list[NDArray[Any]]() for name in self.weights}
         called: list[torch.nn.Module] = []
 
-        def note(name: str, part: torch.nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
+        def record_lookup(name: str, layer: torch.nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
             indices = inputs[0] if inputs else named["input"]
             looked_up[name].append(indices.detach().cpu().numpy().ravel())
-            called.append(part)
-            if self._is_simple and len(called) == len(self._parts):
-                raise _AllKnown
+            called.append(layer)
+            if self._is_simple and len(called) == len(self._layers):
+                raise _AllLookupsKnown
 
         self.release()
-        hooks = [part.register_forward_pre_hook(partial(note, name), with_kwargs=True) for name, part in self._parts]
+        hooks = [
+            layer.register_forward_pre_hook(partial(record_lookup, name), with_kwargs=True)
+            for name, layer in self._layers
+        ]
         try:
-            with torch.no_grad(), suppress(_AllKnown):
+            with torch.no_grad(), suppress(_AllLookupsKnown):
                 forward()
         finally:
             for hook in hooks:
                 hook.remove()
         if self._is_simple is None:
-            self._is_simple = len({*called}) == len(called) == len(self._parts)
+            self._is_simple = len({*called}) == len(called) == len(self._layers)
         return {name: _distinct(rows) for name, rows in looked_up.items()}
 
     @contextmanager
@@ -112,24 +119,24 @@ class SparseEmbeddings:
         """Give the module these rows for a step."""
         places = {name: torch.from_numpy(keys[name]).to(weight.device) for name, weight in self.weights.items()}
         if not self._is_blank:
-            for rows in self._of_steps.values():
+            for rows in self._step_weights.values():
                 rows.fill_(torch.nan)
             self._is_blank = True
         try:
             for name, weight in self.weights.items():
-                weight.data = self._of_steps[name]
+                weight.data = self._step_weights[name]
                 weight.data.index_copy_(0, places[name], torch.from_numpy(np.array(params[name])).to(weight))
             yield
         finally:
             self.release()
-            for name, rows in self._of_steps.items():
+            for name, rows in self._step_weights.items():
                 rows.index_fill_(0, places[name], torch.nan)
 
     def prepare_for_all_rows(self) -> None:
         """Let the caller write whole tables to the weights, for an evaluation. The next step discards them."""
         self._is_blank = False
         for name, weight in self.weights.items():
-            weight.data = self._of_steps[name]
+            weight.data = self._step_weights[name]
 
     def release(self) -> None:
         """Give the weights their initial values."""
@@ -145,7 +152,7 @@ class SparseEmbeddings:
         for weight in self.weights.values():
             weight.data = weight.data.nan_to_num(nan=0.0)
         if math.isfinite(loss()):
-            raise self._unforeseen()
+            raise self._unexpected_rows_error()
 
     def gradient(self, name: str, keys: Keys) -> torch.Tensor:
         """Return the gradient of these rows after a step.
@@ -154,7 +161,8 @@ class SparseEmbeddings:
             ModelError: if any other row has a gradient.
         """
         weight = self.weights[name]
-        known, gradient = torch.from_numpy(keys).to(weight.device), weight.grad
+        known = torch.from_numpy(keys).to(weight.device)
+        gradient = weight.grad
         summed = torch.zeros(len(keys), weight.shape[1], dtype=weight.dtype, device=weight.device)
         if gradient is None:
             return summed
@@ -163,10 +171,10 @@ class SparseEmbeddings:
         rows = gradient._indices()[0]
         places = torch.searchsorted(known, rows)
         if not torch.equal(known.take(places.clamp(max=len(keys) - 1)), rows):
-            raise self._unforeseen()
+            raise self._unexpected_rows_error()
         return summed.index_add_(0, places, gradient._values())
 
-    def _unforeseen(self) -> ModelError:
+    def _unexpected_rows_error(self) -> ModelError:
         return ModelError(
             f"the module uses rows of {' or '.join(self.weights)} that it did not look up just before with the same "
             "batch. An embedding with sparse=True has only the rows that the batch looks up, whatever the values of "

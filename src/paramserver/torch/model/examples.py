@@ -52,10 +52,14 @@ class TorchExamples(Examples):
         names: Sequence[str] = (),
         needs_targets: bool = True,
     ) -> None:
-        self._source, self._rows, self._collate, self.names = source, rows, collate, names
+        self._source = source
+        self._rows = rows
+        self._collate = collate
+        self.names = names
         #: False if the module returns its own loss.
         self.needs_targets = needs_targets
-        self._label_type, self._is_column = "", False
+        self._label_type = ""
+        self._is_column = False
 
     @property
     def are_in_memory(self) -> bool:
@@ -79,7 +83,7 @@ class TorchExamples(Examples):
         if self._collate is None:
             index = torch.from_numpy(np.ascontiguousarray(chosen))
             return tree_map(
-                lambda all_: all_[index] if isinstance(all_, torch.Tensor) else torch.from_numpy(all_[chosen]),
+                lambda leaf: leaf[index] if isinstance(leaf, torch.Tensor) else torch.from_numpy(leaf[chosen]),
                 self._source,
             )
         return self._collate(self._items(chosen.tolist()))
@@ -139,12 +143,17 @@ def _origins(data: Any) -> NDArray[np.int64]:
     if is_dataset(inner) and len(inner) == len(data):
         # Such a wrapper usually applies a transform.
         return _origins(inner)
-    tensors = data.tensors if isinstance(data, TensorDataset) else data if isinstance(data, tuple) else ()
+    if isinstance(data, TensorDataset):
+        tensors = data.tensors
+    elif isinstance(data, tuple):
+        tensors = data
+    else:
+        tensors = ()
     numbers = np.arange(rows_in(data) if isinstance(data, tuple) else len(data), dtype=np.int64)
-    for each in tree_leaves(tensors):
+    for leaf in tree_leaves(tensors):
         # Addresses also reveal overlapping slices of one tensor.
-        if isinstance(each, torch.Tensor) and each.layout == torch.strided and each.stride(0):
-            return np.column_stack([0 * numbers, each.data_ptr() + numbers * each.stride(0) * each.element_size()])
+        if isinstance(leaf, torch.Tensor) and leaf.layout == torch.strided and leaf.stride(0):
+            return np.column_stack([0 * numbers, leaf.data_ptr() + numbers * leaf.stride(0) * leaf.element_size()])
     return np.column_stack([np.full_like(numbers, id(data)), numbers])
 
 
@@ -165,13 +174,15 @@ def examples_of(data: Any, has_targets: bool = True, names: Sequence[str] = ()) 
             f"{type(data).__name__} can be read only from start to end, but workers read examples in any order: give a "
             "Dataset with __len__ and __getitem__"
         )
-    rows, inner = None, data
+    rows = None
+    inner = data
     # Do not unwrap subclasses, which may change the examples.
     while type(inner) is Subset:
         if np.asarray(inner.indices).dtype == bool:
             raise DataError("the indices of the Subset are truth values: give the numbers of the examples")
         indices = np.asarray(inner.indices, np.int64)
-        rows, inner = indices if rows is None else indices[rows], inner.dataset
+        rows = indices if rows is None else indices[rows]
+        inner = inner.dataset
     if type(inner) is TensorDataset:
         return TorchExamples(inner.tensors, rows)
     if is_dataset(data):
@@ -234,11 +245,11 @@ def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
         return examples.only(np.asarray(sampler.indices, np.int64))
     is_shuffled = kind is RandomSampler and not sampler.replacement and len(sampler) == len(sampler.data_source)
     if not is_shuffled and kind not in (SequentialSampler, DistributedSampler):
-        what = "a batch_sampler" if kind is None else f"a {kind.__name__}"
+        description = "a batch_sampler" if kind is None else f"a {kind.__name__}"
         raise DataError(
-            f"the DataLoader has {what}, but with the optimizer on the server, an epoch has every example once: leave "
-            "it out and set epochs or steps, or write your own loop with paramserver.torch.join, which follows any "
-            "sampler"
+            f"the DataLoader has {description}, but with the optimizer on the server, an epoch has every example "
+            "once: leave it out and set epochs or steps, or write your own loop with paramserver.torch.join, which "
+            "follows any sampler"
         )
     rows = len(sampler.dataset if kind is DistributedSampler else sampler)
     return examples if rows == len(examples) else examples.only(np.arange(rows))

@@ -14,7 +14,7 @@ from paramserver.torch.model.layers import without_compiler
 from paramserver.wire.errors import ModelError
 
 #: Maximum error from casting float64 values to the module's precision, relative to their standard deviation.
-_MOST_LOST = 0.001
+_MAX_CAST_ERROR = 0.001
 #: The relative error of sums in float64.
 _ROUNDING = 1e-12
 
@@ -27,8 +27,9 @@ class Forward:
     """
 
     def __init__(self, module: torch.nn.Module) -> None:
-        self._module, plain = module, without_compiler(module)
-        #: The same without `torch.compile`, for passes that would make it compile again.
+        self._module = module
+        plain = without_compiler(module)
+        #: This forward pass without `torch.compile`, for passes that would make it compile again.
         self.uncompiled: Forward = self if plain is module else Forward(plain)
         self.device_type = next(plain.parameters(), torch.empty(0)).device.type
         try:
@@ -36,25 +37,25 @@ class Forward:
         except ValueError:
             # A `torch.jit` module has no signature.
             parameters = [inspect.Parameter("inputs", inspect.Parameter.VAR_POSITIONAL)]
-        by_place = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
-        takes_all = any(each.kind is each.VAR_POSITIONAL for each in parameters)
-        self._places = float("inf") if takes_all else len(by_place)
+        positional = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+        has_var_positional = any(each.kind is each.VAR_POSITIONAL for each in parameters)
+        self._max_positional = float("inf") if has_var_positional else len(positional)
         self._names = {each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
-        self._takes_all_names = any(each.kind is each.VAR_KEYWORD for each in parameters)
+        self._has_var_keyword = any(each.kind is each.VAR_KEYWORD for each in parameters)
         self._has_warned = False
 
     def __call__(self, inputs: Any) -> Any:
         """Return the output of the module."""
         if isinstance(inputs, Mapping):
-            named = inputs if self._takes_all_names else {name: inputs[name] for name in inputs if name in self._names}
+            named = inputs if self._has_var_keyword else {name: inputs[name] for name in inputs if name in self._names}
             if named:
-                self._name_others(inputs.keys() - named.keys())
+                self._warn_of_unused(inputs.keys() - named.keys())
                 return self._module(**named)
-        elif isinstance(inputs, tuple | list) and len(inputs) <= self._places:
+        elif isinstance(inputs, tuple | list) and len(inputs) <= self._max_positional:
             return self._module(*inputs)
         return self._module(inputs)
 
-    def _name_others(self, names: Set[str]) -> None:
+    def _warn_of_unused(self, names: Set[str]) -> None:
         """Warn once about columns that the module does not take. Hugging Face datasets often have some."""
         if names and not self._has_warned:
             self._has_warned = True
@@ -80,18 +81,19 @@ class Mover:
             ModelError: if the conversion would erase the differences between values, such as Unix timestamps.
         """
 
-        def move(each: torch.Tensor) -> torch.Tensor:
-            if each.dtype != torch.float64 and self._like.dtype != torch.float64:
-                return each.to(self._like.device)
-            moved = each.to(self._like if each.is_floating_point() else self._like.device)
-            if not self._is_precise and each.is_floating_point() and each.numel() > 1:
-                lost, deviation = (moved.to(each) - each).abs().max(), each.std()
+        def move(tensor: torch.Tensor) -> torch.Tensor:
+            if tensor.dtype != torch.float64 and self._like.dtype != torch.float64:
+                return tensor.to(self._like.device)
+            moved = tensor.to(self._like if tensor.is_floating_point() else self._like.device)
+            if not self._is_precise and tensor.is_floating_point() and tensor.numel() > 1:
+                lost = (moved.to(tensor) - tensor).abs().max()
+                deviation = tensor.std()
                 # The second condition ignores values that differ only by float64 rounding.
-                if lost > _MOST_LOST * deviation and deviation > _ROUNDING * each.abs().max():
+                if lost > _MAX_CAST_ERROR * deviation and deviation > _ROUNDING * tensor.abs().max():
                     raise ModelError(
-                        f"the data have float64 values such as {each.flatten()[0]:.10g}, which differ by less than the "
-                        f"{str(moved.dtype).removeprefix('torch.')} of the module can hold: subtract their mean first, "
-                        "or use module.double()"
+                        f"the data have float64 values such as {tensor.flatten()[0]:.10g}, which differ by less than "
+                        f"the {str(moved.dtype).removeprefix('torch.')} of the module can hold: subtract their mean "
+                        "first, or use module.double()"
                     )
             return moved
 

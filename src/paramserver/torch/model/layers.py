@@ -25,8 +25,9 @@ def evaluation_note(module: torch.nn.Module, parts: Sequence[str]) -> str:
     off = [name for name in parts if isinstance(named[name], torch.nn.modules.dropout._DropoutNd) and named[name].p]
     if not off:
         return ""
+    names = f"{off[0]} and others" if len(off) > 1 else off[0]
     return (
-        f"the dropout of {off[0]}{' and others' * (len(off) > 1)} is off, because these parts are in evaluation mode, "
+        f"the dropout of {names} is off, because these parts are in evaluation mode, "
         "as from_pretrained leaves them. To train with dropout, call module.train() first"
     )
 

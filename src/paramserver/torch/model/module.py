@@ -75,7 +75,9 @@ class TorchModule(FrameworkModel):
         amp: bool = False,
         metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
     ) -> None:
-        self._module, self._objective, self._device = module, Objective(loss, amp, metrics), device
+        self._module = module
+        self._objective = Objective(loss, amp, metrics)
+        self._device = device
         #: Parts that stay in evaluation mode while the module trains, such as frozen batch normalisations.
         self._frozen_parts = parts_in_evaluation(without_compiler(module))
         #: The module on its device, with its tensors of θ; None until it is first used in this process.
@@ -84,7 +86,7 @@ class TorchModule(FrameworkModel):
         self._step: _PreparedBatch | None = None
         #: Whether the first step has been checked for changes that would be lost, see `_OnDevice.checking`.
         self._is_checked = False
-        #: See `last_denominator`.
+        #: The denominator of the last loss, and any reason to doubt that the loss is a mean over the rows.
         self._denominator: tuple[float | None, str] = None, ""
 
     def __getstate__(self) -> dict[str, Any]:
@@ -148,10 +150,10 @@ class TorchModule(FrameworkModel):
         with seeded(batch.seed ^ 1):
             inputs, target = self._inputs(placed, batch)
         # Some modules change their inputs.
-        again = tree_map(torch.clone, inputs)
+        input_copies = tree_map(torch.clone, inputs)
         placed.train()
         with seeded(batch.seed), self._objective.autocast(placed.forward):
-            keys = placed.embeddings.keys(lambda: placed.forward.uncompiled(again))
+            keys = placed.embeddings.keys(lambda: placed.forward.uncompiled(input_copies))
         self._step = _PreparedBatch(batch, inputs, target, keys)
         return keys
 
@@ -172,7 +174,8 @@ class TorchModule(FrameworkModel):
             ModelError: if the module changes another buffer, which would be lost.
             NotFinite: if a loss without a denominator is NaN.
         """
-        placed, keys = self._on_device(), dict[str, Keys]()
+        placed = self._on_device()
+        keys: dict[str, Keys] = {}
         if placed.embeddings.weights:
             if self._step is None or self._step.batch is not batch:
                 self.keys(batch)
@@ -186,7 +189,8 @@ class TorchModule(FrameworkModel):
         self._step = None
         if math.isnan(loss) and self._denominator[0] is None and not self._objective.is_built_in:
             raise NotFinite(f"the loss is nan. If it is 0/0, a mean over no targets, {STATE_DENOMINATOR}")
-        grad, out = Params(), out or {}
+        grad = Params()
+        out = out or {}
         for name, like in params.items():
             tensor = placed.tensors.get(name)
             if tensor is not None and name not in keys and _is_like(tensor.grad, like):
@@ -219,7 +223,8 @@ class TorchModule(FrameworkModel):
             )
         if not self._is_checked:
             self.loss_and_grad(params, singles[0])
-        placed, examples = self._with_parameters(params), []
+        placed = self._with_parameters(params)
+        examples = []
         placed.train()
         # One by one: padding to the longest example of a batch would let one example affect the others.
         for single in singles:
@@ -236,10 +241,12 @@ class TorchModule(FrameworkModel):
             if (random.random(), np.random.random()) != untouched:
                 # The examples have shared random numbers, so their gradients would depend on the rest of the block.
                 return None
-        return gradients and {name: as_numpy(values) for name, values in gradients.items()}
+        if gradients is None:
+            return None
+        return {name: as_numpy(values) for name, values in gradients.items()}
 
     def last_denominator(self) -> tuple[float | None, str]:
-        """See `FrameworkModel`."""
+        """Return the denominator of the last loss, and any reason to doubt that it is a mean over the rows."""
         return self._denominator
 
     def loss_without_gradient(self, params: Params, batch: Batch, /) -> tuple[float, float] | None:
@@ -279,8 +286,9 @@ class TorchModule(FrameworkModel):
             if note := evaluation_note(placed.plain, self._frozen_parts):
                 warnings.warn(note, stacklevel=1)
             if unused := [name for name, each in placed.tensors.items() if each.requires_grad and each.grad is None]:
+                names = f"{unused[0]} and others" if len(unused) > 1 else unused[0]
                 warnings.warn(
-                    f"the loss does not depend on {unused[0]}{' and others' * (len(unused) > 1)}, which weight decay "
+                    f"the loss does not depend on {names}, which weight decay "
                     "would still change: freeze such parameters with requires_grad_(False)",
                     stacklevel=1,
                 )
@@ -339,7 +347,8 @@ class TorchModule(FrameworkModel):
     def whole_theta(self, theta: Params, steps: int) -> Params:
         """Return the `state_dict` of the module after these steps, as arrays."""
         self.release()
-        module, theta = without_compiler(self._module), self.whole_tables(theta)
+        module = without_compiler(self._module)
+        theta = self.whole_tables(theta)
         first = {id(parameter): name for name, parameter in module.named_parameters()}
         # Tied weights have several names, and θ uses the first.
         names = {name: first[id(each)] for name, each in module.named_parameters(remove_duplicate=False)}
@@ -360,7 +369,7 @@ class TorchModule(FrameworkModel):
         return module.eval()
 
     def sample(self) -> Sample:
-        """See `FrameworkModel`."""
+        """Return a sample of PyTorch's arithmetic on this model's device."""
         return sample(torch.device(self._device or default_device()))
 
     def _with_parameters(self, params: Mapping[str, Any]) -> _OnDevice:
@@ -421,11 +430,12 @@ class _OnDevice:
         #: The tensors of θ by name.
         self.tensors = theta_tensors(self.plain, frozen_parts)
         self.like = next(iter(self.tensors.values()))
-        self.forward, self.moved = Forward(module), Mover(self.like)
+        self.forward = Forward(module)
+        self.moved = Mover(self.like)
         self.embeddings = SparseEmbeddings(self.plain)
 
     def release(self) -> None:
-        """Undo everything."""
+        """Restore the module's device, tensors and modes, and remove the hooks."""
         for hook in self._hooks:
             hook.remove()
         self.embeddings.release()

@@ -55,7 +55,9 @@ class Objective:
         amp: bool = False,
         metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None,
     ) -> None:
-        self.loss, self.amp, self.metrics = loss, amp, metrics or {}
+        self.loss = loss
+        self.amp = amp
+        self.metrics = metrics or {}
 
     @property
     def is_built_in(self) -> bool:
@@ -128,9 +130,11 @@ class Objective:
             return self._evaluate(forward, blocks)
 
     def _evaluate(self, forward: Forward, blocks: Sequence[Block]) -> tuple[float, Scores]:
-        losses, sizes = list[float](), list[float]()
+        losses: list[float] = []
+        sizes: list[float] = []
         predictions: list[tuple[NDArray[Any], ...]] = []
-        outputs, targets = [], []
+        outputs = []
+        targets = []
         for rows, load in blocks:
             inputs, target = load()
             loss, size, output = self.compute(forward, inputs, target)
@@ -147,8 +151,10 @@ class Objective:
         if len(predictions) == len(blocks) and len({each[0].shape[1:] for each in predictions}) == 1:
             target, answers, *probabilities = (np.concatenate(each) for each in zip(*predictions, strict=True))
             scores = scores | scores_of(target, answers, probabilities[0] if probabilities else None)
-        own = {name: float(metric(_joined(outputs), _joined(targets))) for name, metric in self.metrics.items()}
-        scores = scores | Scores(own)
+        metric_values = {
+            name: float(metric(_joined(outputs), _joined(targets))) for name, metric in self.metrics.items()
+        }
+        scores = scores | Scores(metric_values)
         return float(np.average(losses, weights=sizes)) if sizes else math.nan, scores
 
     def _predicted(self, output: Any, target: Any) -> tuple[NDArray[Any], ...] | None:
@@ -161,7 +167,8 @@ class Objective:
         if not target.is_floating_point() and target.ndim == 1 and scores.ndim == 2:
             # -100 is the usual marker for examples that the loss ignores.
             known = target != getattr(self.loss, "ignore_index", -100)
-            target, scores = target[known], scores[known]
+            target = target[known]
+            scores = scores[known]
             return as_numpy(target), as_numpy(scores.argmax(dim=1)), as_numpy(scores.float().softmax(dim=1))
         if scores.shape != target.shape:
             return None

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 #: The bit generator behind numpy's global random functions during a step.
-_OF_STEPS = np.random.MT19937()
+_STEP_GENERATOR = np.random.MT19937()
 
 
 @contextmanager
@@ -20,8 +20,8 @@ def seeded(seed: int) -> Iterator[None]:
     generators = [torch.default_generator, *(torch.cuda.default_generators if torch.cuda.is_available() else ())]
     states = random.getstate(), [each.get_state() for each in generators]
     # Swapping numpy's generator is faster than copying its state.
-    of_numpy = np.random.mtrand.get_bit_generator()
-    np.random.mtrand.set_bit_generator(_OF_STEPS)
+    numpy_generator = np.random.mtrand.get_bit_generator()
+    np.random.mtrand.set_bit_generator(_STEP_GENERATOR)
     for generator in generators:
         generator.manual_seed(seed)
     random.seed(seed)
@@ -30,6 +30,6 @@ def seeded(seed: int) -> Iterator[None]:
         yield
     finally:
         random.setstate(states[0])
-        np.random.mtrand.set_bit_generator(of_numpy)
+        np.random.mtrand.set_bit_generator(numpy_generator)
         for generator, state in zip(generators, states[1], strict=True):
             generator.set_state(state)

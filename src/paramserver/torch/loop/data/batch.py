@@ -25,7 +25,7 @@ _REMEDY = (
 )
 
 
-class Batch(NamedTuple):
+class DivisibleBatch(NamedTuple):
     """A batch of which any part can be loaded."""
 
     #: The rows of each part. A small batch has fewer parts than the run has shards.
@@ -47,8 +47,8 @@ def part_sizes(rows: int, full: int, shards: int) -> list[int]:
     need at least two.
     """
     count = max(1, min(rows // 2, shards, round(rows * shards / (full or 1))))
-    pairs, more = divmod(rows // 2, count)
-    sizes = [2 * (pairs + (number < more)) for number in range(count)]
+    pairs, extra_pairs = divmod(rows // 2, count)
+    sizes = [2 * (pairs + 1) if number < extra_pairs else 2 * pairs for number in range(count)]
     sizes[-1] += rows % 2
     return sizes
 
@@ -58,7 +58,7 @@ def rows_of(sizes: list[int], part: int) -> slice:
     return slice(sum(sizes[:part]), sum(sizes[: part + 1]))
 
 
-def split(batch: Any, shards: int, dim: int | None) -> Batch:
+def split(batch: Any, shards: int, dim: int | None) -> DivisibleBatch:
     """Divide a finished batch along a dimension of its tensors. A number has no rows, so every part gets it.
 
     Args:
@@ -67,18 +67,21 @@ def split(batch: Any, shards: int, dim: int | None) -> Batch:
     Raises:
         RequestError: if there are several shards, and it is not clear what the rows are.
     """
-    entries, lengths, axis = list[Any](), list[int](), dim or 0
+    entries: list[Any] = []
+    lengths: list[int] = []
+    axis = dim or 0
     try:
         _map_rows(batch, entries.append)
         lengths = sorted({_length(each, axis) for each in entries})
-        # As from zip(labelled, unlabelled). Each part then needs the same share of both.
+        # In a batch from zip(labelled, unlabelled), each part needs the same share of both.
         is_zipped = isinstance(batch, tuple) and any(isinstance(each, list | MutableMapping) for each in batch)
         if len(lengths) > 1 and not (is_zipped and lengths[0] and not any(each % lengths[0] for each in lengths)):
             raise TypeError(f"its entries have different numbers of rows, {lengths}")
     except (TypeError, IndexError) as error:
         if shards > 1:
             raise RequestError(f"the batch cannot be divided into parts: {error}. {_REMEDY}") from None
-    rows, widths = min(lengths, default=1), {getattr(each, "shape", ())[1:2] for each in entries}
+    rows = min(lengths, default=1)
+    widths = {getattr(each, "shape", ())[1:2] for each in entries}
     sizes = part_sizes(rows, rows, shards) if lengths else [1] * shards
     if shards > 1 and dim is None and len(widths) == 1 and all(widths):
         warn_once(log, "batches are divided along dimension 0. If that is the time, use step.split(batch, dim=1)")
@@ -89,15 +92,18 @@ def split(batch: Any, shards: int, dim: int | None) -> Batch:
 
         return batch if shards == 1 else _map_rows(batch, select)
 
-    return Batch(sizes, load, lambda: short_digest(batch))
+    return DivisibleBatch(sizes, load, lambda: short_digest(batch))
 
 
 def tensors_of(batch: Any) -> list[torch.Tensor]:
     """Return the tensors in any tuples, lists and dicts."""
     if isinstance(batch, torch.Tensor):
         return [batch]
-    entries = batch.values() if isinstance(batch, MutableMapping) else batch if isinstance(batch, list | tuple) else ()
-    return [tensor for each in entries for tensor in tensors_of(each)]
+    if isinstance(batch, MutableMapping):
+        return tensors_of([*batch.values()])
+    if isinstance(batch, list | tuple):
+        return [tensor for entry in batch for tensor in tensors_of(entry)]
+    return []
 
 
 def _length(values: Any, dim: int) -> int:
@@ -119,10 +125,12 @@ def _map_rows(value: Any, function: Callable[[Any], Any]) -> Any:
     if isinstance(value, _SCALAR):
         return value
     if isinstance(value, MutableMapping):
-        (mapped := copy.copy(value)).update({key: _map_rows(each, function) for key, each in value.items()})
+        mapped = copy.copy(value)
+        mapped.update({key: _map_rows(each, function) for key, each in value.items()})
         return mapped
     if dataclasses.is_dataclass(value):
-        vars(other := copy.copy(value)).update(_map_rows(vars(value), function))
+        other = copy.copy(value)
+        vars(other).update(_map_rows(vars(value), function))
         return other
     if not isinstance(value, list | tuple) or isinstance(value, torch.nn.utils.rnn.PackedSequence):
         raise TypeError(f"it holds a {type(value).__name__}")

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from paramserver.torch.loop.data.batch import Batch, part_sizes, rows_of, short_digest, split
+from paramserver.torch.loop.data.batch import DivisibleBatch, part_sizes, rows_of, short_digest, split
 from paramserver.torch.loop.data.source import Expected, Source
 from paramserver.torch.loop.seeds import seed_all, seed_of
 from paramserver.torch.loop.state.variables import copied
@@ -55,9 +55,10 @@ def source_of(data: Any, shards: int, seed: int) -> Source:
             "instead, and the batch size of all processes together"
         )
     for generator in generators_of(data):
-        ours, theirs = _seeds.get(generator, (None, 0))
-        theirs = theirs if generator.initial_seed() == ours else generator.initial_seed()
-        _seeds[generator] = generator.manual_seed(seed_of(seed, theirs)).initial_seed(), theirs
+        run_seed, script_seed = _seeds.get(generator, (None, 0))
+        if generator.initial_seed() != run_seed:
+            script_seed = generator.initial_seed()
+        _seeds[generator] = generator.manual_seed(seed_of(seed, script_seed)).initial_seed(), script_seed
     if not _collates_parts(data):
         return Source(data, lambda _, item: split(item, shards, None), seed)
     if shards > 1 and type(data.batch_sampler) is not BatchSampler:
@@ -68,10 +69,11 @@ def source_of(data: Any, shards: int, seed: int) -> Source:
         )
     # A `worker_init_fn` may open files or change the dataset, so only the loader's own workers can load its rows.
     if not (isinstance(data.dataset, IterableDataset) or (data.num_workers and data.worker_init_fn)):
-        return _Indexed(data, shards, seed)
+        return _IndexedSource(data, shards, seed)
     # Persistent workers would keep their random numbers from the epoch before, which a late process does not have.
     collate = partial(_collate_parts, data.collate_fn, data.batch_size, shards)
-    vars(stream := copy.copy(data)).update(collate_fn=collate, persistent_workers=False)
+    stream = copy.copy(data)
+    vars(stream).update(collate_fn=collate, persistent_workers=False)
     return Source(stream, lambda _, item: _collated(*item), seed)
 
 
@@ -96,23 +98,25 @@ def _collate_parts(collate: Any, full: int | None, shards: int, examples: list[A
     return sizes, [collate(examples[rows_of(sizes, part)]) for part in range(len(sizes))]
 
 
-def _collated(sizes: list[int], parts: list[Any]) -> Batch:
+def _collated(sizes: list[int], parts: list[Any]) -> DivisibleBatch:
     # A copy, because the loop may change its part in place, and the part may be computed again.
-    return Batch(sizes, lambda part: copied(parts[part]), partial(short_digest, parts))
+    return DivisibleBatch(sizes, lambda part: copied(parts[part]), partial(short_digest, parts))
 
 
-class _Indexed(Source):
+class _IndexedSource(Source):
     """A dataset with row numbers, of which a process loads only its own parts."""
 
     def __init__(self, loader: DataLoader[Any], shards: int, seed: int) -> None:
         super().__init__(loader.batch_sampler, self._batch, seed)
         # A sampler may reuse its list.
         self._items = ((index, [*rows]) for index, rows in self._items)
-        self._loader, self._shards, self._parts = loader, shards, _Parts(loader, seed)
+        self._loader = loader
+        self._shards = shards
+        self._parts = _PartDataset(loader, seed)
         #: The parts that are being prefetched, and their keys. The first key has been taken out.
         self._prefetched: Any = None
-        self._coming: Iterator[Key] = iter(())
-        self._next: Key | None = None
+        self._upcoming_keys: Iterator[Key] = iter(())
+        self._next_key: Key | None = None
 
     def _sizes(self, rows: Sequence[Any]) -> list[int]:
         return part_sizes(len(rows), self._loader.batch_size or len(rows), self._shards)
@@ -120,36 +124,41 @@ class _Indexed(Source):
     def _key(self, index: int, rows: Sequence[Any], part: int) -> Key:
         return index, part, rows[rows_of(self._sizes(rows), part)]
 
-    def _batch(self, index: int, rows: Sequence[Any]) -> Batch:
-        return Batch(self._sizes(rows), partial(self._load, index, rows), lambda: short_digest(repr(rows)))
+    def _batch(self, index: int, rows: Sequence[Any]) -> DivisibleBatch:
+        return DivisibleBatch(self._sizes(rows), partial(self._load, index, rows), lambda: short_digest(repr(rows)))
 
     def _load(self, index: int, rows: Sequence[Any], part: int) -> Any:
-        while (key := self._next) is not None and key[:2] <= (index, part):
-            loaded, self._next = next(self._prefetched), next(self._coming, None)
+        while (key := self._next_key) is not None and key[:2] <= (index, part):
+            loaded = next(self._prefetched)
+            self._next_key = next(self._upcoming_keys, None)
             if key[:2] == (index, part):
                 return loaded
         return self._parts[self._key(index, rows, part)]
 
-    def fingerprint(self, first: Batch) -> dict[str, Any]:
-        """See `Source`. The examples are unknown if they differ each time they are loaded."""
+    def fingerprint(self, first: DivisibleBatch) -> dict[str, Any]:
+        """Add the first and last examples to the fingerprint. They count as unknown if they differ on every load."""
 
         def examples() -> str:
-            found = [first.load(0)]
+            samples = [first.load(0)]
             # Only the sampler knows which rows a dataset accepts.
             with suppress(Exception):
-                found += len(dataset := self._loader.dataset), dataset[len(dataset) - 1]
-            return short_digest(found)
+                dataset = self._loader.dataset
+                samples += len(dataset), dataset[len(dataset) - 1]
+            return short_digest(samples)
 
         sample = examples()
         return super().fingerprint(first) | {"first and last examples": sample if sample == examples() else None}
 
     def prefetch(self, expected: Expected) -> None:
-        """See `Source`."""
-        if not (loader := self._loader).num_workers:
+        """Load the expected parts in worker processes, if the loader has any."""
+        loader = self._loader
+        if not loader.num_workers:
             return
         self.close()
         self._items, ahead = tee(self._items)
-        keys, self._coming = tee(self._key(index, rows, part) for index, rows in ahead for part in expected(index))
+        keys, self._upcoming_keys = tee(
+            self._key(index, rows, part) for index, rows in ahead for part in expected(index)
+        )
         parts = DataLoader(
             self._parts,
             batch_size=None,
@@ -163,26 +172,29 @@ class _Indexed(Source):
             # Otherwise it would draw from the global generator.
             generator=torch.Generator(),
         )
-        self._prefetched, self._next = iter(parts), next(self._coming, None)
+        self._prefetched = iter(parts)
+        self._next_key = next(self._upcoming_keys, None)
 
     def close(self) -> None:
-        """See `Source`."""
+        """End the processes that prefetch parts."""
         if (shut_down := getattr(self._prefetched, "_shutdown_workers", None)) is not None:
             shut_down()
-        self._prefetched = self._next = None
+        self._prefetched = self._next_key = None
 
 
-class _Parts:
+class _PartDataset:
     def __init__(self, loader: DataLoader[Any], seed: int) -> None:
-        self._dataset, self._collate, self._seed = loader.dataset, loader.collate_fn, seed
+        self._dataset = loader.dataset
+        self._collate = loader.collate_fn
+        self._seed = seed
 
     def __getitem__(self, key: Key) -> Any:
         index, part, rows = key
         if not rows:
             return None
         seed_all(seed_of(self._seed, index, part))
-        several = getattr(self._dataset, "__getitems__", None)
-        return self._collate(several(list(rows)) if several else [self._dataset[row] for row in rows])
+        get_items = getattr(self._dataset, "__getitems__", None)
+        return self._collate(get_items(list(rows)) if get_items else [self._dataset[row] for row in rows])
 
 
 def _unchanged(part: Any) -> Any:

@@ -7,37 +7,38 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from paramserver.torch.loop.data.batch import Batch
+from paramserver.torch.loop.data.batch import DivisibleBatch
 from paramserver.torch.loop.seeds import seed_all, seed_of
 
 #: Returns the parts that this process expects to compute in the batch with an index.
 Expected = Callable[[int], Sequence[int]]
 
 
-class Source(Iterator[Batch]):
+class Source(Iterator[DivisibleBatch]):
     """Draws one batch at a time. Random numbers for a batch depend only on `seed` and its index.
 
     Args:
         convert: makes a batch of an index and an item.
     """
 
-    def __init__(self, items: Iterable[Any], convert: Callable[[int, Any], Batch], seed: int) -> None:
+    def __init__(self, items: Iterable[Any], convert: Callable[[int, Any], DivisibleBatch], seed: int) -> None:
         self._items: Iterator[tuple[int, Any]]
-        self._items, self._convert = enumerate(items) if isinstance(items, range) else _seeded(items, seed), convert
+        self._items = enumerate(items) if isinstance(items, range) else _seeded(items, seed)
+        self._convert = convert
         self._expected: list[int] = []
         #: The number of batches; None if it is unknown.
         self.length: int | None = None
         with suppress(TypeError, NotImplementedError):
             self.length = len(items)  # type: ignore[arg-type]
 
-    def __next__(self) -> Batch:
+    def __next__(self) -> DivisibleBatch:
         return self._convert(*next(self._items))
 
-    def skip(self, count: int) -> Batch | None:
+    def skip(self, count: int) -> DivisibleBatch | None:
         """Pass over some batches, and return the next; None if there is none."""
         return next((self._convert(*each) for each in islice(self._items, count, None)), None)
 
-    def fingerprint(self, first: Batch) -> dict[str, Any]:
+    def fingerprint(self, first: DivisibleBatch) -> dict[str, Any]:
         """Return what must be equal in all processes, by the names that an error would use. None means unknown."""
         return {"number of batches": self.length or "unknown", "first batch": first.digest()}
 

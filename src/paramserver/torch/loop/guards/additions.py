@@ -12,15 +12,16 @@ from types import FrameType, SimpleNamespace
 from typing import Any
 
 from paramserver.torch.loop.guards.bytecode import line_of, script_frame
-from paramserver.torch.loop.parts.step import Part
+from paramserver.torch.loop.parts.step import BatchPart
 from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
 
-def check_added(values: dict[str, Any], part: Part) -> None:
+def check_added(values: dict[str, Any], part: BatchPart) -> None:
     """Warn of a fraction that is not written as a sum, unless the call also counts the parts to divide it by."""
-    frame, batch_rows = script_frame(), sum(part.sizes)
+    frame = script_frame()
+    batch_rows = sum(part.sizes)
     written = _arguments(frame.f_code.co_filename, frame.f_lineno)
     if any(type(each) is int and each == 1 for each in values.values()):
         return
@@ -53,11 +54,13 @@ def _is_sum(value: ast.expr | None, frame: FrameType, batch_rows: int) -> bool:
     """Return whether an expression is a sum that is not divided, or a product with a count of the part."""
     if value is None:
         return False
-    text, variables = ast.unparse(value), SimpleNamespace(**{**frame.f_globals, **frame.f_locals})
+    text = ast.unparse(value)
+    variables = SimpleNamespace(**{**frame.f_globals, **frame.f_locals})
 
     def is_constant(factor: ast.expr) -> bool:
         with suppress(AttributeError):
-            return type(number := attrgetter(ast.unparse(factor))(variables)) is int and number == batch_rows
+            number = attrgetter(ast.unparse(factor))(variables)
+            return type(number) is int and number == batch_rows
         return isinstance(factor, ast.Constant)
 
     products = (node for node in ast.walk(value) if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult))

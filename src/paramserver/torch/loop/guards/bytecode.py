@@ -82,7 +82,8 @@ def loop_names(code: CodeType, offset: int) -> LoopNames:
     """Return the variables of the loop that asks for its next item at an offset; none if it is no `for` loop."""
     steps = [*dis.get_instructions(code)]
     offsets = [each.offset for each in steps]
-    if steps[head := bisect_right(offsets, offset) - 1].opname != "FOR_ITER":
+    head = bisect_right(offsets, offset) - 1
+    if steps[head].opname != "FOR_ITER":
         return LoopNames()
     end = offsets.index(steps[head].argval)
     assigned = frozenset(name for each in steps[head:end] for kind, name in _accesses(each) if kind == "STORE")
@@ -97,13 +98,15 @@ def _accesses(step: dis.Instruction) -> Iterator[tuple[str, str]]:
 
 def _read(steps: list[dis.Instruction], start: int, end: int) -> frozenset[str]:
     """Return the variables that some path from `start` reads before it assigns them."""
-    places, read = {each.offset: place for place, each in enumerate(steps)}, set()
+    places = {each.offset: place for place, each in enumerate(steps)}
+    read = set()
     # What is assigned on all paths to an instruction. Only paths that lead forwards count.
     assigned = {start: frozenset[str]()}
     for place in range(start, end):
         if (known := assigned.get(place)) is None:
             continue
-        for kind, name in _accesses(step := steps[place]):
+        step = steps[place]
+        for kind, name in _accesses(step):
             if kind == "STORE":
                 known |= {name}
             elif name not in known:
@@ -126,5 +129,6 @@ def only_overwrites(kind: type, attribute: str, in_all_methods: bool = False) ->
         code = getattr(inspect.unwrap(method), "__code__", None) if inspect.isfunction(method) else None
         if name != "__init__" and code is not None and attribute in code.co_names:
             uses = [i.opname for i in dis.get_instructions(code) if "_ATTR" in i.opname and i.argval == attribute]
-            firsts += uses[:1] * (in_all_methods or "STORE_ATTR" in uses)
+            if in_all_methods or "STORE_ATTR" in uses:
+                firsts += uses[:1]
     return {*firsts} == {"STORE_ATTR"}

@@ -32,8 +32,9 @@ def watch_files() -> None:
     for name, is_emptied in [*process.recent.items()]:
         with suppress(OSError):
             # The files in which a kernel shows its state have no size.
-            if (found := os.stat(name)).st_size or is_emptied:
-                _watched[name] = found.st_mtime_ns, _EMPTIED if is_emptied else _READ
+            stat = os.stat(name)
+            if stat.st_size or is_emptied:
+                _watched[name] = stat.st_mtime_ns, _EMPTIED if is_emptied else _READ
 
 
 def check_files() -> None:

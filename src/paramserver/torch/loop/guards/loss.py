@@ -75,7 +75,8 @@ def _is_mean_over_rows(node: Any, divisors: tuple[float, ...], rows: int, batch_
         return node.name().startswith("NllLoss") or not _size(node) % rows or rows in divisors
     # A constant may be a multiple of the rows by chance. A count of the part divides twice the number of values,
     # since many losses have a factor of one half.
-    counts, size = [round(each, 3) for each in divisors if each >= 1], _size(node)
+    counts = [round(each, 3) for each in divisors if each >= 1]
+    size = _size(node)
     return rows in counts or any(
         not (each % rows or 2 * size % each) and (each != batch_rows or each == size) for each in counts
     )
@@ -104,7 +105,8 @@ def _terms(root: Any) -> Iterator[tuple[Any, tuple[float, ...]]]:
         if node in seen:
             continue
         seen.add(node)
-        name, inputs = node.name().partition("Backward")[0], _inputs(node)
+        name = node.name().partition("Backward")[0]
+        inputs = _inputs(node)
         if name in ("Sum", "Mean") and inputs[0].name().startswith("Stack") and _size(inputs[0]) == 1:
             waiting.append((inputs[0], (*divisors, _size(node)) if name == "Mean" else divisors))
         elif name in ("Mul", "Div") and len(inputs) == 1:
@@ -119,7 +121,8 @@ def _terms(root: Any) -> Iterator[tuple[Any, tuple[float, ...]]]:
 
 def _is_penalty(node: Any) -> bool:
     """Return whether a term is a simple function of parameters alone, as an L1 penalty is."""
-    waiting, seen = _inputs(node), set()
+    waiting = _inputs(node)
+    seen = set()
     while waiting:
         if (each := waiting.pop()) not in seen and not hasattr(each, "variable"):
             name = each.name().partition("Backward")[0]

@@ -15,7 +15,7 @@ import torch
 from paramserver.torch.loop.guards.additions import check_added
 from paramserver.torch.loop.guards.bytecode import line_of, only_overwrites, script_frame
 from paramserver.torch.loop.guards.variables import Watch, changed, summary, variable_of
-from paramserver.torch.loop.parts.step import Part
+from paramserver.torch.loop.parts.step import BatchPart
 from paramserver.torch.loop.state.layers import plain_attributes, version_of
 from paramserver.torch.loop.state.objects import Objects
 from paramserver.wire.errors import RequestError
@@ -37,14 +37,15 @@ class PartGuard:
         self._loops = self._equal_losses = 0
         self._is_examining = False
         #: The part that is being examined, and the index of its step.
-        self._part: Part | None = None
+        self._part: BatchPart | None = None
         self._index = 0
         #: In how many parts each variable has changed. Once may be a lazy initialisation.
         self._changes = Counter[str]()
 
     def begin(self, index: int, sizes: list[int], shards: int) -> None:
         """Begin an inner loop in the step with this index."""
-        self._loops, self._index = self._loops + 1, index
+        self._loops += 1
+        self._index = index
         # A script may behave differently from some epoch on.
         self._is_examining = self._loops <= _FIRST or not self._loops % _EVERY or not index
         if not index and len(sizes) < shards:
@@ -56,7 +57,8 @@ class PartGuard:
 
     def end(self, losses: list[float]) -> None:
         """End an inner loop with the losses of all its parts."""
-        self._equal_losses += self._loops <= _FIRST and len({*losses}) == 1 and 0 < abs(losses[0]) < math.inf
+        if self._loops <= _FIRST and len({*losses}) == 1 and 0 < abs(losses[0]) < math.inf:
+            self._equal_losses += 1
         if self._equal_losses == _FIRST // 2:
             warn_once(
                 log,
@@ -70,7 +72,7 @@ class PartGuard:
             check_added(values, self._part)
 
     @contextmanager
-    def examining(self, part: Part) -> Iterator[None]:
+    def examining(self, part: BatchPart) -> Iterator[None]:
         """Examine the part that the user's loop computes in this block.
 
         Raises:
@@ -88,14 +90,18 @@ class PartGuard:
             )
 
     @contextmanager
-    def _comparing(self, part: Part) -> Iterator[None]:
+    def _comparing(self, part: BatchPart) -> Iterator[None]:
         gradients: list[object] = []
         part.after_backward = lambda: gradients.append([_bits(p.grad) for p in part.parameters()])
-        watch, objects, attributes = Watch(self._objects), self._objects_summary(), self._attributes()
-        names, self._part = {*chain(*self._objects.tensors())}, part
+        watch = Watch(self._objects)
+        objects = self._objects_summary()
+        attributes = self._attributes()
+        names = {*chain(*self._objects.tensors())}
+        self._part = part
         yield
         self._part = None
-        for name in sorted({*chain(*self._objects.tensors())} - names)[:1]:
+        if created := {*chain(*self._objects.tensors())} - names:
+            name = min(created)
             warn_once(
                 log,
                 f"{watch.line}: the inner loop creates {name}. That is fine for a cache. If its values depend on the "
@@ -111,14 +117,14 @@ class PartGuard:
                 f"{watch.line}: the inner loop changes gradients after step.backward, when they still cover only one "
                 "part. Clip or scale them after the inner loop",
             )
-        self._changes.update(paths := [*watch.changed(), *changed(attributes, self._attributes())])
+        paths = [*watch.changed(), *changed(attributes, self._attributes())]
+        self._changes.update(paths)
         for path in (each for each in paths if self._changes[each] > 1):
             _report_carried(watch, path)
         for name in sorted(watch.names.read_after):
             # `run.steps(count)` gives all parts the index.
-            if not isinstance(value := watch.values.get(name), str | None) and (
-                type(value) is not int or value != self._index
-            ):
+            value = watch.values.get(name)
+            if not isinstance(value, str | None) and (type(value) is not int or value != self._index):
                 warn_once(
                     log,
                     f"{watch.line}: `{name}` is used after the inner loop, but it comes from only some parts of the "
@@ -133,7 +139,8 @@ class PartGuard:
         Raises:
             RequestError: if it changes the objects of `join`, or adds to a plain variable.
         """
-        watch, objects = Watch(self._objects), self._objects_summary(has_buffers=True)
+        watch = Watch(self._objects)
+        objects = self._objects_summary(has_buffers=True)
         attributes = self._attributes()
         yield
         self._check_objects(watch, objects, "Call model.eval() first, or use a plain loop", has_buffers=True)
@@ -156,7 +163,7 @@ class PartGuard:
         if has_buffers:
             kept = {n: each for n, each in buffers.items() if each[1] not in each[0]._non_persistent_buffers_set}
             found |= {name: _bits(getattr(*each)) for name, each in kept.items()}
-            found |= {f"{name}.grad": version_of(p.grad) + (p.grad is None) / 2 for name, p in parameters.items()}
+            found |= {f"{name}.grad": None if p.grad is None else version_of(p.grad) for name, p in parameters.items()}
         for name, each in objects.others.items():
             if name not in objects.optimizers:
                 own = each.state_dict()
@@ -189,7 +196,8 @@ def _report_carried(watch: Watch, path: str) -> None:
         f"Add up counts and metrics {_ADD}. Keep a hidden state in step.state, draw random numbers from the global "
         "generators, and move anything else out of the inner loop"
     )
-    value = watch.values.get(name := variable_of(path))
+    name = variable_of(path)
+    value = watch.values.get(name)
     while isinstance(value, tuple | list) and value:
         value = value[0]
     if name in watch.names.assigned and isinstance(value, torch.Tensor) and value.dim() > 1:

@@ -62,9 +62,11 @@ class Watch:
     """
 
     def __init__(self, objects: Objects, has_results: bool = False) -> None:
-        self._objects, self._frame = objects, script_frame()
+        self._objects = objects
+        self._frame = script_frame()
         place = self._frame.f_code, self._frame.f_lasti
-        self.line, self.names = line_of(self._frame), loop_names(*place)
+        self.line = line_of(self._frame)
+        self.names = loop_names(*place)
         bound = _bound.setdefault(place, sorted((self.names.read | self.names.read_after) & self.values.keys()))
         self._watched = [name for name in bound if has_results or name in self.names.read]
         self._before = self._summary()
@@ -75,14 +77,16 @@ class Watch:
         return ChainMap(self._frame.f_locals, self._frame.f_globals)
 
     def _summary(self) -> dict[str, object]:
-        objects, values = self._objects, self.values
+        objects = self._objects
+        values = self.values
         parameters, buffers = objects.tensors()
         saved = [*objects.all.values(), *objects.layers.all().values(), *parameters.values()]
         saved += [getattr(*each) for each in buffers.values()]
         left_out = _left_out(objects, {*map(id, saved)})
         saved += [value for each in objects.others.values() for value in getattr(each, "__dict__", {}).values()]
         saved += [group for each in objects.optimizers.values() for group in each.param_groups]
-        watched, seen = {name: values.get(name) for name in self._watched}, set()
+        watched = {name: values.get(name) for name in self._watched}
+        seen = set()
         for path, layer in objects.layers.all().items():
             for name, value in other_attributes(layer).items():
                 is_result = only_overwrites(layer.__class__, name, in_all_methods=isinstance(value, list | dict))
@@ -162,7 +166,12 @@ def _sample(value: Any) -> object:
         is_array = isinstance(value, np.ndarray) and value.dtype != object
         is_large = value.nbytes > _BYTES if is_array else math.prod(value.shape) > _ELEMENTS
         some = value[tuple(slice(None, None, size // 8 or 1) for size in value.shape)] if is_large else value
-        number = checksum(some) if torch.is_tensor(some) else zlib.crc32(some.tobytes() if is_array else digest(some))
+        if torch.is_tensor(some):
+            number = checksum(some)
+        elif is_array:
+            number = zlib.crc32(some.tobytes())
+        else:
+            number = zlib.crc32(digest(some))
         return _Array(value.shape, number, _changes(value))
     if isinstance(value, np.random.Generator):
         return repr(value.bit_generator.state)
@@ -183,7 +192,9 @@ def _sample(value: Any) -> object:
 def _changes(value: Any) -> int:
     """Count the changes of a tensor, and those of its gradient, because the parts average only those of parameters."""
     gradient = value.grad if type(value) is torch.Tensor and value.is_leaf else None
-    return version_of(value) + version_of(gradient) + (gradient is not None)
+    if gradient is None:
+        return version_of(value)
+    return version_of(value) + version_of(gradient) + 1
 
 
 def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
@@ -214,7 +225,8 @@ def _entries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
     elif isinstance(value, DataLoader):
         yield f"{path}.dataset.tensors", getattr(value.dataset, "tensors", None)
         for name in ("sampler", "batch_sampler", "dataset"):
-            if _is_of_project(type(owner := getattr(value, name)).__module__):
+            owner = getattr(value, name)
+            if _is_of_project(type(owner).__module__):
                 # The containers of a dataset with row numbers are usually caches, and the run seeds a `generator`.
                 is_indexed = name == "dataset" and not isinstance(owner, IterableDataset)
                 kinds = (int, float, np.ndarray, torch.Tensor) if is_indexed else object

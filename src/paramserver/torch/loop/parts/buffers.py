@@ -33,7 +33,9 @@ class Buffers:
 
     def __init__(self, places: dict[str, tuple[nn.Module, str]]) -> None:
         self._places = places
-        self._before = {name: (own := getattr(*place), own.detach().clone()) for name, place in places.items()}
+        buffers = {name: getattr(layer, key) for name, (layer, key) in places.items()}
+        #: Each buffer, with a copy of its values from before the inner loop.
+        self._before = {name: (buffer, buffer.detach().clone()) for name, buffer in buffers.items()}
         self.statistics = {name: self._before[name][0] for name, place in places.items() if is_statistic(*place)}
         #: The values that the last part has left in the buffers that it has changed.
         self.after: dict[str, torch.Tensor] = {}
@@ -42,14 +44,15 @@ class Buffers:
         """End a part. Return the checksums of the other buffers that it has changed."""
         self.after = {}
         for name, (layer, key) in self._places.items():
-            (own, values), now = self._before[name], getattr(layer, key)
-            if key in layer._non_persistent_buffers_set and (now is None or now.shape != values.shape):
+            original, values = self._before[name]
+            current = getattr(layer, key)
+            if key in layer._non_persistent_buffers_set and (current is None or current.shape != values.shape):
                 # A cache that grows with the input, as for rotary embeddings.
                 continue
-            if now is None or not _are_equal(now, values):
-                self.after[name] = None if now is None else now.detach().clone()
-                own.data = values.clone()
-            layer._buffers[key] = own
+            if current is None or not _are_equal(current, values):
+                self.after[name] = None if current is None else current.detach().clone()
+                original.data = values.clone()
+            layer._buffers[key] = original
         return {n: checksum(each) for n, each in self.after.items() if n not in self.statistics and each is not None}
 
     def apply(self, checksums: Sequence[dict[str, Any]]) -> None:

@@ -18,7 +18,7 @@ from paramserver.wire.tensors.sum_tree import Node
 #: numpy lacks bfloat16.
 _NUMPY: dict[torch.dtype, Any] = {torch.float64: np.float64, torch.float32: np.float32, torch.bfloat16: np.int16}
 
-#: The values that a codec encodes together.
+#: The number of values that a codec encodes together.
 _BLOCK = 1 << 15
 
 
@@ -34,9 +34,12 @@ class Floats:
     unit = 64
 
     def __init__(self, tensors: Sequence[tuple[torch.dtype, int]]) -> None:
-        self.dtypes, self.nbytes = [dtype for dtype, _ in tensors], 0
-        #: The bytes of each tensor, and of all tensors of each type. The widest type comes first, so all are aligned.
-        self.places, self._ranges = [slice(0)] * len(tensors), list[tuple[torch.dtype, int, int]]()
+        self.dtypes = [dtype for dtype, _ in tensors]
+        self.nbytes = 0
+        #: The byte range of each tensor.
+        self.places = [slice(0)] * len(tensors)
+        #: The byte range of all tensors of each type. The widest type comes first, so all tensors are aligned.
+        self._ranges: list[tuple[torch.dtype, int, int]] = []
         for dtype in _NUMPY:
             start = self.nbytes
             # A backward pass usually begins with the last tensor.
@@ -47,30 +50,32 @@ class Floats:
 
     @np.errstate(all="ignore")
     def add(self, left: Array, right: Array, out: Array, start: int, _node: Node) -> None:
-        """See `VectorEncoding`."""
+        """Add two chunks that begin at byte `start`, in the types of their tensors."""
         for dtype, first, end in self._ranges:
-            if (place := slice(max(first - start, 0), min(end - start, out.size))).start >= place.stop:
+            span = slice(max(first - start, 0), min(end - start, out.size))
+            if span.start >= span.stop:
                 continue
             if dtype == torch.bfloat16:
-                torch.add(
-                    tensor_of(left[place], dtype), tensor_of(right[place], dtype), out=tensor_of(out[place], dtype)
-                )
+                torch.add(tensor_of(left[span], dtype), tensor_of(right[span], dtype), out=tensor_of(out[span], dtype))
             else:
-                np.add(*(each[place].view(_NUMPY[dtype]) for each in (left, right, out)))
+                np.add(*(each[span].view(_NUMPY[dtype]) for each in (left, right, out)))
 
 
 class Quantized:
     """`size` values of float32 in a codec of `wire.push`. The random bits for rounding follow from `step`."""
 
     def __init__(self, size: int, codec: str, step: int) -> None:
-        self._size, self._codec, self._step = size, codec_named(codec), step
+        self._size = size
+        self._codec = codec_named(codec)
+        self._step = step
         self.unit, rest = (4 * n if self._codec is None else self._codec.nbytes(n) for n in (_BLOCK, size % _BLOCK))
         self.nbytes = size // _BLOCK * self.unit + rest
 
     def encode(self, values: Array, out: Array, start: int, node: Node) -> None:
         """Write the values of a node whose bytes begin at `start`."""
         for number, first in enumerate(range(0, values.size, _BLOCK)):
-            block, data = values[first : first + _BLOCK], out[number * self.unit :][: self.unit]
+            block = values[first : first + _BLOCK]
+            data = out[number * self.unit :][: self.unit]
             if self._codec is None:
                 data[:] = block.view(np.uint8)
             else:
@@ -80,15 +85,17 @@ class Quantized:
     def decode(self, encoded: Array, out: Array) -> None:
         """Undo `encode`."""
         for number, first in enumerate(range(0, out.size, _BLOCK)):
-            block, data = out[first : first + _BLOCK], encoded[number * self.unit :][: self.unit]
+            block = out[first : first + _BLOCK]
+            data = encoded[number * self.unit :][: self.unit]
             if self._codec is None:
                 block[:] = data.view(np.float32)
             else:
                 self._codec.decode(data.data, block)
 
     def add(self, left: Array, right: Array, out: Array, start: int, node: Node) -> None:
-        """See `VectorEncoding`."""
-        count = min(-(-out.size // self.unit) * _BLOCK, self._size - start // self.unit * _BLOCK)
+        """Decode two chunks that begin at byte `start`, add them, and encode the sum."""
+        blocks = (out.size + self.unit - 1) // self.unit
+        count = min(blocks * _BLOCK, self._size - start // self.unit * _BLOCK)
         first, second = np.empty((2, count), np.float32)
         self.decode(left, first)
         self.decode(right, second)

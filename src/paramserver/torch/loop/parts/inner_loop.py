@@ -10,12 +10,12 @@ from typing import Any
 
 import torch
 
-from paramserver.torch.loop.data.batch import Batch, tensors_of
+from paramserver.torch.loop.data.batch import DivisibleBatch, tensors_of
 from paramserver.torch.loop.data.loader import source_of
 from paramserver.torch.loop.guards.parts import PartGuard
 from paramserver.torch.loop.parts.rounds import Rounds, Values
-from paramserver.torch.loop.parts.step import Part, Step
-from paramserver.torch.loop.parts.vector import GradientVector, Wire
+from paramserver.torch.loop.parts.step import BatchPart, Step
+from paramserver.torch.loop.parts.vector import GradientTransport, GradientVector
 from paramserver.torch.loop.seeds import is_seeded, seed_of
 from paramserver.torch.loop.state.layers import version_of
 from paramserver.torch.loop.state.loop_state import LoopState
@@ -43,13 +43,15 @@ class InnerLoop:
     A part changes the state only through what it returns, so it does not matter where or how often it is computed.
     """
 
-    def __init__(self, state: LoopState, rounds: Rounds, wire: Wire) -> None:
+    def __init__(self, state: LoopState, rounds: Rounds, wire: GradientTransport) -> None:
         self._wire = wire
-        self._state, self._rounds, self.guard = state, rounds, PartGuard(state.objects)
+        self._state = state
+        self._rounds = rounds
+        self.guard = PartGuard(state.objects)
         #: The loop that is running, for messages; empty if none is.
         self.running = ""
         #: The parts that this process has computed in this step.
-        self.own: set[int] = set()
+        self.computed_parts: set[int] = set()
         #: The arguments of the last `reset`, and the number of finished loops since then.
         self._place: tuple[object, ...] = ()
         self._passes = 0
@@ -71,11 +73,14 @@ class InnerLoop:
     def reset(self, *place: object) -> None:
         """Begin a step, an epoch, or the code after a loop. Its random numbers follow from `place`."""
         self.check_ended()
-        self.own, self._loaded, self._place, self._passes = set(), {}, place, 0
+        self.computed_parts = set()
+        self._loaded = {}
+        self._place = place
+        self._passes = 0
         self._state.seed(*place)
 
     def add(self, variables: Variables, values: dict[str, Any]) -> None:
-        """See `Run.add`."""
+        """Add values to `Variables`. Inside an inner loop, they are collected until that loop ends."""
         owner = next((name for name, each in self._state.objects.others.items() if each is variables), None)
         if owner is None or not isinstance(variables, Variables):
             raise RequestError("the first argument of run.add must be Variables that you have passed to join")
@@ -88,9 +93,10 @@ class InnerLoop:
             self.apply([{"additions": [(0, owner, copied(values))]}])
 
     def apply(self, results: Iterable[Values]) -> None:
-        """Take over the additions of all shards, in the order of a plain loop, and the states of their parts."""
+        """Apply the additions of all shards, in the order of a plain loop, and the states of their parts."""
         results = [*results]
-        for _, owner, values in sorted((a for each in results for a in each["additions"]), key=lambda a: a[0]):
+        additions = [addition for result in results for addition in result["additions"]]
+        for _, owner, values in sorted(additions, key=lambda addition: addition[0]):
             totals = vars(self._state.objects.others[owner])
             for name, value in values.items():
                 if isinstance(totals[name], list):
@@ -100,27 +106,32 @@ class InnerLoop:
         states = self._state.parts | {each["part"]: each["state"] for each in results if "state" in each}
         self._state.parts = {part: state for part, state in states.items() if state is not None}
 
-    def begin(self, step: Step, batch: Batch) -> str:
+    def begin(self, step: Step, batch: DivisibleBatch) -> str:
         """Begin a loop over the parts of a step, and return its place for `Rounds`."""
         self.check_ended()
-        if step.number + 1 != (position := self._state.position).number:
+        position = self._state.position
+        if step.number + 1 != position.number:
             raise RequestError("`for batch in step:` needs the current step. Do not put run.steps(…) in a list")
-        self.running, self._index = "`for batch in step:`", step.index
+        self.running = "`for batch in step:`"
+        self._index = step.index
         if self._state.shards > 1:
             self.guard.begin(step.index, batch.sizes, self._state.shards)
         return f"inner loop {self._passes + 1} of step {step.number} in epoch {position.epoch}{self._adopt_seed()}"
 
     def _adopt_seed(self) -> str:
-        """Let a loop follow a seed of the script, as for the same dropout in two passes. Return words for its place."""
+        """Adopt a seed that the script has set, as for equal dropout in two passes. Describe it for messages."""
         self._seed = torch.initial_seed() if self._place or is_seeded() else self._state.position.seed
-        return f" after torch.manual_seed({self._seed})" * (self._seed != self._state.last_seed)
+        if self._seed == self._state.last_seed:
+            return ""
+        return f" after torch.manual_seed({self._seed})"
 
     def end(self) -> None:
         """End a loop, with the same random numbers in all processes."""
         self._state.seed("after", self._place, self._passes)
-        self.running, self._passes = "", self._passes + 1
+        self.running = ""
+        self._passes += 1
 
-    def parts(self, step: Step, batch: Batch) -> Iterator[Any]:
+    def parts(self, step: Step, batch: DivisibleBatch) -> Iterator[Any]:
         """Yield this process's parts of a batch. Then give the parameters the gradient of all parts."""
         place = self.begin(step, batch)
         if self._state.shards == 1:
@@ -135,20 +146,23 @@ class InnerLoop:
         self.apply(results)
         self.end()
 
-    def _average(self, step: Step, batch: Batch, place: str) -> Generator[Any, None, list[Values]]:
+    def _average(self, step: Step, batch: DivisibleBatch, place: str) -> Generator[Any, None, list[Values]]:
         """Return the results of all parts; none if they have to be computed again."""
-        vector, has_computed = GradientVector(self._state.objects, self._wire), False
+        vector = GradientVector(self._state.objects, self._wire)
+        has_computed = False
 
         def compute(part: int, out: LocalSum | None) -> Generator[Any, None, Values]:
             nonlocal has_computed
             if out is not None and part < len(batch.sizes):
                 vector.begin_part(out)
-                values, has_computed = (yield from self.compute(step, batch, part, vector)), True
+                values = yield from self.compute(step, batch, part, vector)
+                has_computed = True
                 return {**values, **vector.pack(values["weight"], values["rows"])}
             if not has_computed:
                 # The code after the loop may rely on the loop having run, so a process without a part repeats one.
                 vector.begin_part()
-                _, has_computed = (yield from self.compute(step, batch, 0, vector)), True
+                yield from self.compute(step, batch, 0, vector)
+                has_computed = True
                 vector.buffers.undo()
             if out is not None:
                 out.values[:] = 0
@@ -163,26 +177,36 @@ class InnerLoop:
         return results
 
     def compute(
-        self, step: Step, batch: Batch, number: int, vector: GradientVector | None = None
+        self, step: Step, batch: DivisibleBatch, number: int, vector: GradientVector | None = None
     ) -> Generator[Any, None, Values]:
         """Yield one part to the user's loop, and return its results other than gradients and buffers."""
-        state, self._additions = self._state, []
-        self.own.add(number)
+        state = self._state
+        self._additions = []
+        self.computed_parts.add(number)
         # With local steps, a shard needs a gradient even if the batch is short.
-        data = self._load(step, batch, source := min(number, len(batch.sizes) - 1))
-        own = batch.sizes[source], batch.sizes, copied(state.parts.get(number))
-        part = step._current = Part(number, *own, bool(vector), lambda: [*state.objects.tensors().parameters.values()])
+        source = min(number, len(batch.sizes) - 1)
+        data = self._load(step, batch, source)
+        part = BatchPart(
+            number=number,
+            rows=batch.sizes[source],
+            sizes=batch.sizes,
+            state=copied(state.parts.get(number)),
+            is_averaged=vector is not None,
+            parameters=lambda: [*state.objects.tensors().parameters.values()],
+        )
+        step._current = part
         if vector is not None:
             part.sending = vector.sending
         with self.guard.examining(part):
             state.seed("part", self._seed, number)
             yield data
         step._current = None
-        loss, weight = sum(part.losses or [math.nan]), part.rows if part.weight is None else part.weight
+        loss = sum(part.losses or [math.nan])
+        weight = part.rows if part.weight is None else part.weight
         numbers = {"part": number, "loss": loss, "weight": weight, "rows": part.rows}
         return numbers | {"additions": self._additions, "state": copied(part.state)}
 
-    def _load(self, step: Step, batch: Batch, part: int) -> Any:
+    def _load(self, step: Step, batch: DivisibleBatch, part: int) -> Any:
         if batch is not step._batch:
             return batch.load(part)
         data, used_in, versions = self._loaded.get(part, (None, self._passes, []))
@@ -196,9 +220,10 @@ class InnerLoop:
         return data
 
     def divide(self, data: Iterable[Any], is_shared: bool) -> Iterator[Any]:
-        """See `Run.divide`. Without `is_shared`, this process takes all batches, which gives the same result."""
+        """Yield this process's share of the batches. Without `is_shared`, it gets all of them, with the same result."""
         self.check_ended()
-        position, shards = self._state.position, self._state.shards if is_shared else 1
+        position = self._state.position
+        shards = self._state.shards if is_shared else 1
         if shards > 1 and isinstance(data, Iterator):
             raise RequestError(
                 f"run.divide got a {type(data).__name__}, which can be read only once. After a failure, another "
@@ -209,9 +234,10 @@ class InnerLoop:
         seed = seed_of("divide", self._seed)
 
         def compute(shard: int, _out: LocalSum | None = None) -> Generator[Any, None, Values]:
-            self._additions, first = [], ""
+            self._additions = []
+            first = ""
             with closing(source_of(data, 1, seed)) as source:
-                source.prefetch(lambda index: [0] * (index % shards == shard))
+                source.prefetch(lambda index: [0] if index % shards == shard else [])
                 with self.guard.examining_validation() if shards > 1 else nullcontext():
                     for self._index, batch in enumerate(source):
                         first = first or batch.digest()
@@ -221,7 +247,10 @@ class InnerLoop:
                             yield loaded
             return {"additions": self._additions, "data": f"{first} {self._index}" if first else ""}
 
-        results = (yield from self._rounds.run(place, compute)) if shards > 1 else [(yield from compute(0))]
+        if shards > 1:
+            results = yield from self._rounds.run(place, compute)
+        else:
+            results = [(yield from compute(0))]
         if len({each["data"] for each in results}) > 1:
             raise RequestError(f"the processes have different batches at {place}. Set the seed before a random split")
         self.guard.end_validation(shards == 1 or any(each["additions"] for each in results))

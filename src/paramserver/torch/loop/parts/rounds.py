@@ -36,7 +36,8 @@ class Rounds:
     """Takes a process through the rounds of one loop. A shard whose process dies is computed again by another."""
 
     def __init__(self, peers: Peers, device: torch.device) -> None:
-        self.peers, self._device = peers, device
+        self.peers = peers
+        self._device = device
         #: The last loss, so that a round without one leaves the status as it is.
         self._loss = 0.0
 
@@ -52,15 +53,15 @@ class Rounds:
 
         Args:
             place: where the script is, for messages. It must be equal in all processes, and so must `data`.
-            encoding: that of the vectors; None if there are none.
-            use: gets their sum, which is valid only during the call.
+            encoding: the encoding of the vectors; None if there are none.
+            use: gets the sum of the vectors, which is valid only during the call.
 
         Raises:
             RequestError: if the processes disagree, or a value cannot be sent.
         """
         results: list[Values] = []
 
-        def take(total: Array | None, attachments: list[bytes]) -> None:
+        def on_result(total: Array | None, attachments: list[bytes]) -> None:
             places, digests, values = zip(*map(self._read, attachments), strict=True)
             if other := next((each for each in places if each != place), ""):
                 raise RequestError(
@@ -87,7 +88,7 @@ class Rounds:
                 if out is not None or shard not in parts:
                     parts[shard] = self._part(place, data, (yield from compute(shard, out)))
                 self.peers.push(parts[shard])
-            self.peers.finish_round(take)
+            self.peers.finish_round(on_result)
         return results
 
     def gather(self, place: str, values: Callable[[], Values]) -> list[Values]:
@@ -109,8 +110,11 @@ class Rounds:
         return place, data, values | loads(rest, self._device) if rest else values
 
     def _part(self, place: str, data: str, values: Values) -> pb.Part:
-        self._loss = loss if math.isfinite(loss := values.get("loss", math.nan)) else self._loss
-        weight, rows = values.get("weight", 1), values.get("rows", 0)
+        loss = values.get("loss", math.nan)
+        if math.isfinite(loss):
+            self._loss = loss
+        weight = values.get("weight", 1)
+        rows = values.get("rows", 0)
         return pb.Part(attachment=_write(place, data, values), loss=self._loss, weight=weight, rows=rows)
 
 

@@ -12,7 +12,7 @@ from typing import Any, Literal
 import torch
 
 from paramserver.torch.cross_entropy import UNEVEN, backward_is_uneven
-from paramserver.torch.loop.data.batch import Batch, split
+from paramserver.torch.loop.data.batch import DivisibleBatch, split
 from paramserver.torch.loop.guards.loss import SEVERAL_MEANS, check_mean, check_sum, is_plain_sum
 from paramserver.wire.errors import RequestError
 from paramserver.wire.logs import warn_once
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Part:
+class BatchPart:
     """The part of a batch that the inner loop is computing."""
 
     number: int
@@ -32,7 +32,7 @@ class Part:
     #: Whether its gradient is averaged with those of other parts.
     is_averaged: bool
     parameters: Callable[[], list[torch.nn.Parameter]]
-    #: Gets the weight, and lets gradients leave during a backward pass in its block.
+    #: Given the weight, returns a context in which a backward pass sends each gradient as soon as it is ready.
     sending: Callable[[float], AbstractContextManager[Any]] = nullcontext
     #: Set if the guards examine this part. It is called after each backward pass.
     after_backward: Callable[[], None] | None = None
@@ -56,11 +56,20 @@ class Step:
     __slots__ = ("_batch", "_current", "_parts", "_shards", "index", "loss", "number")
 
     def __init__(
-        self, number: int, index: int, batch: Batch, shards: int, parts: Callable[[Step, Batch], Iterator[Any]]
+        self,
+        number: int,
+        index: int,
+        batch: DivisibleBatch,
+        shards: int,
+        parts: Callable[[Step, DivisibleBatch], Iterator[Any]],
     ) -> None:
-        self.number, self.index, self.loss = number, index, math.nan
-        self._batch, self._shards, self._parts = batch, shards, parts
-        self._current: Part | None = None
+        self.number = number
+        self.index = index
+        self.loss = math.nan
+        self._batch = batch
+        self._shards = shards
+        self._parts = parts
+        self._current: BatchPart | None = None
 
     def __iter__(self) -> Iterator[Any]:
         return self._parts(self, self._batch)
@@ -77,7 +86,7 @@ class Step:
         """
         return self._parts(self, split(batch, self._shards, dim))
 
-    def _part(self, name: str) -> Part:
+    def _part(self, name: str) -> BatchPart:
         if self._current is None:
             raise RequestError(f"step.{name} belongs inside the loop over the parts: `for batch in step:`")
         return self._current
@@ -130,13 +139,14 @@ class Step:
         part = self._part("backward")
         if reduction not in (None, "mean", "sum") or (reduction == "sum" and weight is not None):
             raise RequestError(f"reduction is {reduction!r}; it must be 'mean' or 'sum', and 'sum' takes no weight")
-        is_in_doubt = weight is None and len(part.sizes) > 1
+        is_weight_assumed = weight is None and len(part.sizes) > 1
         is_examined = part.after_backward is not None and len(part.sizes) > 1
-        if reduction == "sum" or (is_in_doubt and reduction is None and is_plain_sum(loss)):
+        if reduction == "sum" or (is_weight_assumed and reduction is None and is_plain_sum(loss)):
             if is_examined:
                 check_sum(loss, part.rows)
             # The mean over the parts then gives the sum, and leaves an earlier gradient as it is.
-            loss, is_in_doubt = loss * (sum(part.sizes) / part.rows), False
+            loss = loss * (sum(part.sizes) / part.rows)
+            is_weight_assumed = False
         elif reduction is None and is_examined:
             check_mean(loss, part.rows, sum(part.sizes), None if weight is None else float(weight))
         weight = float(part.rows if weight is None else weight)
@@ -148,14 +158,14 @@ class Step:
             )
         scaled = loss if scaler is None else scaler.scale(loss)
         # Such a loss has another term, which the weight 0 would drop.
-        has_rest = not weight and 0 < abs(loss.item()) < math.inf
-        if has_rest and part.is_averaged:
+        has_other_term = not weight and 0 < abs(loss.item()) < math.inf
+        if has_other_term and part.is_averaged:
             warn_once(log, f"a part has the weight 0, and is left out, but its loss is not 0. {SEVERAL_MEANS}")
         is_uneven = False
         with part.sending(weight):
-            if not weight and (part.is_averaged or not has_rest):
-                _backward_of_nothing(scaled, part.parameters(), options)
-            elif is_in_doubt and part.is_averaged:
+            if not weight and (part.is_averaged or not has_other_term):
+                _backward_with_zeros(scaled, part.parameters(), options)
+            elif is_weight_assumed and part.is_averaged:
                 is_uneven = backward_is_uneven(scaled, part.rows, **options)
             else:
                 scaled.backward(**options)
@@ -171,7 +181,7 @@ class Step:
             part.after_backward()
 
 
-def _backward_of_nothing(loss: torch.Tensor, parameters: list[torch.nn.Parameter], options: dict[str, Any]) -> None:
+def _backward_with_zeros(loss: torch.Tensor, parameters: list[torch.nn.Parameter], options: dict[str, Any]) -> None:
     """Add zeros to the gradients. None is not the same, since it also stops momentum and weight decay."""
     hooks = [p.register_hook(torch.zeros_like) for p in parameters if p.requires_grad]
     loss.backward(**options)

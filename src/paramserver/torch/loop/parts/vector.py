@@ -39,11 +39,11 @@ _encoding = lru_cache(maxsize=1)(Floats)
 
 
 @dataclass(slots=True)
-class Wire:
+class GradientTransport:
     """How the gradients of a run travel."""
 
-    #: Whether all are rounded to bfloat16.
-    rounds: bool
+    #: Whether all gradients are rounded to bfloat16.
+    uses_bfloat16: bool
     #: The names of the parameters whose gradients have changed after their backward pass.
     late: set[str] = field(default_factory=set)
 
@@ -58,12 +58,14 @@ class GradientVector:
     Each part starts with the gradients from before the loop, as each process of `DistributedDataParallel` does. Their
     mean is the same gradient again, unless the parts have zeroed it. So `zero_grad` works anywhere, in any form.
 
-    A gradient may leave as soon as the backward pass has made it. What counts is its value at the end of the part, so
+    A gradient may be sent as soon as the backward pass has made it. Only its value at the end of the part counts, so
     its bits are compared then. PyTorch's version counters would miss a change through `.data` or numpy.
     """
 
-    def __init__(self, objects: Objects, wire: Wire) -> None:
-        self._objects, self._wire, (parameters, buffers) = objects, wire, objects.tensors()
+    def __init__(self, objects: Objects, wire: GradientTransport) -> None:
+        self._objects = objects
+        self._wire = wire
+        parameters, buffers = objects.tensors()
         objects.exchanged |= objects.trainable()
         self._exchanged = {name: p for name, p in parameters.items() if p in objects.exchanged}
         self._others = {name: p for name, p in parameters.items() if name not in self._exchanged}
@@ -73,24 +75,27 @@ class GradientVector:
         self._targets = [*self._exchanged.values(), *self.buffers.statistics.values()]
         sizes = [(_wide(each.dtype), each.numel()) for each in self._targets]
         for number, parameter in enumerate(self._exchanged.values()):
-            if wire.rounds or parameter.dtype == torch.bfloat16:
+            if wire.uses_bfloat16 or parameter.dtype == torch.bfloat16:
                 sizes[number] = torch.bfloat16, parameter.numel()
         self.encoding = _encoding(tuple(sizes))
         #: The means over all parts, from `read` until `apply`.
         self._means: list[torch.Tensor | None] = []
-        #: Guards all of the current part. Each GPU of a model calls its hooks in its own thread.
+        #: Guards the state of the current part. Each GPU of a model calls its hooks in its own thread.
         self._lock = threading.Lock()
 
     def begin_part(self, out: LocalSum | None = None) -> None:
         """Return to the gradients from before the loop. Without `out`, the part does not count."""
         for parameter, earlier in self._earlier:
             parameter.grad = None if earlier is None else earlier.detach().clone()
-        self._out, self._copies = out, ToHost()
-        #: The hash of each gradient that has left, and how many tensors each chunk still lacks.
-        self._sent, self._lacking = dict[int, bytes](), Counter[int]()
-        # On the CPUs of one machine, nothing is idle that could add meanwhile.
-        if out is not None and out.leaves and (out.machines > 1 or self._objects.device.type != "cpu"):
-            self._lacking.update(start for number in range(len(self._targets)) for start in self._chunks(out, number))
+        self._out = out
+        self._copies = ToHost()
+        #: The hash of each gradient that was sent during the backward pass.
+        self._sent: dict[int, bytes] = {}
+        #: The number of tensors that each chunk still lacks; empty if chunks are sent only at the end of the part.
+        self._unwritten = Counter[int]()
+        # Sending early gains nothing on the CPUs of one machine, because none of them is idle.
+        if out is not None and out.sends_chunks and (out.machines > 1 or self._objects.device.type != "cpu"):
+            self._unwritten.update(start for number in range(len(self._targets)) for start in self._chunks(out, number))
 
     def _chunks(self, out: LocalSum, number: int) -> range:
         place = self.encoding.places[number]
@@ -98,12 +103,13 @@ class GradientVector:
 
     @contextmanager
     def sending(self, weight: float) -> Iterator[None]:
-        """Let each gradient leave as soon as a backward pass in this block has made it."""
+        """Send each gradient as soon as a backward pass in this block has made it."""
         with ExitStack() as hooks:
-            for number, (name, parameter) in enumerate(self._exchanged.items() if self._lacking else ()):
-                if parameter.requires_grad and name not in self._wire.late:
-                    hook = partial(self._send, number, weight)
-                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(hook))
+            if self._unwritten:
+                for number, (name, parameter) in enumerate(self._exchanged.items()):
+                    if parameter.requires_grad and name not in self._wire.late:
+                        hook = partial(self._send, number, weight)
+                        hooks.enter_context(parameter.register_post_accumulate_grad_hook(hook))
             yield
         self._write_copies(weight, waits=True)
 
@@ -122,19 +128,22 @@ class GradientVector:
 
     def _write(self, number: int, values: torch.Tensor | None, factor: float) -> None:
         assert self._out is not None
-        data, dtype = self._out.values[self.encoding.places[number]], self.encoding.dtypes[number]
+        data = self._out.values[self.encoding.places[number]]
+        dtype = self.encoding.dtypes[number]
         if values is None or not factor:
             data[:] = 0
         elif values.dtype == dtype == torch.float32:
             # This takes half of PyTorch's time for a small tensor.
-            np.multiply(array := values.numpy(force=True), factor, out=np.ndarray(array.shape, np.float32, data))
+            array = values.numpy(force=True)
+            np.multiply(array, factor, out=np.ndarray(array.shape, np.float32, data))
         elif data.size:
             # The product is rounded only once, and cannot overflow a narrow type.
             values = values if values.dtype == dtype else values.to(_wide(values.dtype))
             torch.mul(values, factor, out=tensor_of(data, dtype).view(values.shape))
-        if self._lacking:
-            self._lacking.subtract(chunks := self._chunks(self._out, number))
-            self._out.mark_written(start for start in chunks if not self._lacking[start])
+        if self._unwritten:
+            chunks = self._chunks(self._out, number)
+            self._unwritten.subtract(chunks)
+            self._out.mark_written(start for start in chunks if not self._unwritten[start])
 
     @torch.no_grad()  # type: ignore[untyped-decorator, unused-ignore]
     @np.errstate(all="ignore")
@@ -144,7 +153,8 @@ class GradientVector:
         Raises:
             RequestError: if a gradient is sparse.
         """
-        names, values = [*self._exchanged], [p.grad for p in self._exchanged.values()]
+        names = [*self._exchanged]
+        values = [p.grad for p in self._exchanged.values()]
         if sparse := [name for name, each in zip(names, values, strict=True) if each is not None and each.is_sparse]:
             raise RequestError(
                 f"the gradient of {sparse[0]} is sparse. Leave out sparse=True, or let the server hold the embedding "
@@ -152,23 +162,25 @@ class GradientVector:
             )
         buffers = self.buffers.undo()
         for name, before in self.buffers.statistics.items():
-            # The change, because the mean of equal numbers is not always that number.
+            # The change is sent, because the mean of equal numbers is not always that number.
             after = self.buffers.after.get(name)
             values.append(None if after is None else torch.where(after == before, 0, after - before))
-        copies, changed = ToHost(), {*self._sent}
-        # Those that have left are compared last, while the others travel.
+        copies = ToHost()
+        changed = {*self._sent}
+        # Gradients that were already sent are compared last, while the others are being sent.
         for number in sorted(range(len(values)), key=self._sent.__contains__):
-            if (each := values[number]) is not None:
-                copies.start(number, each)
+            if (tensor := values[number]) is not None:
+                copies.start(number, tensor)
             elif number not in self._sent:
                 self._write(number, None, 0)
-        for number, each in copies.arrived(waits=True):
+        for number, tensor in copies.arrived(waits=True):
             if number not in self._sent:
-                self._write(number, each, weight if number < len(names) else rows)
-            elif self._sent[number] == fast_hash(each):
+                self._write(number, tensor, weight if number < len(names) else rows)
+            elif self._sent[number] == fast_hash(tensor):
                 changed.remove(number)
-        for parameter in self._exchanged.values() if weight else ():
-            parameter.grad = None
+        if weight:
+            for parameter in self._exchanged.values():
+                parameter.grad = None
         return {
             "buffers": buffers,
             # A gradient of None also stops weight decay.
@@ -189,16 +201,18 @@ class GradientVector:
 
     @np.errstate(all="ignore")
     def read(self, total: Array, results: list[dict[str, Any]]) -> None:
-        """Divide the sum of all vectors, into new memory."""
+        """Compute the means from the sum of all vectors, and store them in new memory."""
         weight, rows = (sum(each[key] for each in results) for key in ("weight", "rows"))
         unused = set.intersection(*({*each["unused"]} for each in results if "unused" in each))
         for number, target in enumerate(self._targets):
-            data, dtype = total[self.encoding.places[number]], self.encoding.dtypes[number]
+            data = total[self.encoding.places[number]]
+            dtype = self.encoding.dtypes[number]
             if number in unused:
                 self._means.append(None)
                 continue
             # PyTorch aligns its own memory, and the last bits of its reductions may depend on that.
-            flat = (mean := empty_for(target, _wide(dtype))).numpy().reshape(-1)
+            mean = empty_for(target, _wide(dtype))
+            flat = mean.numpy().reshape(-1)
             if dtype == torch.bfloat16:
                 data = mean.view(-1).copy_(tensor_of(data, dtype)).numpy()
             np.divide(data.view(flat.dtype), (weight if number < len(self._exchanged) else rows) or 1, out=flat)

@@ -24,18 +24,18 @@ class FellBehind(ParamserverError):
 UseSum = Callable[[Array | None, list[bytes]], None]
 
 
-class Start(NamedTuple):
+class LoopStart(NamedTuple):
     """How a process begins a loop; see `Admission` in the protocol."""
 
     shards: int
-    #: None if the process keeps its own.
+    #: The saved state to load; None if the process keeps its current state.
     state: Iterable[bytes] | None = None
     is_finished: bool = False
     is_earlier: bool = False
     takes_over: bool = False
 
 
-class State(Protocol):
+class SavableState(Protocol):
     """Everything that a process needs to continue the loop."""
 
     @property
@@ -58,7 +58,7 @@ class Peers(Protocol):
     #: Whether this is the one process that should log and save. Another takes over if it dies.
     is_main: bool
 
-    def enter(self) -> Start:
+    def enter(self) -> LoopStart:
         """Wait until this process may take part."""
 
     def next_shard(self, encoding: VectorEncoding | None) -> tuple[int, LocalSum | None] | None:
@@ -73,10 +73,10 @@ class Peers(Protocol):
     def finish_round(self, use: UseSum) -> None:
         """End the round: call `use` with the sum, which is valid only during the call."""
 
-    def checkpoint(self, state: State, is_urgent: bool = False) -> None:
+    def checkpoint(self, state: SavableState, is_urgent: bool = False) -> None:
         """If it is time, save the state, or replace it if it differs from the saved one. Call this between rounds."""
 
-    def finish(self, state: State) -> None:
+    def finish(self, state: SavableState) -> None:
         """End the loop: wait until the last state of the main process is saved, and continue with that state."""
 
     def leave(self) -> None:
@@ -84,21 +84,23 @@ class Peers(Protocol):
 
 
 class Alone:
-    """`Peers` without others. It adds shards in the order of the sum tree, so the bits are those of a larger run."""
+    """`Peers` for one process. It adds shards in the order of the sum tree, so the bits are those of a larger run."""
 
     is_main = True
 
     def __init__(self, shards: int) -> None:
-        self._shards, self._pool, self._attachments = shards, VectorPool(), list[bytes]()
+        self._shards = shards
+        self._pool = VectorPool()
+        self._attachments: list[bytes] = []
         self._sum: LocalSum | None = None
         self._total: Vector | None = None
 
-    def enter(self) -> Start:
-        """See `Peers`."""
-        return Start(self._shards)
+    def enter(self) -> LoopStart:
+        """Begin at once, without a saved state."""
+        return LoopStart(self._shards)
 
     def next_shard(self, encoding: VectorEncoding | None) -> tuple[int, LocalSum | None] | None:
-        """See `Peers`."""
+        """Return the shards in order, and then None."""
         if (shard := len(self._attachments)) == self._shards:
             return None
         if not shard and encoding is not None:
@@ -111,21 +113,24 @@ class Alone:
         self._total = total
 
     def push(self, part: pb.Part) -> None:
-        """See `Peers`."""
+        """Add the current shard to the sum."""
         self._attachments.append(part.attachment)
         if self._sum is not None:
             self._sum.end()
 
     def finish_round(self, use: UseSum) -> None:
-        """See `Peers`."""
+        """Call `use` with the sum, and return its memory to the pool."""
         use(None if self._total is None else self._total.values, self._attachments)
-        self._pool.free += [] if self._total is None else [self._total]
-        self._sum, self._total, self._attachments = None, None, []
+        if self._total is not None:
+            self._pool.free.append(self._total)
+        self._sum = None
+        self._total = None
+        self._attachments = []
 
-    def checkpoint(self, state: State, is_urgent: bool = False) -> None:
+    def checkpoint(self, state: SavableState, is_urgent: bool = False) -> None:
         """Do nothing: a plain loop saves what it wants by itself."""
 
-    def finish(self, state: State) -> None:
+    def finish(self, state: SavableState) -> None:
         """Do nothing."""
 
     def leave(self) -> None:

@@ -18,7 +18,9 @@ from typing import Any, NoReturn
 from paramserver.system.processes import kill, replace_process
 
 #: The variables with which a worker starts a script.
-SERVER_VARIABLE, JOB_VARIABLE, NAME_VARIABLE = "PARAMSERVER_SERVER", "PARAMSERVER_JOB", "PARAMSERVER_PROCESS"
+SERVER_VARIABLE = "PARAMSERVER_SERVER"
+JOB_VARIABLE = "PARAMSERVER_JOB"
+NAME_VARIABLE = "PARAMSERVER_PROCESS"
 
 #: The option `--shards`; 0 if it was not given.
 SHARDS_VARIABLE = "PARAMSERVER_SHARDS"
@@ -29,7 +31,7 @@ _LEARNT_VARIABLE = "PARAMSERVER_LEARNT"
 #: The exit status that asks the worker for a new start.
 RESTART = 75
 
-#: If a worker has started this process, see `worker.supervision.startup`.
+#: If a worker has started this process, this is the module from `worker.supervision.startup`.
 _startup = sys.modules.get("sitecustomize")
 
 STARTED_IN = Path(getattr(_startup, "STARTED_IN", None) or Path.cwd())
@@ -116,7 +118,9 @@ def _flush() -> None:
 @cache
 def report_to_worker() -> None:
     """Mark this package's warnings, which the worker shows once for all processes, and watch for dead loaders."""
-    handler, logger, earlier = logging.StreamHandler(sys.__stderr__), logging.getLogger("paramserver"), sys.excepthook
+    handler = logging.StreamHandler(sys.__stderr__)
+    logger = logging.getLogger("paramserver")
+    previous_hook = sys.excepthook
     handler.setFormatter(logging.Formatter("paramserver: %(message)s"))
     handler.setLevel(logging.WARNING)
     logger.addHandler(handler)
@@ -133,7 +137,7 @@ def report_to_worker() -> None:
                 "paramserver: this process has skipped the steps that were already done, so it lacks the variables "
                 "that they set. Keep such values in Variables, and pass those to join"
             )
-        earlier(kind, error, traceback)
+        previous_hook(kind, error, traceback)
 
     sys.excepthook = hook
 

@@ -17,8 +17,8 @@ from paramserver.client.connection.retry import ABSENT_S, open_channel
 from paramserver.launch.ranks.environment import is_one_of_several
 from paramserver.models.framework_model import Sample
 from paramserver.torch.loop.replica import process
-from paramserver.torch.loop.replica.own_job import OwnJob
-from paramserver.torch.loop.replica.peers import FellBehind, Start, State, UseSum
+from paramserver.torch.loop.replica.peers import FellBehind, LoopStart, SavableState, UseSum
+from paramserver.torch.loop.replica.self_submitted_job import SelfSubmittedJob
 from paramserver.torch.loop.replica.session import ReplicaSession
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ScriptServiceStub
@@ -50,14 +50,18 @@ DRIFTED = (
 replicas: list[Replica] = []
 
 
-def find_server(given: Server | None) -> Server:
+def find_server(argument: Server | None) -> Server:
     """Return the server of this process; empty if it trains alone. A rank of torchrun or srun becomes `launch` here."""
-    named = os.environ.get(process.SERVER_VARIABLE)
-    if process.JOB_ID and named:
-        return named
-    if not given and process.script_file() is not None and (named or (named is None and is_one_of_several(os.environ))):
-        process.launch(*(["--server", named] if named else []))
-    return given or named or ""
+    from_environment = os.environ.get(process.SERVER_VARIABLE)
+    if process.JOB_ID and from_environment:
+        return from_environment
+    if (
+        not argument
+        and process.script_file() is not None
+        and (from_environment or (from_environment is None and is_one_of_several(os.environ)))
+    ):
+        process.launch(*(["--server", from_environment] if from_environment else []))
+    return argument or from_environment or ""
 
 
 @cache
@@ -92,17 +96,23 @@ class Replica:
 
     def __init__(self, server: Server, loop: pb.Loop, sample: Sample | None, job: Job | None = None) -> None:
         self.is_main = False
-        self._server, self._loop, self._platform = server, loop, describe_platform(sample)
+        self._server = server
+        self._loop = loop
+        self._platform = describe_platform(sample)
         self._identity = _identity() if job is None else Identity(new_name())
         self._session = ReplicaSession(self._identity, loop, self._platform)
-        self._own = None if job is None else OwnJob(server, job, self._identity.name, self._interrupt)
-        loop.job_id = process.JOB_ID if self._own is None else self._own.job_id
+        self._submitted_job = (
+            None if job is None else SelfSubmittedJob(server, job, self._identity.name, self._interrupt)
+        )
+        loop.job_id = process.JOB_ID if self._submitted_job is None else self._submitted_job.job_id
         self._caller = pb.Caller(job_id=loop.job_id, process=self._identity.name, loop=loop.number)
-        #: The round in which the loop is, its result, and the newest assignment, which may be for a later round.
+        #: The round that the loop is in.
         self._round = 0
+        #: The result of the loop's round, once it has arrived.
         self._closed: RoundClosed | None = None
+        #: The newest assignment, which may be for a later round.
         self._assigned: RoundAssigned | None = None
-        #: What the loop has computed of that assignment, and when it began.
+        #: The parts of the newest assignment that the loop has computed.
         self._parts: list[pb.Part] = []
         self._sum: LocalSum | None = None
         self._began_at = 0.0
@@ -114,8 +124,8 @@ class Replica:
     def _interrupt(self, error: Exception) -> None:
         self._session.events.put(error)
 
-    def enter(self) -> Start:
-        """See `Peers`.
+    def enter(self) -> LoopStart:
+        """Connect to the server, and wait until it admits this process.
 
         Raises:
             RequestError: if this process differs from the running job. The message says how.
@@ -124,15 +134,18 @@ class Replica:
         admission = self._connect()
         if admission.notice:
             log.warning("%s", admission.notice)
-        self._loop.shards, self._is_save_due = admission.shards, admission.saves
-        self.is_finished, self._round = admission.is_finished, admission.round
+        self._loop.shards = admission.shards
+        self._is_save_due = admission.saves
+        self.is_finished = admission.is_finished
+        self._round = admission.round
         state = self._download(admission.round) if admission.loads else None
-        return Start(admission.shards, state, admission.is_finished, admission.is_earlier, admission.takes_over)
+        return LoopStart(admission.shards, state, admission.is_finished, admission.is_earlier, admission.takes_over)
 
     def _connect(self) -> pb.Admission:
         self._session.start(lambda: addresses_of(self._server), ABSENT_S)
-        while not isinstance(event := self._next_event(), pb.Admission):
-            pass
+        event = self._next_event()
+        while not isinstance(event, pb.Admission):
+            event = self._next_event()
         if event.is_finished:
             self._session.stop()
         return event
@@ -144,7 +157,7 @@ class Replica:
         if isinstance(event, pb.JobEnded):
             if event.status == pb.JOB_STATE_REFUSED:
                 raise RequestError(event.reason)
-            if self._own is None:
+            if self._submitted_job is None:
                 process.end()
             error = FellBehind if event.status == pb.JOB_STATE_DONE else JobFailed
             raise error(f"the job was {to_word(pb.JobState, event.status)}: {event.reason}")
@@ -154,7 +167,7 @@ class Replica:
         return event
 
     def next_shard(self, encoding: VectorEncoding | None) -> tuple[int, LocalSum | None] | None:
-        """See `Peers`.
+        """Wait for the next shard to compute, and return it with its vector; None once the round has closed.
 
         Raises:
             JobFailed: if the job was stopped or has failed.
@@ -166,8 +179,11 @@ class Replica:
                     session.call(session.participant.ask, self._round)
                 elif len(self._parts) < len(self._assigned.role.shards):
                     return self._begin_shard(self._assigned, encoding)
-            if isinstance(event := self._next_event(), RoundAssigned):
-                self._assigned, self._parts, self._sum = event, [], None
+            event = self._next_event()
+            if isinstance(event, RoundAssigned):
+                self._assigned = event
+                self._parts = []
+                self._sum = None
             elif isinstance(event, RoundClosed):
                 self._closed = event
             elif event.is_finished:
@@ -175,7 +191,8 @@ class Replica:
         return None
 
     def _begin_shard(self, assigned: RoundAssigned, encoding: VectorEncoding | None) -> tuple[int, LocalSum | None]:
-        role, participant = assigned.role, self._session.participant
+        role = assigned.role
+        participant = self._session.participant
         if not self._parts:
             self._began_at = time.perf_counter()
         if not self._parts and encoding is not None:
@@ -187,15 +204,17 @@ class Replica:
         return shard, self._sum
 
     def push(self, part: pb.Part) -> None:
-        """See `Peers`.
+        """Finish the current shard. After the last shard of this process, report to the server.
 
         Raises:
             RequestError: if the attachment is too large.
         """
-        if (size := len(part.attachment)) > (most := MAX_ATTACHED_BYTES // self._loop.shards):
+        size = len(part.attachment)
+        max_bytes = MAX_ATTACHED_BYTES // self._loop.shards
+        if size > max_bytes:
             raise RequestError(
                 f"the values of run.add, run.broadcast or step.state take {size:,} bytes, but each of "
-                f"{self._loop.shards} parts may send only {most:,} at once. Send less, or use a file"
+                f"{self._loop.shards} parts may send only {max_bytes:,} at once. Send less, or use a file"
             )
         assert self._assigned is not None
         self._parts.append(part)
@@ -207,9 +226,11 @@ class Replica:
                 self._session.call(self._session.participant.finish, self._assigned.attempt, self._parts, took_s)
 
     def finish_round(self, use: UseSum) -> None:
-        """See `Peers`."""
+        """Call `use` with the sum of the closed round, and advance to the next round."""
         assert self._closed is not None
-        (message, total), self._closed, self._sum = self._closed, None, None
+        message, total = self._closed
+        self._closed = None
+        self._sum = None
         if total is None and message.result.vector_bytes:
             raise FellBehind(f"no process has the sum of round {self._round} any more")
         use(None if total is None else total.values, [*message.result.attachments])
@@ -217,32 +238,35 @@ class Replica:
             raise FellBehind(
                 f"the others have replaced the sum of round {self._round} while this process was reading it"
             )
-        self._round, self._is_save_due = self._round + 1, message.saves
+        self._round += 1
+        self._is_save_due = message.saves
 
-    def checkpoint(self, state: State, is_urgent: bool = False) -> None:
-        """See `Peers`. If the server cannot take the state, training continues, and the server asks again."""
+    def checkpoint(self, state: SavableState, is_urgent: bool = False) -> None:
+        """Offer the state if a save is due. If the server is unavailable, training continues, and it asks again."""
         if is_urgent or self._is_save_due:
             self._is_save_due = False
             with suppress(Unreachable, NotReady):
                 self._offer(state, is_last=False, waits=is_urgent)
 
-    def finish(self, state: State) -> None:
-        """See `Peers`."""
+    def finish(self, state: SavableState) -> None:
+        """Wait until the last state of the main process is saved, and continue with that state."""
         while not self.is_finished:
             try:
-                self.is_main, self.is_finished = self._offer(state, is_last=True, waits=True).is_main, True
+                self.is_main = self._offer(state, is_last=True, waits=True).is_main
+                self.is_finished = True
             except (Unreachable, NotReady):
                 # A restarted server has to hear of this process first.
                 self._session.stop()
                 self._session = ReplicaSession(self._identity, self._loop, self._platform)
                 self._session.participant.round = self._round
-                if (admission := self._connect()).is_finished:
+                admission = self._connect()
+                if admission.is_finished:
                     self.is_finished = True
                     state.load(self._download(admission.round))
                 elif admission.round != self._round:
                     raise FellBehind(f"the others are in round {admission.round}") from None
 
-    def _offer(self, state: State, is_last: bool, waits: bool) -> pb.SaveStateResponse:
+    def _offer(self, state: SavableState, is_last: bool, waits: bool) -> pb.SaveStateResponse:
         """Send the state if the server wants it, or replace it if it differs from that of the main process."""
         if self._upload is not None:
             self._upload.join()
@@ -250,13 +274,15 @@ class Replica:
             caller=self._caller, round=self._round, is_last=is_last, digest=state.digest(), origin=state.origin
         )
         chunks: Iterator[bytes] = iter(())
-        size, is_decided = 0, threading.Event()
+        size = 0
+        is_decided = threading.Event()
 
         def requests() -> Iterator[pb.SaveStateRequest]:
             yield offer
             is_decided.wait()
             yield from (pb.SaveStateRequest(payload=chunk) for chunk in chunks)
-            yield from [pb.SaveStateRequest(last=True)] * bool(size)
+            if size:
+                yield pb.SaveStateRequest(last=True)
 
         def upload(call: ExitStack) -> None:
             # The server asks again for a state that has not arrived.
@@ -292,12 +318,12 @@ class Replica:
             raise FellBehind(f"the saved state could not be loaded: {error}") from None
 
     def leave(self) -> None:
-        """See `Peers`."""
+        """Disconnect from the job, and free the vectors."""
         self._session.stop()
-        # The session of the loop holds its vectors.
+        # Replacing the session frees its vectors.
         self._session = ReplicaSession(self._identity, self._loop, self._platform)
         self._assigned = self._closed = self._sum = None
-        own, self._own = self._own, None
-        if own is not None:
+        job, self._submitted_job = self._submitted_job, None
+        if job is not None:
             # Other processes may be able to continue, so this is no failure of the script.
-            own.close(0 if self.is_finished else -15)
+            job.close(0 if self.is_finished else -15)

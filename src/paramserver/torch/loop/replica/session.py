@@ -24,13 +24,16 @@ from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.identity import Identity
 from paramserver.worker.reconnect import work
 
-#: What the loop hears from the session. An error is the last event.
+#: An event that the session passes to the loop. An error is the last event.
 Event = pb.Admission | RoundAssigned | RoundClosed | pb.JobEnded | BaseException
 
 _HEARTBEAT_S = 0.25
 
-#: The share of the free memory that may hold sums for processes that catch up, and how often it is measured.
-_SPARE, _MEASURE_EVERY_S = 0.25, 2.0
+#: The share of the free memory that may hold sums for processes that catch up.
+_SPARE_SHARE = 0.25
+
+#: How often the free memory is measured.
+_MEASURE_EVERY_S = 2.0
 
 
 class ReplicaSession:
@@ -43,11 +46,14 @@ class ReplicaSession:
     leave = pb.Leave(reason="it was stopped")
 
     def __init__(self, identity: Identity, loop: pb.Loop, platform: pb.Platform) -> None:
-        self._identity, self._loop, self._platform = identity, loop, platform
+        self._identity = identity
+        self._loop = loop
+        self._platform = platform
         self.events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self.joined = False
-        self._spare_bytes, self._measured_at = 0, -math.inf
-        #: The loop uses its methods only through `call`.
+        self._spare_bytes = 0
+        self._measured_at = -math.inf
+        #: The loop calls the participant's methods only through `call`.
         self.participant = Participant(identity.name, self)
         self._network = Network(self.participant, self._send)
         #: None unless the server has admitted this process on the current stream.
@@ -80,8 +86,13 @@ class ReplicaSession:
             yield
         finally:
             self._calls = None
+
+        def run_calls() -> None:
+            for call in calls:
+                call()
+
         if calls:
-            self.call(lambda: [each() for each in calls])
+            self.call(run_calls)
 
     def stop(self) -> None:
         """Leave the job, and wait until the thread has ended."""
@@ -115,9 +126,12 @@ class ReplicaSession:
         """Do nothing: the speed towards the server does not matter."""
 
     async def follow(self, *streams: Stream) -> None:
-        """See `Conversation`."""
-        stream, join = streams[0], self._identity.join()
-        self.joined, self._outbox, self._network.server = False, asyncio.Queue(), stream.address
+        """Join the job, and handle the server's messages until the stream ends."""
+        stream = streams[0]
+        join = self._identity.join()
+        self.joined = False
+        self._outbox = asyncio.Queue()
+        self._network.server = stream.address
         # Polling would keep the GIL from the loop.
         stream.stop_polling()
         join.platform.CopyFrom(self._platform)
@@ -128,17 +142,17 @@ class ReplicaSession:
         await stream.send(pb.TrainRequest(join=join))
         writer = asyncio.create_task(self._write(stream))
         # If the stream breaks, the loop below reports it.
-        writer.add_done_callback(lambda task: task.cancelled() or task.exception())
+        writer.add_done_callback(lambda task: None if task.cancelled() else task.exception())
         try:
             while (received := await stream.receive()) is not None:
-                await self._take(stream, *received)
+                await self._on_message(stream, *received)
         finally:
             self._stream = None
             writer.cancel()
             # Without a stream, this process would not hear that another one was removed.
             self._network.disconnect()
 
-    async def _take(self, stream: Stream, message: pb.TrainResponse, payload: memoryview) -> None:
+    async def _on_message(self, stream: Stream, message: pb.TrainResponse, payload: memoryview) -> None:
         match message.WhichOneof("kind"):
             case "round":
                 self.participant.on_round(message.round)
@@ -181,20 +195,23 @@ class ReplicaSession:
             self._outbox.put_nowait((message, payload))
 
     def to_server(self, progress: pb.Progress) -> None:
-        """See `ParticipantOutputs`."""
+        """Send a progress report, with the spare memory and the traffic since the last report."""
         network = self._network
         if time.monotonic() >= self._measured_at + _MEASURE_EVERY_S:
-            self._spare_bytes = int(_SPARE * (available_bytes() + self.participant.kept_bytes))
+            self._spare_bytes = int(_SPARE_SHARE * (available_bytes() + self.participant.kept_bytes))
             self._measured_at = time.monotonic()
         progress.spare_bytes = self._spare_bytes
-        progress.sent, progress.received, network.sent, network.received = network.sent, network.received, 0, 0
+        progress.sent = network.sent
+        progress.received = network.received
+        network.sent = 0
+        network.received = 0
         progress.bytes_per_s = network.rate() if progress.has_sum else 0.0
         self._send(pb.TrainRequest(progress=progress), None)
 
     def to_peer(self, name: str, message: pb.Peer, data: Array | None = None, whole: Vector | None = None) -> None:
-        """See `ParticipantOutputs`."""
+        """Send a message to another process."""
         self._network.send(name, message, data, whole)
 
     def to_loop(self, event: RoundAssigned | RoundClosed) -> None:
-        """See `ParticipantOutputs`."""
+        """Queue an event for the loop's thread."""
         self.events.put(event)

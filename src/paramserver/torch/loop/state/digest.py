@@ -12,7 +12,9 @@ import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 #: GMAC (NIST SP 800-38D) with a fixed key detects accidental changes, and is many times faster than SHA-256 or a CRC.
-_GMAC, _NONCE, _LONGEST_BYTES = AESGCM(bytes(range(16))), bytes(12), 1 << 30
+_GMAC = AESGCM(bytes(range(16)))
+_NONCE = bytes(12)
+_MAX_BLOCK_BYTES = 1 << 30
 
 
 def digest(value: object) -> bytes:
@@ -34,7 +36,7 @@ def fast_hash(tensor: torch.Tensor) -> bytes:
     """Return a hash of a tensor's bits alone."""
     data = bytes_of(tensor).data
     return b"".join(
-        _GMAC.encrypt(_NONCE, b"", data[at : at + _LONGEST_BYTES]) for at in range(0, len(data), _LONGEST_BYTES)
+        _GMAC.encrypt(_NONCE, b"", data[at : at + _MAX_BLOCK_BYTES]) for at in range(0, len(data), _MAX_BLOCK_BYTES)
     )
 
 
@@ -62,8 +64,8 @@ def _update(hasher: Any, value: object, depth: int) -> None:
         _update(hasher, sorted(value, key=repr), depth)
     elif isinstance(value, list | tuple | deque | np.ndarray):
         hasher.update(f"[{len(value)}".encode())
-        for each in value:
-            _update(hasher, each, depth)
+        for element in value:
+            _update(hasher, element, depth)
     else:
         hasher.update(type(value).__name__.encode())
         # Objects may refer to each other.

@@ -20,13 +20,14 @@ from paramserver.wire.job.identity import DIGEST, FILE
 from paramserver.worker.supervision.startup.sitecustomize import version_of
 
 #: Names in `Loop.origin` that are known only inside the loop.
-DATA, EPOCHS = "the data", "the number of epochs"
+DATA = "the data"
+EPOCHS = "the number of epochs"
 
 _PLAIN = bool | int | float | str
 
 
 def hashed(value: object) -> str:
-    """Return a value of an identity that messages do not show."""
+    """Return a hash for use in an identity. Its prefix keeps it out of messages."""
     return DIGEST + digest(value).hex()[:16]
 
 
@@ -54,7 +55,8 @@ def written_files() -> dict[str, str]:
 
 def _in_project(files: Iterable[Path]) -> dict[Path, str]:
     """Return the files that belong to the project, each with its name in an identity."""
-    script, names = process.script_file() or process.STARTED_IN / "notebook", {}
+    script = process.script_file() or process.STARTED_IN / "notebook"
+    names = {}
     for file in files:
         # Other machines have the project in another folder.
         folder = next((each for each in (process.STARTED_IN, script.parent) if file.is_relative_to(each)), None)
@@ -75,21 +77,24 @@ def of_objects(objects: Objects) -> dict[str, str]:
         "a frozen parameter (are its first values random?)": hashed(objects.frozen_digest),
         "the list of objects": ", ".join(type(each).__name__ for each in objects.all.values()),
     }
-    for number, each in enumerate(objects.all.values()):
-        owner = f"{type(each).__name__} (argument {number + 1} of join)"
-        for place, group in enumerate(getattr(each, "param_groups", ())):
+    for number, argument in enumerate(objects.all.values()):
+        owner = f"{type(argument).__name__} (argument {number + 1} of join)"
+        for place, group in enumerate(getattr(argument, "param_groups", ())):
             where = f"group {place} of {owner}" if place else owner
             identity |= {f"{key} of {where}": _text(value) for key, value in group.items() if key != "params"}
-        if isinstance(each, torch.optim.lr_scheduler.LRScheduler):
-            identity[f"a setting of {owner}"] = hashed(each.state_dict())
+        if isinstance(argument, torch.optim.lr_scheduler.LRScheduler):
+            identity[f"a setting of {owner}"] = hashed(argument.state_dict())
     return identity
 
 
 def origin_of(objects: Objects) -> dict[str, str]:
     """Return the seed and the first plain values of the other objects. Processes get those of the main process."""
     origin = {"the seed": str(torch.initial_seed()) if is_seeded() else "random"}
-    for name, each in objects.others.items():
-        if name not in objects.optimizers and isinstance(state := each.state_dict(), dict):
+    for name, argument in objects.others.items():
+        if name in objects.optimizers:
+            continue
+        state = argument.state_dict()
+        if isinstance(state, dict):
             plain = {key: value for key, value in state.items() if isinstance(value, _PLAIN)}
             origin |= {f"the first {key} of {name}": _text(value) for key, value in plain.items()}
     return origin

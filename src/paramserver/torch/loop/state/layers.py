@@ -15,11 +15,11 @@ from paramserver.models.loading.import_path import is_installed
 from paramserver.torch.loop.state.digest import checksum
 from paramserver.torch.loop.state.state_file import dumps
 
-_OF_EVERY_LAYER = frozenset(vars(nn.Module()))
+_BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
-def _own(layer: nn.Module) -> dict[str, Any]:
-    return {name: value for name, value in vars(layer).items() if name not in _OF_EVERY_LAYER}
+def _custom_attributes(layer: nn.Module) -> dict[str, Any]:
+    return {name: value for name, value in vars(layer).items() if name not in _BASE_ATTRIBUTES}
 
 
 def _is_plain(value: object) -> bool:
@@ -33,14 +33,14 @@ def _is_plain(value: object) -> bool:
 
 def plain_attributes(layer: nn.Module) -> dict[str, Any]:
     """Return the numbers, texts and tensors of a layer that are neither parameters nor buffers."""
-    return {name: value for name, value in _own(layer).items() if _is_plain(value)}
+    return {name: value for name, value in _custom_attributes(layer).items() if _is_plain(value)}
 
 
 def other_attributes(layer: nn.Module) -> dict[str, Any]:
     """Return what a state leaves out of a layer: objects such as lists and functions, and the number of its hooks."""
     hooks = [layer._forward_hooks, layer._forward_pre_hooks, layer._backward_hooks]
     hooks += [each._backward_hooks or () for each in layer._parameters.values() if each is not None]
-    others = {name: None if _is_plain(value) else value for name, value in _own(layer).items()}
+    others = {name: None if _is_plain(value) else value for name, value in _custom_attributes(layer).items()}
     for key, parameter in layer._parameters.items():
         others |= {f"{key}.{name}": value for name, value in getattr(parameter, "__dict__", {}).items()}
     return others | {"hooks": sum(map(len, hooks))}
@@ -69,7 +69,7 @@ class Layers:
         }
 
     def first_checksums(self) -> dict[str, int]:
-        """Return those of the tensors that were plain attributes at `join`. They are saved only once they change."""
+        """Return the checksums of the plain tensor attributes at `join`. These are saved only once they change."""
         firsts = (
             (path, *each) for path, layer in self._first.items() for each in self._first_values[id(layer)].items()
         )
@@ -82,7 +82,8 @@ class Layers:
 
     def state(self) -> dict[str, Any]:
         """Return for each path where the layer comes from, its children, and the attributes that have changed."""
-        layers, state = self.all(), dict[str, Any]()
+        layers = self.all()
+        state: dict[str, Any] = {}
         paths = {id(layer): path for path, layer in layers.items()}
         for path, layer in layers.items():
             children = {name: paths.get(id(child)) for name, child in layer._modules.items()}
@@ -107,7 +108,8 @@ class Layers:
         Raises:
             ValueError: if a layer cannot be created.
         """
-        now, layers = self.all(), dict[str, Any]()
+        current_layers = self.all()
+        layers: dict[str, Any] = {}
         for path, (origin, _, attributes) in state.items():
             if isinstance(origin, str):
                 layer = self._first[origin]
@@ -115,9 +117,12 @@ class Layers:
                 vars(layer).update({name: first[name][0] for name in plain_attributes(layer).keys() & first})
                 for name, value in attributes.items():
                     vars(layer)[name] = _filled(first[name][0], *value) if isinstance(value, list) else value
-            elif id(layer := now.get(path)) in self._first_paths or type(layer).__qualname__ != origin[1]:
-                layer = _create(path, origin, attributes is not None, {*map(type, self._first.values())})
-            layers.setdefault(path, layer).__dict__.update({} if isinstance(origin, str) else attributes or {})
+            else:
+                layer = current_layers.get(path)
+                if id(layer) in self._first_paths or type(layer).__qualname__ != origin[1]:
+                    layer = _create(path, origin, attributes is not None, {*map(type, self._first.values())})
+                vars(layer).update(attributes or {})
+            layers[path] = layer
         for path, (_, children, _) in state.items():
             wanted = {name: layers.get(child) for name, child in children.items()}
             if [*wanted.items()] != [*layers[path]._modules.items()]:
@@ -127,19 +132,20 @@ class Layers:
                     layers[path].__dict__.pop(name, None)
 
 
-def _filled(own: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
+def _filled(tensor: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
     """Give a tensor new values. An optimizer, other layers or the script may refer to it."""
-    if (own.shape, own.dtype) == (values.shape, values.dtype):
-        own.detach().copy_(values)
+    if (tensor.shape, tensor.dtype) == (values.shape, values.dtype):
+        tensor.detach().copy_(values)
     else:
-        own.data = values
-    return own
+        tensor.data = values
+    return tensor
 
 
 def _all_attributes(layer: nn.Module) -> dict[str, Any] | None:
     """Return what is needed to create a layer again; None if that includes code."""
     try:
-        dumps(attributes := _own(layer))
+        attributes = _custom_attributes(layer)
+        dumps(attributes)
     except TypeError:
         return None
     # A recurrent layer has a list of its own parameters.
@@ -156,8 +162,8 @@ def _may_create(kind: type, known: set[type]) -> bool:
     if kind in known or kind.__module__.startswith("torch.nn.modules."):
         return True
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    is_own = file is not None and not kind.__module__.startswith("torch.") and not is_installed(Path(file))
-    return is_own or kind.__module__ == "__main__"
+    is_user_class = file is not None and not kind.__module__.startswith("torch.") and not is_installed(Path(file))
+    return is_user_class or kind.__module__ == "__main__"
 
 
 def _create(path: str, origin: list[str], has_attributes: bool, known: set[type]) -> nn.Module:

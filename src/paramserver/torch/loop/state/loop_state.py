@@ -27,8 +27,9 @@ class Position:
     epoch: int = 0
     #: The calls of `steps` in this epoch that have had a batch.
     calls: int = 0
-    #: See `Source.fingerprint`, for the first of these calls; and a digest of it in the first epoch.
+    #: The fingerprint of the data in this epoch's first call of `steps`.
     data: dict[str, Any] | None = None
+    #: A hash of the fingerprint in the first epoch.
     first_data: str = ""
     #: The results of `broadcast` before the loop, and before the first step of this epoch.
     before_loop: list[Any] = field(default_factory=list)
@@ -38,14 +39,16 @@ class Position:
 
 
 class LoopState:
-    """Implements `State`. It is saved at the top of a step in the first `steps` of an epoch, and after the loop.
+    """Implements `SavableState`. It is saved before a step in the first `steps` of an epoch, and after the loop.
 
     A late process cannot jump into the middle of a script. It runs the code at the top of the epoch, which may collect
     the epoch's data with the model. So a state also has the objects as they were before that code.
     """
 
     def __init__(self, objects: Objects, position: Position, shards: int) -> None:
-        self.objects, self.position, self.shards = objects, position, shards
+        self.objects = objects
+        self.position = position
+        self.shards = shards
         #: The argument of `epochs`.
         self.epochs = 0
         self.last_seed = position.seed
@@ -57,35 +60,38 @@ class LoopState:
         #: The checksums of the script's plain tensors and arrays at the start of the loop.
         self.constants: dict[str, int] = {}
         #: The objects at the top of the epoch, without the optimizers' moments, and perhaps without their tensors.
-        self._top: dict[str, Any] = {}
+        self._epoch_start: dict[str, Any] = {}
 
     def seed(self, *place: object) -> None:
         """Seed the global generators for a place in the run."""
         self.last_seed = seed_of(self.position.seed, *place)
         seed_all(self.last_seed)
 
-    def note_top(self, has_code: bool) -> None:
+    def record_epoch_start(self, has_code: bool) -> None:
         """Copy the objects at the top of an epoch. Their tensors are needed only if the script has code there."""
-        self._top, state = {}, self.objects.state()
+        self._epoch_start = {}
+        state = self.objects.state()
         for name in self.objects.optimizers:
-            if "state" in (own := state["others"][name]):
-                state["others"][name] = own | {"state": {}}
-        # In the computer's memory, because that of a GPU is scarce.
+            optimizer_state = state["others"][name]
+            if "state" in optimizer_state:
+                state["others"][name] = optimizer_state | {"state": {}}
+        # The copy is kept in host memory, because GPU memory is scarce.
         values = {name: each.to("cpu", copy=True) if has_code else None for name, each in state["values"].items()}
-        self._top = copied(state | {"values": {}, "gradients": {}}) | {"values": values}
+        self._epoch_start = copied(state | {"values": {}, "gradients": {}}) | {"values": values}
 
-    def forget_top(self) -> None:
+    def forget_epoch_start(self) -> None:
         """Free the copy at the end of the loop."""
-        self._top = {}
+        self._epoch_start = {}
 
-    def restore_top(self, saved: dict[str, Any]) -> None:
+    def restore_epoch_start(self, saved: dict[str, Any]) -> None:
         """Return to the top of the epoch of a saved state."""
-        self._top, later = saved["top"], saved["objects"]["values"]
-        top = copied(self._top)
-        for name, each in self._top["values"].items():
+        self._epoch_start = saved["top"]
+        later = saved["objects"]["values"]
+        top = copied(self._epoch_start)
+        for name, tensor in self._epoch_start["values"].items():
             if name in later:
-                top["values"][name] = later[name] if each is None else top["values"][name].to(later[name].device)
-            elif each is None:
+                top["values"][name] = later[name] if tensor is None else top["values"][name].to(later[name].device)
+            elif tensor is None:
                 del top["values"][name]
         self._restore_objects(top)
 
@@ -97,7 +103,7 @@ class LoopState:
             "position": self._position_values(),
             "shards": self.shards,
             "parts": self.parts,
-            "top": self._top if is_in_steps else {},
+            "top": self._epoch_start if is_in_steps else {},
             "batch": self.batch_digest() if is_in_steps else "",
             "unsaved": self.unsaved(),
             "constants": self.constants,
@@ -114,28 +120,28 @@ class LoopState:
     def comparable(self) -> dict[str, Any]:
         """Return what must be equal in all processes, by the names that a message would use."""
         position = self.position
-        own = {"the data": position.data, "the position": [position.seed, position.epoch, position.number]}
+        entries = {"the data": position.data, "the position": [position.seed, position.epoch, position.number]}
         # The main process may have validated alone, which does no harm after the last step.
-        return own | comparable(self.objects.state(), has_modes=self._is_in_steps) | {"step.state": self.parts}
+        return entries | comparable(self.objects.state(), has_modes=self._is_in_steps) | {"step.state": self.parts}
 
     def digests(self) -> dict[str, str]:
         """Return a hash of each entry of `comparable`."""
         return {name: digest(value).hex()[:16] for name, value in self.comparable().items()}
 
     def digest(self) -> bytes:
-        """See `State`."""
+        """Return a hash of everything that must be equal in all processes."""
         return digest(self.comparable())
 
     @property
     def origin(self) -> dict[str, str]:
-        """See `State`."""
-        own = {DATA: self.position.first_data or "unknown", EPOCHS: str(self.epochs), SHARDS: str(self.shards)}
-        return own | written_files()
+        """The facts that a later start must share with this one, and that are known only inside the loop."""
+        entries = {DATA: self.position.first_data or "unknown", EPOCHS: str(self.epochs), SHARDS: str(self.shards)}
+        return entries | written_files()
 
     def save(self) -> tuple[int, Iterator[bytes]]:
-        """See `State`."""
+        """Copy the state, and return its length and its bytes."""
         try:
-            return write(self.values(), constants=self._top.get("values", {}).values())
+            return write(self.values(), constants=self._epoch_start.get("values", {}).values())
         except TypeError as error:
             raise RequestError(
                 f"one of the objects of join holds a {error}. Only tensors, arrays, numbers, text, lists and dicts can "
@@ -157,13 +163,13 @@ class LoopState:
             raise StateError(f"the saved state cannot be read: {error}. To begin again, give the run a name") from error
 
     def load(self, data: Iterable[bytes]) -> str:
-        """See `State`."""
+        """Replace the state with a saved one, and return the name of the first value that changes."""
         before = self.digests()
         self.restore(self.read(data))
         return next((name for name, each in self.digests().items() if before.get(name) != each), "the state")
 
     def restore(self, saved: dict[str, Any]) -> None:
-        """Take over the result of `read`.
+        """Restore the result of `read`.
 
         Raises:
             StateError: if it does not fit.
@@ -171,7 +177,8 @@ class LoopState:
         if saved["parts"] and saved["shards"] != self.shards:
             raise StateError(f"the saved state has a step.state for each of {saved['shards']} parts: keep that number")
         self._restore_objects(saved["objects"])
-        self.position, self.parts = Position(**saved["position"]), saved["parts"]
+        self.position = Position(**saved["position"])
+        self.parts = saved["parts"]
 
     def _restore_objects(self, state: dict[str, Any]) -> None:
         try:

@@ -34,7 +34,7 @@ class Tensors(NamedTuple):
     """The tensors that the objects have at one moment, by their names."""
 
     parameters: dict[str, nn.Parameter]
-    #: Each with its layer and its name there, because a layer may replace a buffer with another tensor.
+    #: The layer of each buffer and its name there, because a layer may replace a buffer with another tensor.
     buffers: dict[str, tuple[nn.Module, str]]
 
 
@@ -48,7 +48,7 @@ class Objects:
     """
 
     def __init__(self, objects: Sequence[Any]) -> None:
-        #: By names for messages, such as "model", "AdamW" and "model 2".
+        #: The objects by their names in messages, such as "model", "AdamW" and "model 2".
         self.all = _named([each for each in objects if each is not None])
         self.modules = {name: each for name, each in self.all.items() if isinstance(each, nn.Module)}
         self.others = {name: each for name, each in self.all.items() if name not in self.modules}
@@ -65,26 +65,26 @@ class Objects:
             raise RequestError("no parameter of the model requires a gradient, so there is nothing to train")
         self.device = next(iter(self.trained.values())).device
         frozen = [p for p in parameters.values() if p not in self.exchanged]
-        most = max(_PRETRAINED_ELEMENTS, 2 * sum(p.numel() for p in self.exchanged))
+        pretrained_threshold = max(_PRETRAINED_ELEMENTS, 2 * sum(p.numel() for p in self.exchanged))
         # Without a seed, each process has its own random values, and needs those of the main process.
-        frozen = frozen if is_seeded() or sum(p.numel() for p in frozen) > most else []
+        frozen = frozen if is_seeded() or sum(p.numel() for p in frozen) > pretrained_threshold else []
         self._checksums = {p: checksum(p) for p in frozen}
         self.frozen_digest = digest([*self._checksums.values()])
         self._check_others()
 
     def _check_others(self) -> None:
-        """Find at the start what would otherwise stop the first process that joins."""
+        """Check now that the state can be saved, so that no error appears only when another process joins."""
         scheduled = [getattr(each, "optimizer", None) for each in self.others.values()]
-        for name, each in self.others.items():
+        for name, argument in self.others.items():
             try:
-                dumps(None if name in self.optimizers else each.state_dict())
+                dumps(None if name in self.optimizers else argument.state_dict())
             except TypeError as error:
                 raise RequestError(
                     f"the state_dict of the {name} holds a {error}. Only tensors, arrays, numbers, text, lists and "
                     "dicts can be saved, because other objects could run code when they are loaded"
                 ) from None
             # Every scheduler that counts steps leaves this key.
-            if name in self.optimizers and "initial_lr" in each.param_groups[0] and each not in scheduled:
+            if name in self.optimizers and "initial_lr" in argument.param_groups[0] and argument not in scheduled:
                 log.warning(
                     "the %s has a scheduler that was not passed to join. A process that joins late would start it from "
                     "the beginning, and train with a wrong learning rate",
@@ -115,7 +115,8 @@ class Objects:
 
     def state(self) -> dict[str, Any]:
         """Return the state, without copying tensors."""
-        (parameters, buffers), layers = self.tensors(), self.layers.all()
+        parameters, buffers = self.tensors()
+        layers = self.layers.all()
         names = {p: name for name, p in parameters.items()}
         values = {name: p.detach() for name, p in parameters.items() if not self._is_unchanged(p)}
         return {
@@ -138,13 +139,14 @@ class Objects:
         return parameter in self._checksums and self._checksums[parameter] == checksum(parameter)
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Take over a state, whose tensors the objects may keep.
+        """Restore a state. The objects may keep its tensors.
 
         Raises:
             ValueError: if the state has a structure that these objects cannot be given.
         """
         self.layers.restore(state["layers"])
-        layers, (before, buffers) = self.layers.all(), self.tensors()
+        layers = self.layers.all()
+        before, buffers = self.tensors()
         for name in buffers.keys() - state["values"].keys():
             setattr(*buffers[name], None)
         if gone := [name for name in before if name not in state["flags"] and not name.startswith(LOOSE)]:
@@ -155,22 +157,23 @@ class Objects:
             if name not in parameters:
                 path, _, key = name.rpartition(".")
                 layers[path].__dict__.pop(key, None)
-                if _fits(own := getattr(layers[path], key, None), values):
-                    _overwrite(own, values)
+                current = getattr(layers[path], key, None)
+                if _fits(current, values):
+                    _overwrite(current, values)
                 else:
                     layers[path].register_buffer(key, values, name not in state["caches"])
         for path, layer in layers.items():
             layer.training = state["training"][path]
             if path in state["extra"]:
                 layer.set_extra_state(state["extra"][path])
-        for name, each in self.others.items():
+        for name, argument in self.others.items():
             if name in self.optimizers:
                 groups = [[parameters[key] for key in group] for group in state["groups"][name]]
-                _restore_optimizer(each, groups, state["others"][name])
+                _restore_optimizer(argument, groups, state["others"][name])
             else:
-                _restore_other(name, each, state["others"][name])
-        for name, kept in state["in place"].items():
-            restore_in_place(self.others[name], kept)
+                _restore_other(name, argument, state["others"][name])
+        for name, variable_names in state["in place"].items():
+            restore_in_place(self.others[name], variable_names)
 
 
 def comparable(state: dict[str, Any], has_modes: bool) -> dict[str, Any]:
@@ -178,31 +181,33 @@ def comparable(state: dict[str, Any], has_modes: bool) -> dict[str, Any]:
 
     Plain attributes and buffers that are not persistent are left out, because they may be caches of one process.
     """
-    found: dict[str, Any] = {}
-    for name, own in sorted(state["others"].items(), key=lambda each: each[0] in state["groups"]):
-        items = own.items() if isinstance(own, dict) else [("state", own)]
-        found |= {f"{name}.{key}": value for key, value in items}
-    moments = {key: found.pop(key) for name in state["groups"] if (key := f"{name}.state") in found}
-    found |= {f"the mode of {path} (train or eval)": flag for path, flag in state["training"].items() if has_modes}
-    found |= {f"{name}.requires_grad": flags[0] for name, flags in state["flags"].items()}
-    found |= {name: values for name, values in state["values"].items() if name not in state["caches"]}
-    found |= {f"{name}.grad": each for name, each in state["gradients"].items()} | state["extra"]
-    return found | moments
+    entries: dict[str, Any] = {}
+    for name, state_dict in sorted(state["others"].items(), key=lambda each: each[0] in state["groups"]):
+        items = state_dict.items() if isinstance(state_dict, dict) else [("state", state_dict)]
+        entries |= {f"{name}.{key}": value for key, value in items}
+    moments = {key: entries.pop(key) for name in state["groups"] if (key := f"{name}.state") in entries}
+    entries |= {f"the mode of {path} (train or eval)": flag for path, flag in state["training"].items() if has_modes}
+    entries |= {f"{name}.requires_grad": flags[0] for name, flags in state["flags"].items()}
+    entries |= {name: values for name, values in state["values"].items() if name not in state["caches"]}
+    entries |= {f"{name}.grad": each for name, each in state["gradients"].items()} | state["extra"]
+    return entries | moments
 
 
 def _named(objects: Sequence[Any]) -> dict[str, Any]:
-    named, counts = {}, Counter[str]()
+    named = {}
+    counts = Counter[str]()
     # The state_dict of a wrapper such as SAM leaves out the optimizer inside it.
     inner = [v for each in objects if hasattr(each, "param_groups") for v in vars(each).values()]
     inner = [each for each in inner if isinstance(each, torch.optim.Optimizer)]
-    for each in {id(each): each for each in (*inner, *objects)}.values():
-        if not (hasattr(each, "state_dict") and hasattr(each, "load_state_dict")):
+    for argument in {id(each): each for each in (*inner, *objects)}.values():
+        if not (hasattr(argument, "state_dict") and hasattr(argument, "load_state_dict")):
             raise RequestError(
-                f"join got a {type(each).__name__}, which has no state_dict and load_state_dict. Pass modules, "
+                f"join got a {type(argument).__name__}, which has no state_dict and load_state_dict. Pass modules, "
                 "optimizers, schedulers and the like as separate arguments, and plain values in Variables(name=value)"
             )
-        counts[kind := "model" if isinstance(each, nn.Module) else type(each).__name__] += 1
-        named[kind if counts[kind] == 1 else f"{kind} {counts[kind]}"] = each
+        kind = "model" if isinstance(argument, nn.Module) else type(argument).__name__
+        counts[kind] += 1
+        named[kind if counts[kind] == 1 else f"{kind} {counts[kind]}"] = argument
     return named
 
 
@@ -215,29 +220,29 @@ def _check_parameters(parameters: dict[str, nn.Parameter]) -> None:
 
 
 def _has_extra_state(layer: nn.Module) -> bool:
-    is_own = type(layer).get_extra_state is not nn.Module.get_extra_state
-    return is_own and not isinstance(layer, torch.jit.ScriptModule)
+    is_overridden = type(layer).get_extra_state is not nn.Module.get_extra_state
+    return is_overridden and not isinstance(layer, torch.jit.ScriptModule)
 
 
-def _fits(own: Any, values: torch.Tensor) -> bool:
-    return own is not None and (own.shape, own.dtype) == (values.shape, values.dtype)
+def _fits(tensor: Any, values: torch.Tensor) -> bool:
+    return tensor is not None and (tensor.shape, tensor.dtype) == (values.shape, values.dtype)
 
 
-def _overwrite(own: Any, values: torch.Tensor) -> None:
+def _overwrite(tensor: Any, values: torch.Tensor) -> None:
     # A constant buffer may be an expanded view, to which nothing can be written.
-    if checksum(own) != checksum(values):
-        own.detach().copy_(values)
+    if checksum(tensor) != checksum(values):
+        tensor.detach().copy_(values)
 
 
-def _restore_other(name: str, own: Any, state: Any) -> None:
-    if isinstance(own, Variables):
-        own.load_state_dict(state)
+def _restore_other(name: str, target: Any, state: Any) -> None:
+    if isinstance(target, Variables):
+        target.load_state_dict(state)
         return
     # Loading may replace a tensor that another object shares, and the main process has not loaded its first state.
-    if digest(own.state_dict()) == (expected := digest(state)):
+    if digest(target.state_dict()) == (expected := digest(state)):
         return
-    own.load_state_dict(state)
-    if digest(own.state_dict()) != expected:
+    target.load_state_dict(state)
+    if digest(target.state_dict()) != expected:
         warn_once(
             log,
             f"the state_dict of the {name} differs from the one that it has just loaded, so the result may be wrong. "
@@ -248,14 +253,17 @@ def _restore_other(name: str, own: Any, state: Any) -> None:
 def _restore_optimizer(optimizer: Any, parameters: list[list[nn.Parameter]], state: dict[str, Any]) -> None:
     groups = optimizer.param_groups
     groups[:] = [groups[number] if number < len(groups) else {} for number in range(len(parameters))]
-    for group, own in zip(groups, parameters, strict=True):
-        group["params"] = own
+    for group, group_parameters in zip(groups, parameters, strict=True):
+        group["params"] = group_parameters
     optimizer.load_state_dict(state)
     if isinstance(optimizer, torch.optim.Optimizer) and state.keys() == {"state", "param_groups"}:
         # Loading rounds the moments to the type of their parameter, such as bfloat16.
-        for number, parameter in enumerate(p for own in parameters for p in own):
+        for number, parameter in enumerate(p for group_parameters in parameters for p in group_parameters):
             for key, saved in state["state"].get(number, {}).items():
-                if torch.is_tensor(saved) and (rounded := optimizer.state[parameter][key]).dtype != saved.dtype:
+                if not torch.is_tensor(saved):
+                    continue
+                rounded = optimizer.state[parameter][key]
+                if rounded.dtype != saved.dtype:
                     optimizer.state[parameter][key] = saved.to(rounded.device)
     # Loading replaces the groups, but the script or a wrapper may refer to them.
     for group, loaded in zip(groups, optimizer.param_groups, strict=True):
@@ -269,18 +277,20 @@ def _restore_optimizer(optimizer: Any, parameters: list[list[nn.Parameter]], sta
                 raise ValueError(f"the optimizer's {key} has shape {[*moment.shape]}, not {[*parameter.shape]}")
 
 
-def _restore_parameter(name: str, own: Any, layers: dict[str, nn.Module], state: dict[str, Any]) -> nn.Parameter:
+def _restore_parameter(name: str, parameter: Any, layers: dict[str, nn.Module], state: dict[str, Any]) -> nn.Parameter:
     values = state["values"].get(name)
-    if own is None:
+    if parameter is None:
         if name.startswith(LOOSE) or values is None:
             raise ValueError(f"{name} was added to an optimizer during the loop")
         path, _, key = name.rpartition(".")
         layers[path].__dict__.pop(key, None)
-        layers[path].register_parameter(key, own := nn.Parameter(values, requires_grad=False))
-    elif values is not None and _fits(own, values):
-        own.detach().copy_(values)
+        parameter = nn.Parameter(values, requires_grad=False)
+        layers[path].register_parameter(key, parameter)
+    elif values is not None and _fits(parameter, values):
+        parameter.detach().copy_(values)
     elif values is not None:
-        own.grad, own.data = None, values
+        parameter.grad = None
+        parameter.data = values
     gradient = state["gradients"].get(name)
-    own.grad = gradient if gradient is None or gradient.is_sparse else torch.empty_like(own).copy_(gradient)
-    return own.requires_grad_(state["flags"][name][0])
+    parameter.grad = gradient if gradient is None or gradient.is_sparse else torch.empty_like(parameter).copy_(gradient)
+    return parameter.requires_grad_(state["flags"][name][0])

@@ -28,7 +28,7 @@ _NAMES = {getattr(torch, name): short for name, short in _TYPES.items() if hasat
 _CHUNK_BYTES = 1 << 20
 
 #: The limit of the safetensors format.
-_MOST_HEADER_BYTES = 10**8
+_MAX_HEADER_BYTES = 10**8
 
 
 def dumps(state: object) -> bytes:
@@ -42,7 +42,7 @@ def loads(data: bytes, device: torch.device | str = "cpu") -> Any:
 
 
 def write(state: object, constants: Iterable[object] = ()) -> tuple[int, Iterator[bytes]]:
-    """Copy nested values, and return the length of their bytes, and those in chunks. Reading them frees the copy.
+    """Copy nested values, and return their size and their bytes in chunks. Reading the chunks frees the copy.
 
     Args:
         constants: tensors that never change, and so need no copy.
@@ -50,16 +50,21 @@ def write(state: object, constants: Iterable[object] = ()) -> tuple[int, Iterato
     Raises:
         TypeError: with the name of the first type that cannot be saved.
     """
-    header, arrays, end, kept = dict[str, Any](), deque[Any](), 0, {*map(id, constants)}
+    header: dict[str, Any] = {}
+    arrays = deque[Any]()
+    end = 0
+    constant_ids = {*map(id, constants)}
 
     def add(tensor: torch.Tensor) -> str:
         nonlocal end
         if tensor.dtype not in _NAMES:
             raise TypeError(f"tensor of {tensor.dtype}")
         data = bytes_of(tensor)
-        arrays.append(data.copy() if tensor.is_cpu and id(tensor) not in kept else data)
-        place = [end, end := end + data.size]
-        header[name := str(len(header))] = {"dtype": _NAMES[tensor.dtype], "shape": tensor.shape, "data_offsets": place}
+        arrays.append(data.copy() if tensor.is_cpu and id(tensor) not in constant_ids else data)
+        offsets = [end, end + data.size]
+        end += data.size
+        name = str(len(header))
+        header[name] = {"dtype": _NAMES[tensor.dtype], "shape": tensor.shape, "data_offsets": offsets}
         return name
 
     def encode(value: Any) -> Any:
@@ -92,22 +97,26 @@ def write(state: object, constants: Iterable[object] = ()) -> tuple[int, Iterato
         raise TypeError(kind)
 
     header["__metadata__"] = {"state": json.dumps(encode(state))}
-    if len(text := json.dumps(header).encode()) > _MOST_HEADER_BYTES:
-        raise TypeError(f"list or text of more than {_MOST_HEADER_BYTES // 10**6} MB")
+    text = json.dumps(header).encode()
+    if len(text) > _MAX_HEADER_BYTES:
+        raise TypeError(f"list or text of more than {_MAX_HEADER_BYTES // 10**6} MB")
     arrays.appendleft(len(text).to_bytes(8, "little") + text)
     return len(arrays[0]) + end, _chunks(arrays)
 
 
 def _chunks(arrays: deque[Any]) -> Iterator[bytes]:
-    parts, room = list[memoryview](), _CHUNK_BYTES
+    parts: list[memoryview] = []
+    free_bytes = _CHUNK_BYTES
     while arrays:
         rest = memoryview(arrays.popleft())
         while rest:
-            parts.append(rest[:room])
-            rest, room = rest[room:], room - len(parts[-1])
-            if not room:
+            parts.append(rest[:free_bytes])
+            rest = rest[free_bytes:]
+            free_bytes = free_bytes - len(parts[-1])
+            if not free_bytes:
                 yield b"".join(parts)
-                parts, room = [], _CHUNK_BYTES
+                parts = []
+                free_bytes = _CHUNK_BYTES
     yield b"".join(parts)
 
 
@@ -115,29 +124,37 @@ def _read_tensors(chunks: Iterator[bytes]) -> tuple[dict[str, torch.Tensor], str
     """Return the tensors of a file, and the rest of its state as JSON."""
     rest = memoryview(b"")
 
-    def take(nbytes: int) -> torch.Tensor:
+    def read_bytes(nbytes: int) -> torch.Tensor:
         nonlocal rest
         # PyTorch aligns its own memory, and the last bits of its reductions may depend on that. Unlike `torch.empty`,
         # a storage is never filled in advance, so only the bytes that arrive take memory.
         whole = torch.empty(0, dtype=torch.uint8, device="cpu").set_(torch.UntypedStorage(nbytes, device="cpu"))
-        room = whole.numpy().data
-        while room:
-            if not (rest := rest or memoryview(next(chunks, b""))):
+        unfilled = whole.numpy().data
+        while unfilled:
+            rest = rest or memoryview(next(chunks, b""))
+            if not rest:
                 raise ValueError("it ends too early")
-            count = min(len(room), len(rest))
-            room[:count], room, rest = rest[:count], room[count:], rest[count:]
+            count = min(len(unfilled), len(rest))
+            unfilled[:count] = rest[:count]
+            unfilled = unfilled[count:]
+            rest = rest[count:]
         return whole
 
-    if (length := int.from_bytes(take(8).numpy(), "little")) > _MOST_HEADER_BYTES:
-        raise ValueError(f"its header has {length:,} bytes; {_MOST_HEADER_BYTES:,} are allowed")
-    header, end = json.loads(take(length).numpy().tobytes()), 0
-    tree, types, tensors = header.pop("__metadata__")["state"], {name: each for each, name in _NAMES.items()}, {}
+    if (length := int.from_bytes(read_bytes(8).numpy(), "little")) > _MAX_HEADER_BYTES:
+        raise ValueError(f"its header has {length:,} bytes; {_MAX_HEADER_BYTES:,} are allowed")
+    header = json.loads(read_bytes(length).numpy().tobytes())
+    end = 0
+    tree = header.pop("__metadata__")["state"]
+    types = {name: each for each, name in _NAMES.items()}
+    tensors = {}
     for name, entry in sorted(header.items(), key=lambda each: each[1]["data_offsets"]):
-        dtype, shape = types[entry["dtype"]], torch.Size(entry["shape"])
+        dtype = types[entry["dtype"]]
+        shape = torch.Size(entry["shape"])
         nbytes = shape.numel() * dtype.itemsize
-        if entry["data_offsets"] != [end, end := end + nbytes]:
+        if entry["data_offsets"] != [end, end + nbytes]:
             raise ValueError(f"tensor {name!r:.40} overlaps another one, or does not fit its shape")
-        tensors[name] = take(nbytes).view(dtype).view(shape).detach()
+        end += nbytes
+        tensors[name] = read_bytes(nbytes).view(dtype).view(shape).detach()
     if rest or any(chunks):
         raise ValueError("it has more bytes than its tensors")
     return tensors, tree
@@ -167,8 +184,8 @@ def read(chunks: Iterable[bytes], device: torch.device | str = "cpu") -> Any:
                 return bytes.fromhex(text)
             case ["device", text]:
                 return torch.device(text)
-            case ["dtype", text] if isinstance(dtype := vars(torch).get(text), torch.dtype):
-                return dtype
+            case ["dtype", text] if isinstance(vars(torch).get(text), torch.dtype):
+                return vars(torch)[text]
             case [kind, items] if kind in _MAPPINGS:
                 return _MAPPINGS[kind]({decode(key): decode(each) for key, each in items})
             case [kind, items]:

@@ -55,12 +55,17 @@ def never_assigned(variables: Variables) -> list[str]:
 def restore_in_place(variables: Variables, names: list[str]) -> None:
     """Move values that were just loaded into the first objects of their names."""
     for name in names:
-        first, loaded = variables._first.get(name), vars(variables).get(name)
+        first = variables._first.get(name)
+        loaded: Any = vars(variables).get(name)
         if isinstance(first, torch.Tensor | np.ndarray):
-            (first.detach() if isinstance(first, torch.Tensor) else first)[...] = loaded
-        elif isinstance(first, list | deque | dict | set):
+            target = first.detach() if isinstance(first, torch.Tensor) else first
+            target[...] = loaded
+        elif isinstance(first, list | deque):
             first.clear()
-            (first.extend if isinstance(first, list | deque) else first.update)(loaded)  # type: ignore[arg-type]
+            first.extend(loaded)
+        elif isinstance(first, dict | set):
+            first.clear()
+            first.update(loaded)
         else:
             continue
         vars(variables)[name] = first
@@ -72,8 +77,8 @@ def copied(value: Any) -> Any:
         return value.detach().clone()
     if isinstance(value, dict):
         other = copy.copy(value)
-        for key, each in value.items():
-            other[key] = copied(each)
+        for key, entry in value.items():
+            other[key] = copied(entry)
         return other
     if isinstance(value, deque):
         return deque(map(copied, value), value.maxlen)

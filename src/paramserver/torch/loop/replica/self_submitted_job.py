@@ -20,10 +20,11 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_word
 from paramserver.wire.transport.address import Server
 
-_ANSWER_S, _PAUSE_S = 5.0, 0.1
+_ANSWER_S = 5.0
+_PAUSE_S = 0.1
 
 
-class OwnJob:
+class SelfSubmittedJob:
     """Submits a job that has one loop, and reports this process to the server until `close`.
 
     Args:
@@ -33,14 +34,17 @@ class OwnJob:
 
     def __init__(self, server: Server, job: Job, name: str, fail: Callable[[ParamserverError], None]) -> None:
         assert job.script is not None
-        self._job, self._job_name, self._fail = job, job.script.name, fail
+        self._job = job
+        self._job_name = job.script.name
+        self._fail = fail
         self._client = ControlClient(server, ABSENT_S)
         self.job_id = script_job_id(job, self._client.address)
         self._client.submit(job, self.job_id, name=self._job_name)
         self._report = pb.ReportRequest(worker=name, host=socket.gethostname(), planned=1)
         self._report.processes.add(name=name)
         self._status: int | None = None
-        self._is_closed, self._is_known = threading.Event(), threading.Event()
+        self._is_closed = threading.Event()
+        self._is_known = threading.Event()
         self._thread = threading.Thread(target=self._run, name="paramserver-reports", daemon=True)
         self._thread.start()
         # The server admits only a process that was reported. The job may also be waiting for its turn.
@@ -51,7 +55,7 @@ class OwnJob:
             stub = WorkerServiceStub(channel)  # type: ignore[no-untyped-call]
             while not self._is_closed.wait(_PAUSE_S):
                 try:
-                    self._take(stub.Report(self._report, timeout=_ANSWER_S))
+                    self._on_answer(stub.Report(self._report, timeout=_ANSWER_S))
                 except (grpc.RpcError, Unreachable):
                     pass
                 except ParamserverError as error:
@@ -60,15 +64,16 @@ class OwnJob:
             with suppress(grpc.RpcError):
                 stub.Report(self._report, timeout=_ANSWER_S, wait_for_ready=True)
 
-    def _take(self, answer: pb.ReportResponse) -> None:
-        own = self._report.processes[0]
-        own.is_main = answer.main == own.name
-        if own.name in answer.restart:
-            raise FellBehind(answer.restart[own.name])
+    def _on_answer(self, answer: pb.ReportResponse) -> None:
+        process = self._report.processes[0]
+        process.is_main = answer.main == process.name
+        if process.name in answer.restart:
+            raise FellBehind(answer.restart[process.name])
         if answer.job_id == self.job_id:
             if self._report.job_id:
                 self._is_known.set()
-            self._report.job_id, self._report.attempt = self.job_id, answer.attempt
+            self._report.job_id = self.job_id
+            self._report.attempt = answer.attempt
         elif answer.HasField("ended") and answer.ended.status != pb.JOB_STATE_DONE:
             raise JobFailed(f"the job was {to_word(pb.JobState, answer.ended.status)}: {answer.ended.reason}")
         elif not self._is_closed.wait(10 * _PAUSE_S):
@@ -76,7 +81,7 @@ class OwnJob:
             self._client.submit(self._job, self.job_id, name=self._job_name)
 
     def close(self, status: int) -> None:
-        """Report the end of the loop as that of the process."""
+        """Report the end of the loop to the server as if this process had exited with `status`."""
         self._status = status
         self._is_closed.set()
         self._thread.join(2 * _ANSWER_S)
