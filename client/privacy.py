@@ -56,10 +56,18 @@ class Privacy:
 
 def privacy_of(job: Job, rows: int) -> Privacy | None:
     """Return the guarantee of a job on this number of rows; None if it is not private, or `rows` is still 0."""
-    if (asked := job.privacy) is None or not rows:
+    if (settings := job.privacy) is None or not rows:
         return None
-    rate, steps = expected_batch_size(job.data.batch_size, rows) / rows, total_steps(job, [rows])
-    return Privacy(epsilon_of(rate, asked.noise, steps, asked.delta), asked.delta, asked.noise, asked.clip, rate, steps)
+    rate = expected_batch_size(job.data.batch_size, rows) / rows
+    steps = total_steps(job, [rows])
+    return Privacy(
+        epsilon_of(rate, settings.noise, steps, settings.delta),
+        settings.delta,
+        settings.noise,
+        settings.clip,
+        rate,
+        steps,
+    )
 
 
 def noise_for(epsilon: float, *, rows: int, batch_size: int, epochs: float, delta: float = 1e-5) -> float:

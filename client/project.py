@@ -5,14 +5,13 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
-import subprocess
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
 from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
 
+from paramserver.client.gitignore import IgnoreRule, ignored_by_git, is_excluded, read_rules
 from paramserver.models.files.archive import can_travel, pack
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.wire.errors import RequestError
@@ -25,13 +24,14 @@ from paramserver.wire.security.keys import key_file, old_key_file
 
 log = logging.getLogger(__name__)
 
-#: A larger file stays where it is.
+#: Files above this size are not sent.
 LARGE_BYTES = 10**7
+_TOO_LARGE = f"it is larger than {LARGE_BYTES // 10**6} MB"
 
 #: Names of files that usually hold a key.
-_KEYS = ("key", "*[._-]key", "*.pem", "*.crt", "id_rsa*", "id_ecdsa*", "id_ed25519*")
+_KEY_NAMES = ("key", "*[._-]key", "*.pem", "*.crt", "id_rsa*", "id_ecdsa*", "id_ed25519*")
 #: A folder with one of these sets of entries is an environment of Python, the state of a server, or a run directory.
-_MARKS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "address"), ("job.json", "lock"))
+_MARKERS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "address"), ("job.json", "lock"))
 
 
 def with_project(job: Job) -> Job:
@@ -47,16 +47,18 @@ def with_project(job: Job) -> Job:
     try:
         code = _code_of(job, folder)
         # If only the workers have the model, they must run it in their own folders.
-        files, stayed = _chosen(job, folder, code) if code or not is_custom(job.task.use) else (code, {})
+        files, stayed = _choose_files(job, folder, code) if code or not is_custom(job.task.use) else (code, {})
         if with_keys := _with_keys(folder, files, code):
-            files, stayed = files - with_keys, stayed | dict.fromkeys(with_keys, "it contains a key")
+            files = files - with_keys
+            stayed = stayed | dict.fromkeys(with_keys, "it contains a key")
         if not files:
             return job.with_archive("", b"")
         data = pack(folder, files, stayed)
     except OSError as error:
         raise RequestError(f"the files of the job cannot be sent: {error}") from None
-    large = [name for name, why in stayed.items() if why.startswith("it is larger")]
-    note = f"; workers need their own copy of {', '.join(large[:3])}{', …' * (len(large) > 3)}" if large else ""
+    large = [name for name, why in stayed.items() if why == _TOO_LARGE]
+    more = ", …" if len(large) > 3 else ""
+    note = f"; workers need their own copy of {', '.join(large[:3])}{more}" if large else ""
     level = logging.WARNING if large and job.is_script else logging.INFO
     log.log(level, "the job takes %d of the files in %s along (%.1f MB)%s", len(files), folder, len(data) / 1e6, note)
     return job.with_archive(hashlib.sha256(data).hexdigest(), data)
@@ -65,15 +67,15 @@ def with_project(job: Job) -> Job:
 def _with_keys(folder: Path, files: set[str], code: set[str]) -> set[str]:
     """Return the files that contain a key; raise `RequestError` if the job needs one of them as code."""
     has_key = key_search()
-    found = {name for name in files if has_key((folder / name).read_bytes())}
-    if needed := found & code:
+    with_keys = {name for name in files if has_key((folder / name).read_bytes())}
+    if needed := with_keys & code:
         raise RequestError(
             f"{min(needed)} contains a key, which every worker could read: remove it from the file, and set "
             "PARAMSERVER_KEY or PARAMSERVER_KEY_FILE in your shell"
         )
-    if found:
-        log.warning("files that contain a key are not sent: %.300s", ", ".join(sorted(found)))
-    return found
+    if with_keys:
+        log.warning("files that contain a key are not sent: %.300s", ", ".join(sorted(with_keys)))
+    return with_keys
 
 
 def _code_of(job: Job, folder: Path) -> set[str]:
@@ -84,7 +86,8 @@ def _code_of(job: Job, folder: Path) -> set[str]:
         origins = [name.rpartition(":")[0] for name in (job.task.use, *custom_methods(job).values(), *_data_of(job))]
     code = set()
     for file in {each.file for origin in origins if origin for each in sources_of(origin, folder).values()}:
-        if can_travel(name := _name_in(folder, file)):
+        name = _name_in(folder, file)
+        if can_travel(name):
             code.add(name)
         else:
             log.warning("%s is hidden or outside %s, so workers need their own copy of it", file, folder)
@@ -101,7 +104,7 @@ def _name_in(folder: Path, path: Path) -> str:
     return path.relative_to(folder).as_posix() if path.is_relative_to(folder) else ""
 
 
-def _chosen(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str, str]]:
+def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str, str]]:
     """Return the files that travel, and the reason for each file or folder that stays."""
     named = [*filter(can_travel, (_name_in(folder, folder / name) for name in _data_of(job)))]
     if job.data.sites or job.privacy is not None:
@@ -111,10 +114,11 @@ def _chosen(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str,
         log.warning("%s is not the folder of one project, so only the script and what it imports are sent", folder)
     # The first selection that is within the limit counts.
     for only in (None, named) if code and not is_home else (named,):
-        found = dict(islice(_walk(folder, "", _ignored_by_git(folder, only), [], only), 2 * MOST_FILES))
-        sizes = {name: (folder / name).stat().st_size for name in code | {n for n, why in found.items() if not why}}
-        if len(found) < 2 * MOST_FILES and len(sizes) <= MOST_FILES and sum(sizes.values()) <= MOST_BYTES:
-            return {*sizes}, {name: why for name, why in found.items() if why and name not in code}
+        reasons = dict(islice(_walk(folder, "", ignored_by_git(folder, only), [], only), 2 * MOST_FILES))
+        files = code | {name for name, why in reasons.items() if not why}
+        sizes = {name: (folder / name).stat().st_size for name in files}
+        if len(reasons) < 2 * MOST_FILES and len(sizes) <= MOST_FILES and sum(sizes.values()) <= MOST_BYTES:
+            return {*sizes}, {name: why for name, why in reasons.items() if why and name not in code}
         if job.is_script:
             raise RequestError(_too_large(folder, sizes))
         if only is None:
@@ -123,67 +127,46 @@ def _chosen(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str,
 
 
 def _too_large(folder: Path, sizes: dict[str, int]) -> str:
-    total, count = Counter[str](), Counter[str]()
+    total = Counter[str]()
+    count = Counter[str]()
     for name, size in sizes.items():
         top = "".join(name.partition("/")[:2])
         total[top] += size
         count[top] += 1
-    most = count if len(sizes) > MOST_FILES else total
-    largest = ", ".join(
-        f"{top} ({total[top] / 1e6:.1f} MB{f' in {count[top]} files' * (count[top] > 1)})"
-        for top, _ in most.most_common(3)
-    )
+    exceeded = count if len(sizes) > MOST_FILES else total
+    parts = []
+    for top, _ in exceeded.most_common(3):
+        in_files = f" in {count[top]} files" if count[top] > 1 else ""
+        parts.append(f"{top} ({total[top] / 1e6:.1f} MB{in_files})")
+    largest = ", ".join(parts)
     return (
         f"{folder} is too large to send: the limit is {MOST_BYTES // 10**6} MB and {MOST_FILES} files, and the largest "
         f"parts are {largest}. List what should stay here in {folder / '.gitignore'}, which needs no Git"
     )
 
 
-def _ignored_by_git(folder: Path, only: list[str] | None) -> set[str] | None:
-    """Return the files and folders that Git ignores; None without Git, or if the folder is not part of a repository."""
-    command = ["git", "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory", "--"]
-    command += sorted({name.partition("/")[0] for name in only or ()})
-    with suppress(OSError, subprocess.SubprocessError):
-        if only is None or any((folder / name).exists() for name in only):
-            output = subprocess.run(command, cwd=folder, capture_output=True, check=True, timeout=5).stdout
-            names = {name.rstrip("/") for name in os.fsdecode(output).split("\0")}
-            return None if "." in names else names
-    return None
-
-
 def _walk(
-    folder: Path, prefix: str, ignored: set[str] | None, rules: list[tuple[str, str]], only: list[str] | None
+    folder: Path, prefix: str, ignored: set[str] | None, rules: list[IgnoreRule], only: list[str] | None
 ) -> Iterator[tuple[str, str]]:
     """Yield the names below `prefix`, each with the reason why it stays; empty for a file that travels.
 
-    `rules` are the lines of the .gitignore files above, each with its prefix. They count if `ignored` is None.
+    `rules` come from the .gitignore files of the parent folders. They count if `ignored` is None.
     """
-    with suppress(OSError):
-        lines = (folder / prefix / ".gitignore").read_text(encoding="utf-8-sig", errors="replace").splitlines()
-        rules = rules + [(prefix, line.strip()) for line in lines]
+    if ignored is None:
+        rules = rules + read_rules(folder, prefix)
     parts = {name.removeprefix(prefix).partition("/")[0] for name in only or () if name.startswith(prefix)}
     is_whole = only is None or any(prefix.startswith(f"{name}/") for name in only)
     for part in sorted((each.name for each in (folder / prefix).iterdir()) if is_whole else parts):
-        name, path = prefix + part, folder / prefix / part
+        name = prefix + part
+        path = folder / prefix / part
         if not can_travel(name) or part == "__pycache__" or not os.path.exists(path):
             continue
-        is_ignored = _matches(rules, name, path.is_dir()) if ignored is None else name in ignored
+        is_ignored = is_excluded(rules, name, path.is_dir()) if ignored is None else name in ignored
         why = ".gitignore lists it" if is_ignored else _why_stays(path, folder)
         if why or not path.is_dir():
             yield name, why
         else:
             yield from _walk(folder, f"{name}/", ignored, rules, only)
-
-
-def _matches(rules: list[tuple[str, str]], name: str, is_folder: bool) -> bool:
-    """Return whether lines of .gitignore files exclude a name. Unlike in Git, `*` also matches a slash."""
-    for prefix, line in reversed(rules):
-        pattern = line.removeprefix("!").rstrip("/")
-        subject = name.removeprefix(prefix) if "/" in pattern else name.rpartition("/")[2]
-        forms = (pattern.lstrip("/"), pattern.lstrip("/").replace("**/", ""))
-        if (is_folder or not line.endswith("/")) and any(fnmatch(subject, form) for form in forms):
-            return not line.startswith("!")
-    return False
 
 
 def _why_stays(path: Path, folder: Path) -> str:
@@ -195,21 +178,24 @@ def _why_stays(path: Path, folder: Path) -> str:
         return "it holds runs or installed packages" if path.name == "runs" or _is_marked(path) else ""
     if _may_be_key(path):
         return "it may be a key"
-    return f"it is larger than {LARGE_BYTES // 10**6} MB" if path.stat().st_size > LARGE_BYTES else ""
+    return _TOO_LARGE if path.stat().st_size > LARGE_BYTES else ""
 
 
 def _is_marked(folder: Path) -> bool:
-    return any(all((folder / name).exists() for name in mark) for mark in _MARKS)
+    return any(all((folder / name).exists() for name in mark) for mark in _MARKERS)
 
 
 def _may_be_key(path: Path) -> bool:
-    own = key_file().resolve(), old_key_file().resolve()
-    return any(fnmatch(path.name.lower().removesuffix(".old"), key) for key in _KEYS) or path.resolve() in own
+    key_files = key_file().resolve(), old_key_file().resolve()
+    return (
+        any(fnmatch(path.name.lower().removesuffix(".old"), key) for key in _KEY_NAMES) or path.resolve() in key_files
+    )
 
 
 def why_protected(folder: Path, name: str) -> str:
     """Return why a worker's file must not be written to this place in the user's folder; empty if it may be."""
-    path, real = folder / name, folder.resolve()
+    path = folder / name
+    real = folder.resolve()
     if any(_is_marked(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
         return "is in a Python environment, a run directory or a state directory"
     if not path.is_file():

@@ -38,14 +38,17 @@ def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = Fal
     Raises:
         RequestError: if there is no such script.
     """
-    folder, file = Path.cwd(), (_module_file(script) if module else Path(script).absolute())
+    folder = Path.cwd()
+    file = _module_file(script) if module else Path(script).absolute()
     if not file.is_file():
         hint = "; leave out the name of the interpreter" if file.name.startswith("python") else ""
         raise RequestError(f"there is no script {script!r}{hint}")
     folder = folder if file.is_relative_to(folder) and ".." not in file.parts else file.parent.resolve()
     name = file.relative_to(folder).as_posix() if file.is_relative_to(folder) else file.name
     job = job_of(name, arguments=tuple(arguments), module=script if module else "", **settings).in_folder(folder)
-    origin = script + ".__main__" * (file.name == "__main__.py") if module else name
+    origin = script if module else name
+    if module and file.name == "__main__.py":
+        origin += ".__main__"
     return job.model_copy(update={"versions": {key: each.digest for key, each in sources_of(origin, folder).items()}})
 
 
@@ -86,9 +89,12 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
     """
     assert job.script is not None
     job_id = _choose_id(client, job) if job.project and not has_own_worker else script_job_id(job, client.address)
-    name, after, is_added = job.script.name, 0, False
+    name = job.script.name
+    after = 0
+    joins_running_job = False
     if (earlier := _look_up(client, job_id)) is not None:
-        after, is_added = earlier.newest, has_own_worker and to_word(pb.JobState, earlier.job.state) not in ENDED
+        after = earlier.newest
+        joins_running_job = has_own_worker and to_word(pb.JobState, earlier.job.state) not in ENDED
     try:
         client.submit(job, job_id, name=name)
         if detach:
@@ -96,15 +102,16 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
             return
         reply = _follow(client, job, job_id, after)
     except KeyboardInterrupt as error:
-        is_stopped = not is_added and (has_own_worker or not isinstance(error, Terminated))
+        is_stopped = not joins_running_job and (has_own_worker or not isinstance(error, Terminated))
         if is_stopped:
             with suppress(ParamserverError):
                 client.stop("interrupted", interrupt=True)
         error.add_note("the same command continues from the saved state" if is_stopped else "the job continues")
         raise
-    state, reason = to_word(pb.JobState, reply.job.state), printable(reply.job.reason)
+    state = to_word(pb.JobState, reply.job.state)
+    reason = printable(reply.job.reason)
     folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
-    has_returned = job.project and (state == "done" or reply.exit_status)
+    has_returned = bool(job.project) and (state == "done" or reply.exit_status != 0)
     # A script that has failed before `join` has returned nothing, so the files may be those of an earlier attempt.
     if has_returned and (files := fetch_results(client, job_id, folder, unless_fetched=state != "done")):
         log.warning("the script has written %s", ", ".join(map(str, files)))
@@ -125,28 +132,30 @@ def _look_up(client: ControlClient, job_id: str) -> pb.ReadOutputResponse | None
 
 def _choose_id(client: ControlClient, job: Job) -> str:
     """Return the id of the command, unless its job has other files and has yet to deliver its results."""
-    now = unpack(job.archive)
-    usual, other = script_job_id(job, client.address), script_job_id(job, client.address, now.version)
-    if _look_up(client, other) is not None:
-        return other
-    if (earlier := _look_up(client, usual)) is None or not (sent := client.files(usual)):
-        return usual
+    archive = unpack(job.archive)
+    command_id = script_job_id(job, client.address)
+    versioned_id = script_job_id(job, client.address, archive.version)
+    if _look_up(client, versioned_id) is not None:
+        return versioned_id
+    if (earlier := _look_up(client, command_id)) is None or not (sent := client.files(command_id)):
+        return command_id
     if to_word(pb.JobState, earlier.job.state) in ENDED:
-        results = client.files(usual, returned=True, unless_fetched=True, is_preview=True)
+        results = client.files(command_id, returned=True, unless_fetched=True, is_preview=True)
         try:
             if not unpack_results(results).files:
-                return usual
+                return command_id
         except ProtocolError:
             # There are no results, or none that could ever be fetched.
-            return usual
-    if not (changed := sorted(unpack(sent).digests.items() ^ now.digests.items())):
-        return usual
+            return command_id
+    if not (changed := sorted(unpack(sent).digests.items() ^ archive.digests.items())):
+        return command_id
     log.warning(
         "this is another job, because %s has changed since job %s was submitted. `paramserver export` fetches the "
         "files of that job once it has ended",
-        *(changed[0][0], earlier.job.name),
+        changed[0][0],
+        earlier.job.name,
     )
-    return other
+    return versioned_id
 
 
 def fetch_results(client: ControlClient, job_id: str, folder: Path, unless_fetched: bool = False) -> list[Path]:

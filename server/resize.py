@@ -40,7 +40,7 @@ def resize(state: Path, partitions: int, load: Loader) -> None:
 
 def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapshot]:
     """Return the newest version that all servers can restore; empty if the job has saved no parameters yet."""
-    newest = directories[0].take_newest()
+    newest = directories[0].pop_newest()
     reaches = [[(reach.version, reach.last) for reach in directory.reaches()] for directory in directories]
     # The first server writes last, so parameters count as saved only once it has them.
     if not reaches[0] and (newest is not None or not any(reaches)):

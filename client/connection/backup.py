@@ -43,10 +43,10 @@ def back_up(server: str, target: Path, timeout_s: float) -> bool:
                     f"`paramserver key` on its machine, and set {KEY_VARIABLE} here to the key that it prints"
                 )
             _write_files(replies, folder)
-            for each, _, names in os.walk(folder):
+            for directory, _, names in os.walk(folder):
                 if with_key and "server.json" in names:
-                    add_key(Path(each))
-                sync_folder(Path(each))
+                    add_key(Path(directory))
+                sync_folder(Path(directory))
             folder.rename(target)
         sync_folder(target.parent)
 

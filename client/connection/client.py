@@ -95,13 +95,13 @@ class ControlClient:
         #: Whether the address is known to be right: the server has answered, or a job was submitted to it earlier.
         self._is_known = False
         #: The last status that `watch` received.
-        self._watched = Status()
+        self._last_status = Status()
         #: The job that this client submitted; empty if none.
         self._job_id = ""
         #: The last job that this client has sent, by its id. A server can claim any text for this id.
         self._sent: dict[str, Job] = {}
-        #: The name of the key with which it was sent.
-        self._sent_as = ""
+        #: The name of the key with which the last job was sent.
+        self._key_name = ""
         self._connect()
 
     def __enter__(self) -> Self:
@@ -164,8 +164,10 @@ class ControlClient:
         job = self._prepare(job, job_id)
         request = pb.SubmitRequest(job_id=job_id, job_json=job.to_json(), name=name, user=user_and_host())
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
-        before, self._job_id = (self._job_id, self._sent), request.job_id
-        self._sent, self._sent_as = {job_id: job}, own_name(self.address)
+        before = (self._job_id, self._sent)
+        self._job_id = request.job_id
+        self._sent = {job_id: job}
+        self._key_name = own_name(self.address)
         try:
             self._call("Submit", request)
         except (RequestError, Busy):
@@ -194,13 +196,15 @@ class ControlClient:
             RequestError: if the job is shorter or otherwise different, or the server rejects it or the snapshot.
             Busy: if too many jobs are waiting.
         """
-        snapshots, text = [], ""
+        snapshots = []
+        job_json = ""
         if job is not None:
             job = self._prepare(job, job_id, self.absent_s)
-            snapshots, text = [] if state is None else newest_snapshots(state), job.to_json()
+            snapshots = [] if state is None else newest_snapshots(state)
+            job_json = job.to_json()
             snapshots = repartition(snapshots, job.server.partitions) if snapshots else []
         first = pb.ResumeRequest(
-            job=pb.SubmitRequest(job_id=job_id, job_json=text, name=name, user=user_and_host()),
+            job=pb.SubmitRequest(job_id=job_id, job_json=job_json, name=name, user=user_and_host()),
             finished_steps=snapshots[0].finished_steps if snapshots else None,
         )
 
@@ -215,9 +219,11 @@ class ControlClient:
                 return True
             return bool(snapshots and self._control.Resume(upload()).resumed)
 
-        # As in `submit`.
-        before, self._job_id = (self._job_id, self._sent), job_id
-        self._sent, self._sent_as = {} if job is None else {job_id: job}, own_name(self.address)
+        # Set before the call: after an interrupted call, `stop` must not end another client's job.
+        before = (self._job_id, self._sent)
+        self._job_id = job_id
+        self._sent = {} if job is None else {job_id: job}
+        self._key_name = own_name(self.address)
         try:
             return self._retry(self.absent_s).call(attempt)
         except (RequestError, Busy):
@@ -247,7 +253,8 @@ class ControlClient:
 
     def files(self, job: str, **which: bool) -> bytes:
         """Return a ZIP archive of a job's files; empty if there are none. For `which`, see `ReadFilesRequest`."""
-        retry, request = self._retry(self.absent_s), pb.ReadFilesRequest(job_id=job, **which)
+        retry = self._retry(self.absent_s)
+        request = pb.ReadFilesRequest(job_id=job, **which)
 
         def read(left_s: float) -> Iterator[pb.ReadFilesResponse]:
             for reply in replies(self._files.ReadFiles(request), left_s, self.address):
@@ -288,7 +295,7 @@ class ControlClient:
 
     def _check_owner(self, job_id: str, owner: str) -> None:
         """Refuse a job that has the id of ours but belongs to another key. The server would let an admin read it."""
-        if job_id in self._sent and owner not in ("", ROOT, self._sent_as):
+        if job_id in self._sent and owner not in ("", ROOT, self._key_name):
             raise NotAllowed(
                 f"the server has lost your job {job_id}, and the key {printable(owner)} has since used that id: "
                 "submit your job again, with another name or run directory"
@@ -321,39 +328,41 @@ class ControlClient:
         """
         check = check or self._check
         retry = self._retry(self.absent_s, check)
-        job_id, step, validated = "", 0, 0
+        job_id = ""
+        step = 0
+        validated = 0
         # The server sends the dataset statistics only once.
-        data = pb.StatusResponse()
+        statistics = pb.StatusResponse()
         while True:
-            heard = ended = False
+            has_answered = has_ended = False
             try:
                 request = pb.WatchRequest(after_step=step, after_validation=validated, job_id=job_id or self._job_id)
                 call = self._control.Watch(request)
                 for reply in replies(call, min(retry.timeout_s if job_id else retry.left_s, _SILENCE_S), self.address):
                     retry.answered(self.absent_s)
-                    heard = True
+                    has_answered = True
                     make_printable(reply)
                     self._check_owner(self._job_id, reply.status.key)
                     job_id = job_id or reply.status.job_id
                     if reply.status.job_id != job_id:
                         raise JobLost(f"the server at {self.address} came back without job {job_id}")
                     if reply.status.HasField("stats"):
-                        data = pb.StatusResponse(stats=reply.status.stats, moments=reply.status.moments)
+                        statistics = pb.StatusResponse(stats=reply.status.stats, moments=reply.status.moments)
                     else:
-                        reply.status.MergeFrom(data)
-                    self._watched = Status(reply.status)
-                    update = as_update(self._watched, reply.points, reply.validations, step, validated)
+                        reply.status.MergeFrom(statistics)
+                    self._last_status = Status(reply.status)
+                    update = as_update(self._last_status, reply.points, reply.validations, step, validated)
                     step = update.points[-1].step if update.points else step
                     validated = update.validations[-1].version if update.validations else validated
-                    ended = update.state in ENDED
+                    has_ended = update.state in ENDED
                     yield update
-                    if check is not None and not ended:
+                    if check is not None and not has_ended:
                         check()
-                if ended:
+                if has_ended:
                     return
                 retry.pause()
             except grpc.RpcError as failure:
-                if heard:
+                if has_answered:
                     # The deadline may have passed during a silent stream. Only a new stream shows whether the server is
                     # still up.
                     retry.reset()
@@ -380,8 +389,8 @@ class ControlClient:
         request = pb.PullRequest(job_id=job_id, best=best)
         theta, version, job_id = retry.call(lambda _: self._pull_once(request, retry))
         # A server without a state directory may already have forgotten the job for the next one.
-        is_known = self._watched.job_id == job_id and self._watched.HasField("stats")
-        status = self._watched if is_known else self._status(job_id, retry)
+        is_known = self._last_status.job_id == job_id and self._last_status.HasField("stats")
+        status = self._last_status if is_known else self._status(job_id, retry)
         warn_of_other_key(status, self.address)
         if status.state == "waiting":
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
@@ -463,7 +472,8 @@ class ControlClient:
         This costs the server little, so you can call it every second. The timeline is empty if there is no job.
         """
         status = self._ask("Status", pb.StatusRequest(without_data=True))
-        request, timeline = pb.TimelineRequest(max_spans=max_spans, max_points=max_points), pb.TimelineResponse()
+        request = pb.TimelineRequest(max_spans=max_spans, max_points=max_points)
+        timeline = pb.TimelineResponse()
         with suppress(NotReady):
             timeline = self._retry().call(lambda left_s: self._control.Timeline(request, timeout=left_s))
         timeline.workers[:] = map(printable, timeline.workers)
@@ -478,8 +488,9 @@ class ControlClient:
     def stop(self, reason: str = "", *, interrupt: bool = False) -> int:
         """Stop the job, whether it is running or waiting, and return the version of its parameters.
 
-        They can still be pulled, and `resume` continues the job. Others see the reason in its status. By default,
-        it names the user who has stopped the job. `interrupt` says that the user has pressed Ctrl-C.
+        The parameters can still be pulled, and `resume` continues the job. Others see the reason in its status.
+        By default, the reason names the user who has stopped the job.
+        `interrupt` says that the user has pressed Ctrl-C.
 
         Raises:
             RequestError: if the current job is somebody else's, and you have not named it with `follow`.

@@ -26,19 +26,25 @@ def assemble(chunks: Iterable[pb.PullResponse]) -> tuple[dict[str, Array], int, 
     Raises:
         ProtocolError: if the chunks are incomplete or malformed.
     """
-    job_id, layout, version, flat, filled = "", None, 0, np.empty(0), 0
+    job_id = ""
+    layout = None
+    version = 0
+    flat = np.empty(0)
+    filled = 0
     for chunk in chunks:
         if layout is None:
             if chunk.dtype not in ("float32", "float64"):
                 raise ProtocolError(f"parameters have dtype {chunk.dtype!r}, allowed are float32 and float64")
-            layout, version = Layout.from_proto(chunk.layout.tensors, chunk.dtype), chunk.version
-            job_id, flat = chunk.job_id, np.empty(layout.size, layout.dtype)
+            layout = Layout.from_proto(chunk.layout.tensors, chunk.dtype)
+            version = chunk.version
+            job_id = chunk.job_id
+            flat = np.empty(layout.size, layout.dtype)
             described = tables_from_proto(chunk.layout.tables, (tensor.name for tensor in layout.tensors))
             tables = PulledTables(described, layout.dtype)
             if described and not layout.size:
                 continue
         if chunk.HasField("rows"):
-            tables.take(chunk.rows, memoryview(chunk.payload))
+            tables.add(chunk.rows, memoryview(chunk.payload))
             continue
         if chunk.offset != filled:
             raise ProtocolError(f"a chunk of the parameters starts at {chunk.offset}, expected {filled}")
@@ -60,7 +66,7 @@ class PulledTables:
         #: Number of rows of each table; None before its first chunk.
         self._totals: list[int | None] = [None] * len(self._tables)
 
-    def take(self, chunk: pb.TableChunk, payload: memoryview) -> None:
+    def add(self, chunk: pb.TableChunk, payload: memoryview) -> None:
         """Add a chunk.
 
         Raises:

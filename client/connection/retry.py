@@ -31,7 +31,7 @@ ABSENT_S = 600.0
 
 #: A call logs nothing about waiting if its timeout is no longer than this.
 SHORT_S = 30.0
-#: A shorter outage is not logged.
+#: An outage shorter than this is not logged.
 QUIET_S = 3.0
 #: Time between reminders that the client is still waiting.
 REMIND_S = 120.0
@@ -173,9 +173,9 @@ class RetryPolicy:
         if self._logged_at is None:
             waiting = "waiting for it" if is_unlimited else f"waiting up to {duration(self.timeout_s)} for it"
             if (cause := likely_cause(address)) or not details:
-                log.warning("no server answers at %s; %s%s", address, waiting, cause and f" ({cause})")
+                log.warning("no server answers at %s; %s%s", address, waiting, f" ({cause})" if cause else "")
             else:
-                # It may be up, and wait for another server.
+                # The server may be running, but waiting for another server.
                 log.warning("the server at %s is not ready; %s (%s)", address, waiting, details)
             self._logged_at = now
         elif now - self._logged_at >= REMIND_S:
@@ -206,7 +206,8 @@ def replies(call: Any, silence_s: float, address: str) -> Iterator[Any]:
     """
     #: Monotonic time; infinity while the caller handles a reply.
     deadline = time.monotonic() + silence_s
-    ended, meter = threading.Event(), meter_from(address)
+    ended = threading.Event()
+    meter = meter_from(address)
 
     def guard() -> None:
         wait_s = silence_s

@@ -18,7 +18,8 @@ else:
         def __getattr__(self, name: str) -> Any:
             if name.startswith("_") or name == "message":
                 raise AttributeError(name)
-            value, field = getattr(self.message, name), self.message.DESCRIPTOR.fields_by_name.get(name)
+            value = getattr(self.message, name)
+            field = self.message.DESCRIPTOR.fields_by_name.get(name)
             return value if field is None or field.enum_type is None else to_word(field.enum_type, value)
 
         def __eq__(self, other: object) -> bool:

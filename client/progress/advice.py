@@ -9,7 +9,7 @@ from paramserver.wire.transport.address import address_for_clients
 
 #: After this time without a worker for a shard, the user is told to start one.
 WITHOUT_WORKER_S = 10.0
-_MOST_NAMED = 4
+_MAX_NAMED = 4
 
 
 def start_command(view: View) -> str:
@@ -17,7 +17,8 @@ def start_command(view: View) -> str:
     server = address_for_clients(view.server)
     if view.is_script:
         return f"paramserver launch --server {server} SCRIPT"
-    return f"paramserver work --server {server}" + " --site DIR" * bool(view.sites)
+    site = " --site DIR" if view.sites else ""
+    return f"paramserver work --server {server}{site}"
 
 
 def missing_sites(view: View) -> list[str]:
@@ -46,8 +47,8 @@ def missing_workers(view: View) -> str:
         return f"no worker is connected any more: find out why the last ones ended, then {start}"
     if not view.rows:
         return f"no worker has joined; {start}"
-    workers = ", ".join(f"{row.worker.name} ({row.state})" for row in view.rows[:_MOST_NAMED])
-    shards = ", ".join(str(wait.shard) for wait in waits[:_MOST_NAMED])
+    workers = ", ".join(f"{row.worker.name} ({row.state})" for row in view.rows[:_MAX_NAMED])
+    shards = ", ".join(str(wait.shard) for wait in waits[:_MAX_NAMED])
     return f"no worker takes shard {shards}; they failed, or their --shards exclude it: {workers}; {start}"
 
 

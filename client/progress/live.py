@@ -18,11 +18,11 @@ from paramserver.client.progress.view import NOTABLE_S, Row, View
 from paramserver.client.progress.words import ranges, short_seconds, size, time_span
 
 #: Number of workers that are shown on any terminal, however small.
-_FEWEST_WORKERS = 4
+_MIN_WORKERS = 4
 #: Width of the table of workers when it shows their times, not counting the names.
 _WIDE = 70
-_MOST_LEFT = 3
-_MOST_WAITS = 3
+_MAX_DEPARTED = 3
+_MAX_WAITS = 3
 #: A wait for a worker gets its own line only if its deadline is this close. Until then, the table of workers shows it.
 _SOON_S = 30.0
 _COLOURS = {
@@ -47,7 +47,7 @@ class LiveView:
         self.view = View(server=server)
 
     def show(self, update: Update) -> None:
-        """Take the newest update."""
+        """Record the newest update, which the next redraw shows."""
         self.view = self.view.after(update.status)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -67,11 +67,11 @@ def fit_to_terminal(console: Console, view: View) -> RenderableType:
     if not console.is_terminal:
         return render(view)
     is_wide = console.width >= _WIDE + max((len(row.worker.name) for row in view.rows), default=0)
-    others = len(console.render_lines(render(view, 0, is_wide)))
-    return render(view, max(_FEWEST_WORKERS, console.height - others - 1), is_wide)
+    other_lines = len(console.render_lines(render(view, 0, is_wide)))
+    return render(view, max(_MIN_WORKERS, console.height - other_lines - 1), is_wide)
 
 
-def render(view: View, most_workers: int | None = None, is_wide: bool = True) -> RenderableType:
+def render(view: View, max_workers: int | None = None, is_wide: bool = True) -> RenderableType:
     """Return the job, its progress, and what each worker does, the slowest first.
 
     With `is_wide`, a column shows where each worker's time goes.
@@ -98,7 +98,7 @@ def render(view: View, most_workers: int | None = None, is_wide: bool = True) ->
     if status.durability and (view.server or view.setting("server", "durability") != "none"):
         parts.append(Text(f"durability: {status.durability}"))
     if view.rows or status.left:
-        parts.append(_workers(view, most_workers, is_wide))
+        parts.append(_workers(view, max_workers, is_wide))
     if status.state not in ENDED and (bottleneck := view.bottleneck):
         parts.append(Text(f"bottleneck: {bottleneck}"))
     if status.partitions:
@@ -109,13 +109,14 @@ def render(view: View, most_workers: int | None = None, is_wide: bool = True) ->
         parts.append(Text(f"rows of tables: {rows}"))
     if status.rejected:
         parts.append(Text(f"refused pushes: {_reasons(status.rejected)}", style="yellow"))
-    for worker in [worker for worker in status.left if worker.rejected][-_MOST_LEFT:]:
+    for worker in [worker for worker in status.left if worker.rejected][-_MAX_DEPARTED:]:
         parts.append(Text(f"  of {worker.name}, which has left: {_reasons(worker.reasons)}", style="dim"))
     return Group(*parts)
 
 
 def _headline(view: View) -> Text:
-    status, text = view.status, Text(no_wrap=True, overflow="ellipsis")
+    status = view.status
+    text = Text(no_wrap=True, overflow="ellipsis")
     if status.job_id:
         text.append(view.model, style="bold")
         parts = "ranks" if view.is_program else "shards"
@@ -147,7 +148,7 @@ def _numbers(view: View) -> Text:
     return Text(" · ".join(parts))
 
 
-def _workers(view: View, most: int | None, is_wide: bool) -> Table:
+def _workers(view: View, max_workers: int | None, is_wide: bool) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
     table.add_column("worker", no_wrap=True)
     table.add_column("shards", no_wrap=True)
@@ -159,23 +160,25 @@ def _workers(view: View, most: int | None, is_wide: bool) -> Table:
     # Only this column shrinks on a narrow terminal.
     table.add_column("now")
     table.add_column("time", justify="right", no_wrap=True)
-    for row in view.rows[:most]:
+    for row in view.rows[:max_workers]:
         worker = row.worker
+        times = [_percent(row)] if has_times else []
         since_s = worker.silent_s if worker.state == "silent" else worker.activity_s
         table.add_row(
             Text(worker.name + (f" ×{worker.processes}" if worker.processes > 1 else "")),
             ranges(worker.shards) or "–",
             "–" if row.step is None else str(row.step),
             str(worker.pushes),
-            *[_percent(row)] * has_times,
-            _now(row),
+            *times,
+            _activity(row),
             time_span(round(since_s, 1)) if since_s >= NOTABLE_S else "",
         )
-    if most is not None and len(view.rows) > most:
-        table.add_row(f"… and {len(view.rows) - most} more")
-    for worker in view.dead[-_MOST_LEFT:]:
+    if max_workers is not None and len(view.rows) > max_workers:
+        table.add_row(f"… and {len(view.rows) - max_workers} more")
+    for worker in view.dead[-_MAX_DEPARTED:]:
         died = Text(f"died at {worker.work}" if worker.work else "died", style=_COLOURS["died"])
-        counts = "–", "–", str(worker.pushes), *["–"] * has_times
+        times = ["–"] if has_times else []
+        counts = "–", "–", str(worker.pushes), *times
         table.add_row(Text(worker.name), *counts, died, time_span(worker.activity_s))
     return table
 
@@ -186,7 +189,7 @@ def _percent(row: Row) -> str:
     return f"{'/'.join(f'{100 * part / seconds.total:.0f}' for part in parts)} %" if seconds.total else "–"
 
 
-def _now(row: Row) -> Text:
+def _activity(row: Row) -> Text:
     """Return what a worker does, and why any of its pushes were refused."""
     worker = row.worker
     text = Text(row.activity, style=_COLOURS.get(worker.activity if worker.state == "ready" else worker.state, ""))
@@ -227,8 +230,8 @@ def _warnings(view: View) -> Iterator[str]:
         for wait in status.waiting_for
         if wait.since_s >= NOTABLE_S and (not wait.worker or (wait.HasField("due_s") and wait.due_s < _SOON_S))
     ]
-    yield from waits[:_MOST_WAITS]
-    if len(waits) > _MOST_WAITS:
-        yield f"… and {len(waits) - _MOST_WAITS} more"
+    yield from waits[:_MAX_WAITS]
+    if len(waits) > _MAX_WAITS:
+        yield f"… and {len(waits) - _MAX_WAITS} more"
     if view.server:
         yield from (missing_workers(view), idle_workers(view))

@@ -29,11 +29,14 @@ class PlainLines:
         self._view = View(server=server)
         self._has_reported_idle = False
         #: When the last line was written, and how much of the job was done then.
-        self._last_s, self._last_share = float("-inf"), 0.0
+        self._last_s = float("-inf")
+        self._last_share = 0.0
 
     def show(self, update: Update) -> None:
         """Process an update, and print a line if one is due."""
-        before, view, status = self._view, self._view.after(update.status), update.status
+        before = self._view
+        view = self._view.after(update.status)
+        status = update.status
         self._view = view
         if view.server and status.name and not before.marks:
             _print(f"job {status.name}")
@@ -46,10 +49,12 @@ class PlainLines:
         for worker in view.dead:
             if worker.name not in known:
                 _print(f"  worker {worker.name} died" + (f" at {worker.work}" if worker.work else ""))
-        pause_s, share = monotonic() - self._last_s, view.share_done or 0.0
+        pause_s = monotonic() - self._last_s
+        share = view.share_done or 0.0
         has_advanced = pause_s >= _SOONEST_S and round(share - self._last_share, 9) >= _TENTH
         if status.state != before.status.state or pause_s >= _LATEST_S or has_advanced:
-            self._last_s, self._last_share = monotonic(), share
+            self._last_s = monotonic()
+            self._last_share = share
             _print(f"{status.state:<10} {'  '.join(phrases(view))}")
             for wait in status.waiting_for:
                 if wait.since_s >= _NOTABLE_WAIT_S:

@@ -31,7 +31,7 @@ MARKS = 6
 #: Shorter durations are normal, and change too fast to read.
 NOTABLE_S = 0.5
 
-_MOST_AWAITED = 2
+_MAX_AWAITED = 2
 
 
 class Mark(NamedTuple):
@@ -74,7 +74,9 @@ class Row(NamedTuple):
             case "ready", "computes":
                 return f"computes {self.worker.work}"
             case "ready", "waits":
-                names = ", ".join(awaited[:_MOST_AWAITED]) + ", …" * (len(awaited) > _MOST_AWAITED)
+                names = ", ".join(awaited[:_MAX_AWAITED])
+                if len(awaited) > _MAX_AWAITED:
+                    names += ", …"
                 return f"waits for {names or 'a worker to join'}"
             case "ready", "finished":
                 return "has finished all its steps"
@@ -98,7 +100,8 @@ class View:
     def after(self, status: Status) -> Self:
         """Return the view of a newer status."""
         before = self if status.job_id == self.status.job_id else View()
-        marks, known = _with_mark(before.marks, Mark(status.seconds, View(status).step)), before.worker_marks
+        marks = _with_mark(before.marks, Mark(status.seconds, View(status).step))
+        known = before.worker_marks
         workers = {each.name: _with_mark(known.get(each.name, ()), _mark(each)) for each in status.workers}
         return replace(self, status=status, marks=marks, worker_marks=workers)
 
@@ -230,7 +233,8 @@ class View:
         usual_s = median_low([row.gradient_s for row in rows if row.gradient_s > 0] or [1.0])
 
         def slowness(row: Row) -> tuple[bool, float]:
-            worker, gradient_s = row.worker, row.gradient_s
+            worker = row.worker
+            gradient_s = row.gradient_s
             # The averages do not show a step that has not ended yet.
             if worker.activity == "computes" and worker.activity_s >= NOTABLE_S:
                 gradient_s = max(gradient_s, worker.activity_s / max(1, len(worker.shards)))
@@ -239,7 +243,8 @@ class View:
         return sorted(rows, key=slowness, reverse=True)
 
     def _row(self, worker: WorkerStatus) -> Row:
-        marks, last = self.worker_marks.get(worker.name, ()), _mark(worker)
+        marks = self.worker_marks.get(worker.name, ())
+        last = _mark(worker)
         first = marks[0] if len(marks) > 1 else Mark()
         seconds = Seconds(*(new - old for new, old in zip(last.parts, first.parts, strict=True)))
         count = max(1, last.done - first.done)

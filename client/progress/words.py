@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from paramserver.v1 import paramserver_pb2 as pb
 
-_MOST_NAMED = 2
+_MAX_NAMED = 2
 
 
 def time_span(seconds: float) -> str:
@@ -55,9 +55,9 @@ def counted(count: int, noun: str) -> str:
 
 def listed(names: Sequence[str]) -> str:
     """Return a text such as `a and b` or `a, b and 3 more`."""
-    if len(names) <= _MOST_NAMED:
+    if len(names) <= _MAX_NAMED:
         return " and ".join(names)
-    return f"{', '.join(names[:_MOST_NAMED])} and {len(names) - _MOST_NAMED} more"
+    return f"{', '.join(names[:_MAX_NAMED])} and {len(names) - _MAX_NAMED} more"
 
 
 def scores_text(scores: Mapping[str, float], digits: int = 6) -> str:

@@ -15,7 +15,7 @@ import numpy as np
 from paramserver.server.engine.scoring.validation import Validation
 from paramserver.server.engine.stopping import StopRule, all_complete, out_of_time
 from paramserver.server.partition.optimizers import lbfgs
-from paramserver.server.storage.state_directory import keep_only_snapshots, rewrite
+from paramserver.server.storage.untrusted_state import keep_only_snapshots, rewrite
 from paramserver.snapshots.engine_state import EngineState
 from paramserver.snapshots.parameters import Parameters
 from paramserver.snapshots.snapshot import Snapshot, new_secret

@@ -114,7 +114,7 @@ class JobManager(WorkerHost):
         self.loop_states = LoopStates(
             *((None, KEPT_JOBS) if directory is None else (directory.path, directory.kept_jobs))
         )
-        snapshot = None if directory is None else directory.take_newest()
+        snapshot = None if directory is None else directory.pop_newest()
         self.job_list = JobList(directory, snapshot)
         self.earlier = EarlierJobs(directory, self.followers, self.job_list)
         state = None if directory is None else directory.path

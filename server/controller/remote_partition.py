@@ -190,7 +190,7 @@ class RemotePartition:
         """
         receiver = SnapshotReceiver(1, self.partition)
         async for reply in self._replies(self._stub.Read(pb.ReadRequest(finished_job_id=job_id))):
-            receiver.take(reply.chunk)
+            receiver.add(reply.chunk)
         if not receiver.nbytes:
             return None
         return (await asyncio.get_running_loop().run_in_executor(None, receiver.snapshots))[0]

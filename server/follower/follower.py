@@ -46,7 +46,7 @@ class Follower(WorkerHost):
         self._wal: WriteAheadLog | None = None
         if directory is not None:
             # The coordinator will say which snapshot is needed, so do not keep one in memory.
-            directory.take_newest()
+            directory.pop_newest()
         # One thread, so that snapshots reach the disk in order.
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
 
@@ -116,7 +116,7 @@ class Follower(WorkerHost):
         """
         kind = command.WhichOneof("kind")
         if kind == "chunk":
-            self._receiver.take(command.chunk)
+            self._receiver.add(command.chunk)
             return
         if self.runner is None:
             raise ProtocolError(f"the coordinator sent {kind or 'an empty command'} without a job")

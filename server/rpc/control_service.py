@@ -126,9 +126,9 @@ class ControlService(rpc.ControlServiceServicer):
         self, first: pb.ResumeRequest, others: AsyncIterator[pb.ResumeRequest], meter: Meter, key: str
     ) -> list[JobSnapshot]:
         receiver = SnapshotReceiver(self._jobs.place.partitions)
-        receiver.take(first.chunk)
+        receiver.add(first.chunk)
         while (message := await next_message(others, meter)) is not None:
-            receiver.take(message.chunk)
+            receiver.add(message.chunk)
             self._jobs.check_state(key, receiver.nbytes)
         return await completed(asyncio.get_running_loop().run_in_executor(None, receiver.snapshots))
 

@@ -60,7 +60,7 @@ class WorkerService(rpc.WorkerServiceServicer):
         if request.output and self._may_print(request.job_id, key):
             # This comes first, so that a client has all output when it sees the end of the job.
             output = jobs.outputs.of(request.job_id)
-            output.take(
+            output.add_report(
                 request,
                 controller.shows
                 if controller is not None and controller.job_id == request.job_id

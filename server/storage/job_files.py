@@ -39,15 +39,17 @@ class JobFiles:
             self._folder = self._temporary.path
         return self._folder / f"{_hash(key)}-{_hash(job_id)}.{kind}"
 
-    def unclaimed(self, kept: Iterable[JobRecord], key: str = "") -> list[Path]:
-        """Return the files that belong to none of these jobs: those of a key, or by default all."""
-        stems = {f"{_hash(each.key)}-{_hash(each.job_id)}" for each in kept}
-        files = () if self._folder is None else self._folder.glob(f"{key and _hash(key)}*")
+    def unclaimed(self, records: Iterable[JobRecord], key: str = "") -> list[Path]:
+        """Return the files that belong to none of these jobs. With `key`, return only that key's files."""
+        stems = {f"{_hash(each.key)}-{_hash(each.job_id)}" for each in records}
+        if self._folder is None:
+            return []
+        files = self._folder.glob(f"{_hash(key)}*" if key else "*")
         return [file for file in files if file.stem not in stems]
 
-    def keep_only(self, kept: Iterable[JobRecord]) -> None:
+    def keep_only(self, records: Iterable[JobRecord]) -> None:
         """Remove the files of all other jobs, except recent uploads whose job may still be submitted."""
-        for file in self.unclaimed(kept):
+        for file in self.unclaimed(records):
             with suppress(OSError):
                 if file.suffix in (".returned", ".fetched") or time.time() - file.stat().st_mtime > UNCLAIMED_S:
                     file.unlink()

@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 
 from paramserver.v1 import paramserver_pb2 as pb
 
-#: Limit for the output of a job that is shown, and again for the rest.
+#: Size limit for a job's shown output. Its hidden output has a separate limit of the same size.
 KEPT_BYTES = 1 << 21
 
 #: Maximum number of losses, and of validations, in the curve of a job that has ended.
@@ -31,8 +31,11 @@ KEPT_POINTS = 300
 #: An answer ends with the piece that reaches this size.
 _ANSWER_BYTES = 1 << 19
 
-#: The number of jobs whose output is in memory if it is also on disk, and of notices that are recognised as repeated.
-_JOBS_IN_MEMORY, _KNOWN_NOTICES = 16, 1000
+#: Maximum number of jobs whose output stays in memory if it is also on disk.
+_JOBS_IN_MEMORY = 16
+
+#: Maximum number of notices that are remembered to recognise repeats.
+_KNOWN_NOTICES = 1000
 
 
 class _Piece(NamedTuple):
@@ -42,7 +45,7 @@ class _Piece(NamedTuple):
     #: The bytes as Latin-1.
     data: str
     is_shown: bool = True
-    #: Who has reported it, and under which number.
+    #: The worker that has reported the piece, and the worker's number for it.
     worker: str = ""
     reported: int = 0
 
@@ -57,7 +60,7 @@ class JobOutput:
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
-        #: By `is_shown`, so that other processes cannot push out the lines of the main one.
+        #: Separate queues by `is_shown`, so that other processes cannot push out the lines of the main one.
         self._pieces = {True: deque[_Piece](), False: deque[_Piece]()}
         self._sizes = {True: 0, False: 0}
         #: The bytes that were appended since the file was last rewritten.
@@ -68,40 +71,46 @@ class JobOutput:
         self._notices: set[tuple[float, bytes]] = set()
         self._was_shown: dict[str, bool] = {}
         self.newest = 0
+        if file is None:
+            return
         with suppress(OSError):
-            for line in () if file is None else file.read_bytes().splitlines():
+            for line in file.read_bytes().splitlines():
                 self._written += len(line)
                 # A crash or a full disk leaves half a line.
                 with suppress(ValueError, TypeError):
                     self._keep(_Piece(*json.loads(line)))
 
-    def take(self, report: pb.ReportRequest, shows: Callable[[str], bool]) -> None:
+    def add_report(self, report: pb.ReportRequest, shows: Callable[[str], bool]) -> None:
         """Add the pieces of a report that are new. If several processes have the same notice, it is kept once."""
         new = []
-        for each in report.output:
-            if each.number <= self._reported.get(report.worker, 0):
+        for output in report.output:
+            if output.number <= self._reported.get(report.worker, 0):
                 continue
-            if each.stream == pb.Output.STREAM_NOTICE and each.process:
-                if (notice := (report.attempt, hashlib.sha256(each.data).digest())) in self._notices:
+            if output.stream == pb.Output.STREAM_NOTICE and output.process:
+                if (notice := (report.attempt, hashlib.sha256(output.data).digest())) in self._notices:
                     continue
                 if len(self._notices) < _KNOWN_NOTICES:
                     self._notices.add(notice)
-            new.append(each)
+            new.append(output)
         self.add(new, shows, report.worker)
 
     def add(self, outputs: Iterable[pb.Output], shows: Callable[[str], bool] = bool, worker: str = "") -> None:
         """Add pieces under the next numbers. Notices are always shown."""
-        pieces, mode = [], "a"
-        for each in outputs:
+        pieces = []
+        mode = "a"
+        for output in outputs:
             # With the clock, numbers increase after a restart even if the file is lost.
-            number, data = max(self.newest + 1, time.time_ns() // 1000), each.data.decode("latin-1")
-            is_shown = each.stream == pb.Output.STREAM_NOTICE or shows(each.process)
-            pieces.append(_Piece(number, each.process, each.stream, data, is_shown, worker, each.number))
+            number = max(self.newest + 1, time.time_ns() // 1000)
+            data = output.data.decode("latin-1")
+            is_shown = output.stream == pb.Output.STREAM_NOTICE or shows(output.process)
+            pieces.append(_Piece(number, output.process, output.stream, data, is_shown, worker, output.number))
             self._keep(pieces[-1])
         if self._file is None:
             return
         if self._written > 2 * KEPT_BYTES:
-            pieces, mode, self._written = [*heapq.merge(*self._pieces.values())], "w", 0
+            pieces = [*heapq.merge(*self._pieces.values())]
+            mode = "w"
+            self._written = 0
         with suppress(OSError):
             self._file.parent.mkdir(mode=0o700, exist_ok=True)
             if mode == "w":
@@ -109,14 +118,17 @@ class JobOutput:
                 self._file.unlink(missing_ok=True)
             with self._file.open(mode, encoding="ascii") as file:
                 written = file.write("".join(f"\n{json.dumps(each)}" for each in pieces))
-            self._written += written if mode == "a" else 0
+            if mode == "a":
+                self._written += written
 
     def _keep(self, piece: _Piece) -> None:
-        self.newest, self._reported[piece.worker] = piece.number, piece.reported
+        self.newest = piece.number
+        self._reported[piece.worker] = piece.reported
         if piece.stream != pb.Output.STREAM_NOTICE:
             self._was_shown[piece.process] = piece.is_shown
         self._sizes[piece.is_shown] += piece.size
-        (pieces := self._pieces[piece.is_shown]).append(piece)
+        pieces = self._pieces[piece.is_shown]
+        pieces.append(piece)
         while self._sizes[piece.is_shown] > KEPT_BYTES:
             self._sizes[piece.is_shown] -= pieces.popleft().size
 
@@ -127,11 +139,15 @@ class JobOutput:
     def read(self, after: int, with_hidden: bool) -> Iterator[pb.Output]:
         """Yield the oldest pieces with numbers above `after`, as many as fit in an answer."""
         chosen: Iterable[deque[_Piece]] = self._pieces.values() if with_hidden else [self._pieces[True]]
+        unread: list[_Piece] = []
+        for pieces in chosen:
+            unread += takewhile(lambda piece: piece.number > after, reversed(pieces))
         size = 0
-        for each in sorted(piece for all_ in chosen for piece in takewhile(lambda p: p.number > after, reversed(all_))):
-            data = each.data.encode("latin-1")
-            yield pb.Output(number=each.number, process=each.process, stream=each.stream, data=data)
-            if (size := size + each.size) >= _ANSWER_BYTES:
+        for piece in sorted(unread):
+            data = piece.data.encode("latin-1")
+            yield pb.Output(number=piece.number, process=piece.process, stream=piece.stream, data=data)
+            size += piece.size
+            if size >= _ANSWER_BYTES:
                 return
 
 
@@ -140,18 +156,20 @@ class Outputs:
 
     def __init__(self, state: Path | None) -> None:
         self._folder = None if state is None else state / "output"
-        self._kept: set[str] = set()
+        self._job_ids: set[str] = set()
         #: The output that is in memory, the most recently used last.
         self._jobs: dict[str, JobOutput] = {}
         self._curves: dict[str, pb.TimelineResponse] = {}
 
     def file(self, job_id: str, suffix: str = "jsonl") -> Path | None:
         """Return the file for the output of a job, whose id can be any text."""
-        return self._folder and self._folder / f"{hashlib.sha256(job_id.encode()).hexdigest()[:32]}.{suffix}"
+        if self._folder is None:
+            return None
+        return self._folder / f"{hashlib.sha256(job_id.encode()).hexdigest()[:32]}.{suffix}"
 
     def of(self, job_id: str) -> JobOutput:
         """Return the output of a job. For a job that is unknown or too old, it is empty and forgets what it gets."""
-        if job_id not in self._kept:
+        if job_id not in self._job_ids:
             return JobOutput(None)
         self._jobs[job_id] = self._jobs.pop(job_id) if job_id in self._jobs else JobOutput(self.file(job_id))
         if self._folder is not None and len(self._jobs) > _JOBS_IN_MEMORY:
@@ -184,9 +202,12 @@ class Outputs:
 
     def keep_only(self, job_ids: set[str]) -> None:
         """Remove the output of all other jobs."""
-        self._kept, self._jobs = job_ids, {name: output for name, output in self._jobs.items() if name in job_ids}
+        self._job_ids = job_ids
+        self._jobs = {name: output for name, output in self._jobs.items() if name in job_ids}
         self._curves = {name: curve for name, curve in self._curves.items() if name in job_ids}
-        kept = {self.file(job_id, suffix) for job_id in job_ids for suffix in ("jsonl", "curve")}
+        if self._folder is None:
+            return
+        needed_files = {self.file(job_id, suffix) for job_id in job_ids for suffix in ("jsonl", "curve")}
         with suppress(OSError):
-            for file in () if self._folder is None else {*self._folder.iterdir()} - kept:
+            for file in {*self._folder.iterdir()} - needed_files:
                 file.unlink()

@@ -61,7 +61,9 @@ class JobRecord(BaseModel, frozen=True):
     @property
     def worth(self) -> int:
         """2 if the job has trained, 1 if it has only begun, else 0. A job never pushes out one of a higher worth."""
-        return 2 if self.steps else int(self.started_at > 0)
+        if self.steps:
+            return 2
+        return 1 if self.started_at > 0 else 0
 
 
 _LIST = TypeAdapter(list[JobRecord])
@@ -83,7 +85,10 @@ class JobRecords:
         Raises:
             StateError: if the file is damaged.
         """
-        if self._directory is None or not (file := self._directory.path / RECORDS).exists():
+        if self._directory is None:
+            return []
+        file = self._directory.path / RECORDS
+        if not file.exists():
             return []
         try:
             return _LIST.validate_json(file.read_bytes())
@@ -121,10 +126,12 @@ class JobRecords:
         """
         checksums = []
         for snapshot in snapshots:
-            pieces, digest = [*snapshot.pieces("")], hashlib.sha256()
+            pieces = [*snapshot.pieces("")]
+            digest = hashlib.sha256()
             for piece in pieces:
                 digest.update(piece)
-            checksums.append(checksum := digest.hexdigest())
+            checksum = digest.hexdigest()
+            checksums.append(checksum)
             if self._directory is None:
                 self._in_memory[checksum] = b"".join(pieces)
             else:
@@ -136,7 +143,7 @@ class JobRecords:
 
         Raises:
             StateError: if one is missing or damaged.
-            Busy: if the disk fails, which may pass.
+            Busy: if the disk fails, which may be temporary.
         """
         return [parse(self._bytes_of(checksum)) for checksum in checksums]
 

@@ -29,7 +29,8 @@ class KeyList:
     """
 
     def __init__(self, directory: StateDirectory | None = None, is_copy: bool = False) -> None:
-        self._directory, self._is_copy = None if is_copy else directory, is_copy
+        self._directory = None if is_copy else directory
+        self._is_copy = is_copy
         self.entries: dict[str, pb.KeyEntry] = {}
         #: Called after every change.
         self.on_change: list[Callable[[], None]] = []

@@ -45,25 +45,29 @@ class LoopStates:
         self._folder = None if state is None else state / LOOPS
         self._temporary: TemporaryFolder | None = None
         self._kept_jobs = kept_jobs
-        #: By their serial numbers, the oldest first.
+        #: The states by their serial numbers, the oldest first.
         self._states: dict[int, SavedState] = {}
         #: The bytes of the states that are not on disk.
         self._unwritten: dict[int, Sequence[bytes]] = {}
         self._writing: set[asyncio.Task[str]] = set()
         self._thread = ThreadPoolExecutor(1, "states")
         self._serial = 0
-        for file in sorted(self._folder.glob("*-*.json")) if self._folder is not None else ():
+        if self._folder is None:
+            return
+        for file in sorted(self._folder.glob("*-*.json")):
             with suppress(OSError, ValueError):
                 serial, checksum = file.stem.split("-")
                 self._serial = int(serial)
-                if hashlib.sha256(text := file.read_bytes()).hexdigest() == checksum:
+                text = file.read_bytes()
+                if hashlib.sha256(text).hexdigest() == checksum:
                     self._states[self._serial] = SavedState.model_validate_json(text)
                     continue
             log.error("%s is damaged, so its state is passed over", file)
 
     def find(self, run: RunIdentity) -> Choice:
         """Return the newest undamaged state from which a loop may continue, see `choose`."""
-        choice, damaged = choose(run, [*reversed(self._states.values())]), 0
+        choice = choose(run, [*reversed(self._states.values())])
+        damaged = 0
         for state in choice.states:
             if self._is_intact(state):
                 notice = f"the newest saved state is damaged, so the run continues from step {state.round}"
@@ -99,15 +103,17 @@ class LoopStates:
                     return
             raise NotReady(f"the state of step {state.round} is damaged or missing")
 
-        # The check ends with an empty chunk.
-        await asyncio.to_thread(next, chunks := read())
+        chunks = read()
+        # The first chunk is empty. Reading it verifies the checksum, which must not block the event loop.
+        await asyncio.to_thread(next, chunks)
         return chunks
 
     def files(self) -> list[tuple[SavedState, list[Path]]]:
         """Return each state with its files, the oldest first."""
         files: dict[int, list[Path]] = {}
-        for file in () if self._folder is None else self._folder.glob("[0-9]" * 10 + "*"):
-            files.setdefault(int(file.name[:10]), []).append(file)
+        if self._folder is not None:
+            for file in self._folder.glob("[0-9]" * 10 + "*"):
+                files.setdefault(int(file.name[:10]), []).append(file)
         return [(state, files.get(serial, [])) for serial, state in self._states.items()]
 
     def remove(self, is_obsolete: Callable[[SavedState], bool]) -> None:
@@ -120,37 +126,44 @@ class LoopStates:
     def add(self, state: SavedState, chunks: Sequence[bytes]) -> asyncio.Task[str]:
         """Keep a state, which can be read at once. The task writes it, and returns why that has failed, if it has."""
         self._serial += 1
-        self._states[self._serial], self._unwritten[self._serial] = state, chunks
-        self._writing.add(task := asyncio.create_task(self._write(self._serial, state, chunks)))
+        self._states[self._serial] = state
+        self._unwritten[self._serial] = chunks
+        task = asyncio.create_task(self._write(self._serial, state, chunks))
+        self._writing.add(task)
         task.add_done_callback(self._writing.discard)
         task.add_done_callback(lambda _task: release_free_memory())
         return task
 
     async def _write(self, serial: int, state: SavedState, chunks: Sequence[bytes]) -> str:
-        error, in_thread = "", asyncio.get_running_loop().run_in_executor
+        error = ""
+        in_thread = asyncio.get_running_loop().run_in_executor
         try:
             await in_thread(self._thread, _write_files, self._file(serial), state, chunks)
             self._unwritten.pop(serial, None)
         except OSError as failure:
             error = f"the server cannot write the state: {failure.strerror or failure}"
         obsolete = self._obsolete(serial, state.run)
-        for each in obsolete:
-            del self._states[each]
-            self._unwritten.pop(each, None)
+        for old_serial in obsolete:
+            del self._states[old_serial]
+            self._unwritten.pop(old_serial, None)
         await in_thread(self._thread, _remove_files, [*map(self._file, obsolete)])
         return error
 
     def _obsolete(self, serial: int, run: RunIdentity) -> list[int]:
         """Return the states that a new one makes needless. One that is only in memory replaces none on disk."""
-        earlier = {each: state.run for each, state in self._states.items() if each < serial}
-        own = {each: other for each, other in earlier.items() if other.key == run.key}
-        same = [each for each, other in own.items() if (other.job_id, other.loop) == (run.job_id, run.loop)]
-        same = [each for each in same if not run.differences(own[each])]
-        obsolete = {each for each in self._unwritten if each in same or earlier.get(each, run).job_id != run.job_id}
+        earlier = {number: state.run for number, state in self._states.items() if number < serial}
+        same_key = {number: other for number, other in earlier.items() if other.key == run.key}
+        same_loop = [
+            number for number, other in same_key.items() if (other.job_id, other.loop) == (run.job_id, run.loop)
+        ]
+        same_loop = [number for number in same_loop if not run.differences(same_key[number])]
+        obsolete = {
+            number for number in self._unwritten if number in same_loop or earlier.get(number, run).job_id != run.job_id
+        }
         if serial not in self._unwritten:
-            jobs = [*dict.fromkeys([run.job_id, *(other.job_id for other in reversed(own.values()))])]
-            obsolete.update(each for each, other in own.items() if other.job_id in jobs[self._kept_jobs :])
-            obsolete.update([each for each in same if each not in obsolete][: 1 - KEPT])
+            jobs = [*dict.fromkeys([run.job_id, *(other.job_id for other in reversed(same_key.values()))])]
+            obsolete.update(number for number, other in same_key.items() if other.job_id in jobs[self._kept_jobs :])
+            obsolete.update([number for number in same_loop if number not in obsolete][: 1 - KEPT])
         return sorted(obsolete)
 
     async def until_written(self) -> None:
@@ -199,5 +212,5 @@ def _write_files(file: Path, state: SavedState, chunks: Sequence[bytes]) -> None
 def _remove_files(files: Sequence[Path]) -> None:
     for file in files:
         with suppress(OSError):
-            for each in (*file.parent.glob(f"{file.stem}-*.json"), file):
-                each.unlink()
+            for path in (*file.parent.glob(f"{file.stem}-*.json"), file):
+                path.unlink()

@@ -23,7 +23,7 @@ from paramserver.wire.security.keys import key_file, old_key_file
 _PIECE_BYTES = 1 << 20
 
 #: If files still change after this many passes, another program is writing them.
-_MOST_PASSES = 100
+_MAX_PASSES = 100
 
 
 class OpenFiles:
@@ -31,7 +31,7 @@ class OpenFiles:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        #: By their paths in the directory.
+        #: The open files by their paths in the directory.
         self._files: dict[str, BinaryIO] = {}
         #: The inode and the size of each of `_files`.
         self._opened: dict[str, tuple[int, int]] = {}
@@ -46,15 +46,15 @@ class OpenFiles:
             raise StateError(f"a server on Windows cannot make a backup: stop it, and copy {self._path} and its key")
         try:
             # In a thread, because the first pass may have to wait for the disk.
-            found = await asyncio.to_thread(self._list)
-            # While this blocks the event loop, no write begins. The threads finish theirs within a few passes.
-            for _ in range(_MOST_PASSES):
-                self._catch_up(found)
-                if (found := self._list()) == self._opened:
+            listing = await asyncio.to_thread(self._list)
+            # While this blocks the event loop, no write begins. The threads finish their writes within a few passes.
+            for _ in range(_MAX_PASSES):
+                self._reopen_changed(listing)
+                if (listing := self._list()) == self._opened:
                     return
         except OSError as error:
-            way = ". Start the server with a higher `ulimit -n`" if error.errno == errno.EMFILE else ""
-            raise StateError(f"the server cannot open {error.filename}: {error.strerror}{way}") from None
+            advice = ". Start the server with a higher `ulimit -n`" if error.errno == errno.EMFILE else ""
+            raise StateError(f"the server cannot open {error.filename}: {error.strerror}{advice}") from None
         raise StateError(f"another program keeps changing files in {self._path}: make it write somewhere else")
 
     def _list(self) -> dict[str, tuple[int, int]]:
@@ -63,19 +63,19 @@ class OpenFiles:
         files = (each for each in _walk(str(self._path)) if not any(os.path.samestat(each[1], key) for key in keys))
         return {name: (stat.st_ino, stat.st_size) for name, stat in files}
 
-    def _catch_up(self, found: dict[str, tuple[int, int]]) -> None:
-        for name, _ in self._opened.items() - found.items():
+    def _reopen_changed(self, listing: dict[str, tuple[int, int]]) -> None:
+        for name, _ in self._opened.items() - listing.items():
             self._files.pop(name).close()
             del self._opened[name]
         # Snapshots and new connections need descriptors too.
         highest = raise_descriptor_limit() * 3 // 4
-        for name in found.keys() - self._opened.keys():
+        for name in listing.keys() - self._opened.keys():
             with suppress(FileNotFoundError):
                 self._files[name] = file = (self._path / name).open("rb")
                 stat = os.fstat(file.fileno())
                 self._opened[name] = stat.st_ino, stat.st_size
                 if file.fileno() > highest:
-                    raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), f"the {len(found)} files in {self._path}")
+                    raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), f"the {len(listing)} files in {self._path}")
 
     async def pieces(self) -> AsyncIterator[tuple[str, bytes]]:
         """Yield the content of one file after another, with its path. An empty file has one empty piece.
@@ -86,8 +86,9 @@ class OpenFiles:
         for name, (_, size) in sorted(self._opened.items()):
             with self._files.pop(name) as file:
                 for start in range(0, max(size, 1), _PIECE_BYTES):
+                    count = min(size - start, _PIECE_BYTES)
                     try:
-                        piece = await asyncio.to_thread(file.read, count := min(size - start, _PIECE_BYTES))
+                        piece = await asyncio.to_thread(file.read, count)
                     except OSError as error:
                         raise StateError(f"the server cannot read {self._path / name}: {error.strerror}") from None
                     if len(piece) < count:

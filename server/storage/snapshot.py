@@ -14,9 +14,11 @@ from paramserver.wire.tensors.partitions import partition_layouts
 
 def copy_parameters(store: Store, is_still: bool = False) -> Parameters:
     """Copy the parameters of a store. With `is_still`, no update follows, so the flat vectors are not copied."""
-    theta, state = store.theta, store.optimizer_state
+    theta = store.theta
+    state = store.optimizer_state
     if not is_still:
-        theta, state = theta.copy(), {name: array.copy() for name, array in state.items()}
+        theta = theta.copy()
+        state = {name: array.copy() for name, array in state.items()}
     return Parameters(store.layout, theta, state, store.copy_tables(), store.best, store.former_best)
 
 

@@ -17,11 +17,11 @@ from paramserver.wire.errors import StateError
 from paramserver.wire.statistics.message_size import check_statistics
 from paramserver.wire.tensors.layout import Layout
 
-#: These may hold any number, even NaN. All other numbers are counts or times.
+#: These fields may hold any number, even NaN. All other numbers are counts or times.
 _ANY_NUMBER = {"loss", "value", "best_loss", "best_losses", "test", "best_test", "denominator", "scale", "keys"}
 _ANY_NUMBER |= {"labels", "label_mean", "label_deviation", "weight", "features"}
 
-#: The schema of a job and `snapshot_transfer` check these.
+#: The schema of a job and `snapshot_transfer` check these fields.
 _CHECKED_ELSEWHERE = {"job", "train", "elapsed_s", "optimizer_state"}
 
 
@@ -31,20 +31,23 @@ def check_header(data: bytes, partitions: int | None) -> None:
     Raises:
         StateError: if it is not. A malformed header can raise any error.
     """
-    _at_most(int.from_bytes(data[:8], "little"), limits.SNAPSHOT_HEADER, "bytes in its header")
+    _check_limit(int.from_bytes(data[:8], "little"), limits.SNAPSHOT_HEADER, "bytes in its header")
     record = _small_json(_small_json(header_of(data))["__metadata__"]["snapshot"])
-    _at_most(len(json.dumps([record["job"], record["train"]])), limits.JOB_TEXT, "characters in its job")
-    _at_most(len(record["validations"]), limits.MOST_ENTRIES, "validations")
-    # Most of this is part of every status.
-    summary = [record["platforms"], record["engine"] and record["engine"] | {"shards": []}]
-    _at_most(len(json.dumps(summary)), limits.SNAPSHOT_SUMMARY, "characters in its summary")
+    _check_limit(len(json.dumps([record["job"], record["train"]])), limits.JOB_TEXT, "characters in its job")
+    _check_limit(len(record["validations"]), limits.MOST_ENTRIES, "validations")
+    engine = record["engine"]
+    if engine:
+        engine = engine | {"shards": []}
+    # Every status repeats most of this summary, so it must be small.
+    summary = [record["platforms"], engine]
+    _check_limit(len(json.dumps(summary)), limits.SNAPSHOT_SUMMARY, "characters in its summary")
     saved = record["job"].get("server", {}).get("partitions", 1)
     if partitions not in (None, saved):
         raise StateError(f"it is for {saved!r:.20} servers, not for {partitions}")
 
 
 def _small_json(text: str) -> Any:
-    _at_most(sum(map(text.count, ",[{")), limits.SNAPSHOT_VALUES, "values in its header")
+    _check_limit(sum(map(text.count, ",[{")), limits.SNAPSHOT_VALUES, "values in its header")
     return json.loads(text)
 
 
@@ -56,16 +59,16 @@ def check_values(snapshot: Snapshot) -> None:
     """
     _check(snapshot, ())
     if snapshot.stats is not None:
-        _at_most(snapshot.stats.features, int(limits.VALUES["ShardStats.features"]), "features")
+        _check_limit(snapshot.stats.features, int(limits.VALUES["ShardStats.features"]), "features")
         check_statistics(snapshot.stats, 0 if snapshot.moments is None else 2 * snapshot.moments.mean.nbytes)
     for column in (snapshot.history or {}).values():
-        _at_most(column.size, limits.HISTORY_POINTS, "points in its history")
+        _check_limit(column.size, limits.HISTORY_POINTS, "points in its history")
 
 
 def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
     """Check a value. `path` has the names of the fields that lead to it."""
     place = ".".join(path)
-    _at_most(len(path), limits.SNAPSHOT_DEPTH, f"levels in {place}")
+    _check_limit(len(path), limits.SNAPSHOT_DEPTH, f"levels in {place}")
     # Only the total size of the data's statistics is limited, as in a worker's message.
     if "stats" not in path:
         _check_size(value, place)
@@ -85,8 +88,8 @@ def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
         _check([*value], path)
         _check([*value.values()], path, is_count)
     elif isinstance(value, Sequence):
-        for each in value:
-            _check(each, path, is_count)
+        for item in value:
+            _check(item, path, is_count)
     else:
         for name in _fields(value):
             if name not in _CHECKED_ELSEWHERE:
@@ -96,11 +99,11 @@ def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
 def _check_size(value: object, place: str) -> None:
     if isinstance(value, str):
         # A reason may have a name added to it.
-        _at_most(len(value), 2 * limits.TEXT, f"characters in {place}")
+        _check_limit(len(value), 2 * limits.TEXT, f"characters in {place}")
     elif isinstance(value, Sequence):
-        _at_most(len(value), limits.MOST_ENTRIES, f"entries in {place}")
+        _check_limit(len(value), limits.MOST_ENTRIES, f"entries in {place}")
     elif isinstance(value, Message):
-        _at_most(value.ByteSize(), limits.SNAPSHOT_SUMMARY, f"bytes in {place}")
+        _check_limit(value.ByteSize(), limits.SNAPSHOT_SUMMARY, f"bytes in {place}")
 
 
 def _fields(value: object) -> Iterable[str]:
@@ -111,6 +114,6 @@ def _fields(value: object) -> Iterable[str]:
     return [each.name for each in fields(value)] if is_dataclass(value) else ()
 
 
-def _at_most(count: int, most: int, what: str) -> None:
-    if count > most:
-        raise StateError(f"it has {count:,} {what}; {most:,} are allowed")
+def _check_limit(count: int, limit: int, unit: str) -> None:
+    if count > limit:
+        raise StateError(f"it has {count:,} {unit}; {limit:,} are allowed")

@@ -38,17 +38,19 @@ class SnapshotReceiver:
         self._partitions = range(first, first + count)
         self._limit = max_bytes()
         self._complete: list[bytes] = []
-        self._data, self._digest = io.BytesIO(), hashlib.sha256()
+        self._data = io.BytesIO()
+        self._digest = hashlib.sha256()
         #: Number of bytes that have arrived.
         self.nbytes = 0
 
-    def take(self, chunk: pb.SnapshotChunk) -> None:
+    def add(self, chunk: pb.SnapshotChunk) -> None:
         """Add a chunk.
 
         Raises:
             StateError: if it is out of order, completes a damaged snapshot, or exceeds `max_bytes`.
         """
-        payload, expected = chunk.payload, self._partitions.start + len(self._complete)
+        payload = chunk.payload
+        expected = self._partitions.start + len(self._complete)
         self.nbytes += len(payload)
         if self.nbytes > self._limit:
             raise StateError(f"the snapshot has more than {self._limit:,} bytes, half of this machine's memory")
@@ -60,7 +62,8 @@ class SnapshotReceiver:
             if chunk.sha256 != self._digest.digest():
                 raise StateError("the snapshot was damaged in transit: its checksum does not match")
             self._complete.append(self._data.getvalue())
-            self._data, self._digest = io.BytesIO(), hashlib.sha256()
+            self._data = io.BytesIO()
+            self._digest = hashlib.sha256()
 
     def snapshots(self) -> list[Snapshot]:
         """Return the snapshots in order, after checking that their contents fit together. Call this only once.
@@ -93,7 +96,9 @@ def _require(condition: object, fault: str) -> None:
 
 
 def _check(snapshot: Snapshot, partition: int) -> None:
-    job, state, parameters = snapshot.job, snapshot.engine, snapshot.parameters
+    job = snapshot.job
+    state = snapshot.engine
+    parameters = snapshot.parameters
     if state is None or parameters is None:
         raise StateError("it has no parameters")
     _require(isinstance(snapshot.job_id, str) and isinstance(snapshot.submitted_by, str), "its names are not text")
@@ -130,7 +135,8 @@ def _check_history(snapshot: Snapshot) -> None:
     history = snapshot.history or {}
     dtypes = {name: column.dtype for name, column in history.items()}
     _require(dtypes == HISTORY_COLUMNS, "its history has other columns")
-    steps, seconds = history["step"], history["seconds"]
+    steps = history["step"]
+    seconds = history["seconds"]
     _require(all(column.shape == (steps.size,) for column in history.values()), "its history is incomplete")
     _require(np.all(np.abs(seconds) <= MOST_COUNT), "a time in its history is out of bounds")
     # Clients ask for the entries after the last one that they have.
@@ -140,15 +146,16 @@ def _check_history(snapshot: Snapshot) -> None:
 
 
 def _check_parameters(parameters: Parameters, job: Job, partition: int) -> None:
-    layout, part = parameters.layout, partition_layouts(parameters.layout.whole, job)[partition]
+    layout = parameters.layout
+    part = partition_layouts(parameters.layout.whole, job)[partition]
     _require((layout.start, layout.size) == (part.start, part.size), f"it is not that of partition {partition}")
     _require(layout.dtype == job.train.dtype, f"its parameters are {layout.dtype}, its job's {job.train.dtype}")
     check_tables(dict(_tables_of(parameters)), (tensor.name for tensor in layout.whole.tensors))
-    for each in (parameters, parameters.best, parameters.former_best):
-        if each is None:
+    for copy in (parameters, parameters.best, parameters.former_best):
+        if copy is None:
             continue
-        for name, contents in each.tables.items():
-            _require(_is_whole(contents, layout.dtype), f"the keys and rows of table {name!r} do not fit together")
+        for name, contents in copy.tables.items():
+            _require(_is_consistent(contents, layout.dtype), f"the keys and rows of table {name!r} do not fit together")
     # `Store.restore` checks the state of a user's optimizer, once its code is loaded.
     if not is_custom(job.optimizer.name):
         fresh = make_optimizer(job.optimizer, False).init(layout.size, layout.dtype)._asdict()
@@ -161,8 +168,9 @@ def _tables_of(parameters: Parameters) -> list[tuple[str, Table]]:
     return [(name, contents.table) for name, contents in parameters.tables.items()]
 
 
-def _is_whole(contents: Contents, dtype: np.dtype[np.generic]) -> bool:
-    keys, shape = contents.keys, (contents.keys.size, contents.table.dim)
+def _is_consistent(contents: Contents, dtype: np.dtype[np.generic]) -> bool:
+    keys = contents.keys
+    shape = (contents.keys.size, contents.table.dim)
     return (
         keys.dtype == np.int64
         and np.unique(keys).shape == keys.shape

@@ -21,11 +21,8 @@ lock when the process ends.
 from __future__ import annotations
 
 import hashlib
-import json
 import logging
 import os
-import re
-import shutil
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -33,18 +30,17 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.server.storage.fresh_start import check_fresh_start
-from paramserver.server.storage.wal_reader import policy_of, reach, remove_segments, segments, with_policy
+from paramserver.server.storage.marker import MARKER, marker_text, read_marker
+from paramserver.server.storage.wal_reader import reach, remove_segments, segments
 from paramserver.snapshots.files import (
-    SNAPSHOT_NAME,
     read_snapshot,
     snapshot_files,
     tag_of,
 )
-from paramserver.snapshots.snapshot import FORMAT, Snapshot, read_metadata
+from paramserver.snapshots.snapshot import Snapshot, read_metadata
 from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE, create, make_private
 from paramserver.wire.errors import StateError
-from paramserver.wire.job.schema import TrainSection
 
 log = logging.getLogger(__name__)
 
@@ -58,11 +54,10 @@ TERMS_PER_START = 1 << 32
 KEPT_JOBS = 100
 
 FINISHED = "finished"
-_MARK = "server.json"
-_PARTIAL = "snapshot.partial"
-_GIVE_UP = "to abandon this job and keep the others, move the directory's *.safetensors and *.log files elsewhere"
-#: What `rewrite` makes safe, the directories of several servers, and the states of scripts, which hold only values.
-_HARMLESS = re.compile(rf"{SNAPSHOT_NAME.pattern}|[0-9a-f-]+\.log|{_MARK}|{disk.FOLDER_LOCK}|server-\d+|loops")
+PARTIAL = "snapshot.partial"
+_HOW_TO_ABANDON = (
+    "to abandon this job and keep the others, move the directory's *.safetensors and *.log files elsewhere"
+)
 
 
 class Saved(NamedTuple):
@@ -102,13 +97,13 @@ class StateDirectory:
         self.keeps: Mapping[str, bool] = {}
         #: The job of each file in `finished/` that was read.
         self._finished_ids: dict[Path, str] = {}
-        with _as_state_error(self.path):
+        with as_state_error(self.path):
             _make(path)
             self._lock = disk.open_folder(path)
         # Held while a file is written: by a thread for snapshots, by the event loop when a job is submitted.
         self._writing = threading.Lock()
         #: Undamaged snapshots, oldest first.
-        self._good: list[Path] = []
+        self._intact: list[Path] = []
         #: Versions of θ in the files that this process has read or written.
         self._versions: dict[Path, int] = {}
         self._serial = 0
@@ -117,13 +112,13 @@ class StateDirectory:
         self.tag = _new_tag("", 0)
         #: The cached result of `reaches`, and the names and sizes of all files when it was computed.
         self._reaches: list[Reach] = []
-        self._seen: list[tuple[str, int]] | None = None
+        self._listing: list[tuple[str, int]] | None = None
         #: Snapshots that `reaches` could not read, and why.
         self._damaged: dict[Path, str] = {}
         self._newest: Snapshot | None = None
         try:
-            with _as_state_error(self.path):
-                #: The lease terms of this process are above this number; those of earlier ones are not.
+            with as_state_error(self.path):
+                #: This process uses lease terms above this number, which no earlier process has used.
                 self.first_term = self._open() * TERMS_PER_START
         except StateError:
             os.close(self._lock)
@@ -145,7 +140,8 @@ class StateDirectory:
         return self._begin(snapshot)
 
     def _begin(self, snapshot: Snapshot) -> Saved:
-        before, self._job_id = self._job_id, ""
+        before = self._job_id
+        self._job_id = ""
         try:
             return self.save(snapshot)
         except StateError:
@@ -163,11 +159,11 @@ class StateDirectory:
             StateError: if it cannot be written. Earlier snapshots stay.
             JobError: see `Snapshot.pieces`.
         """
-        partial = self.path / _PARTIAL
+        partial = self.path / PARTIAL
         theta = snapshot.theta_sha256
         with self._writing:
             try:
-                sha256 = self._write(partial, snapshot.pieces(theta))
+                sha256 = self.write_synced(partial, snapshot.pieces(theta))
                 # Never reuse a serial: if the sync fails after the rename, a file with this number remains.
                 self._serial += 1
                 tag = self.tag if snapshot.job_id == self._job_id else _new_tag(snapshot.job_id, self._serial, self.tag)
@@ -178,12 +174,13 @@ class StateDirectory:
                 with suppress(OSError):
                     partial.unlink()
                 raise StateError(f"snapshot in {self.path}: {error.strerror}") from None
-            self._job_id, self.tag = snapshot.job_id, tag
-            older = [f for f in self._good if tag_of(f) == tag]
+            self._job_id = snapshot.job_id
+            self.tag = tag
+            older = [path for path in self._intact if tag_of(path) == tag]
             if common is not None:
-                older = [f for f in older if self._versions.get(f, common + 1) <= common][-1:]
-            self._good = [*older, file][-KEPT:]
-            self._versions = {f: v for f, v in self._versions.items() if f in self._good}
+                older = [path for path in older if self._versions.get(path, common + 1) <= common][-1:]
+            self._intact = [*older, file][-KEPT:]
+            self._versions = {path: version for path, version in self._versions.items() if path in self._intact}
             self._versions[file] = snapshot.version
             self._remove_others()
             self._erase_secret(snapshot)
@@ -196,9 +193,9 @@ class StateDirectory:
             StateError: if it cannot be written.
         """
         partial = self.path / f"{name}.partial"
-        with _as_state_error(self.path):
+        with as_state_error(self.path):
             try:
-                self._write(partial, pieces)
+                self.write_synced(partial, pieces)
                 disk.replace(partial, self.path / name)
             except OSError:
                 with suppress(OSError):
@@ -218,7 +215,7 @@ class StateDirectory:
     def _archive(self) -> None:
         """Keep the last parameters of the job that is being replaced."""
         with self._writing:
-            newest = self._good[-1] if self._good else None
+            newest = self._intact[-1] if self._intact else None
             if newest is None or not self._versions.get(newest):
                 return
             folder = self.path / FINISHED
@@ -236,7 +233,8 @@ class StateDirectory:
 
     def results(self) -> dict[str, list[Path]]:
         """Return the last snapshots of earlier jobs by their ids, the oldest first. A damaged file counts as a job."""
-        ids, results = {}, dict[str, list[Path]]()
+        ids = {}
+        results = dict[str, list[Path]]()
         with suppress(OSError):
             for file in snapshot_files(self.path / FINISHED):
                 job_id = file.name
@@ -258,7 +256,9 @@ class StateDirectory:
     def finished(self) -> Iterator[tuple[Path, dict[str, Any]]]:
         """Yield the last snapshot of each earlier job, the oldest first, with the result of `read_metadata`."""
         folder = self.path / FINISHED
-        for file in snapshot_files(folder) if folder.is_dir() else ():
+        if not folder.is_dir():
+            return
+        for file in snapshot_files(folder):
             try:
                 yield file, read_metadata(file)
             except StateError as error:
@@ -270,7 +270,7 @@ class StateDirectory:
         Raises:
             StateError: if that fails.
         """
-        with _as_state_error(self.path):
+        with as_state_error(self.path):
             if files := self.results().get(job_id):
                 for file in files:
                     file.unlink()
@@ -291,7 +291,7 @@ class StateDirectory:
         return None
 
     def check_partitions(self, partitions: int) -> None:
-        """Check that the job found on opening is divided over this many servers. Call this before `take_newest`.
+        """Check that the job found on opening is divided over this many servers. Call this before `pop_newest`.
 
         Raises:
             StateError: if it is not. One server cannot divide the job again, since that takes the state of all.
@@ -304,9 +304,10 @@ class StateDirectory:
                 "from the copy in its run directory"
             )
 
-    def take_newest(self) -> Snapshot | None:
-        """Return the newest undamaged snapshot found on opening; None if there is none or it was already taken."""
-        newest, self._newest = self._newest, None
+    def pop_newest(self) -> Snapshot | None:
+        """Return the newest undamaged snapshot found on opening; None if there is none or it was already popped."""
+        newest = self._newest
+        self._newest = None
         return newest
 
     def reaches(self) -> list[Reach]:
@@ -317,14 +318,15 @@ class StateDirectory:
         Raises:
             StateError: if an acknowledged gradient cannot be read, or every snapshot with parameters is damaged.
         """
-        with _as_state_error(self.path):
+        with as_state_error(self.path):
             files = sorted((file.name, file.stat().st_size) for file in self.path.iterdir())
-        if files != self._seen:
+        if files != self._listing:
             newest_first: list[Reach] = []
             self._damaged = {}
-            for file in reversed(self._good):
+            for file in reversed(self._intact):
                 self._add_reach(file, newest_first)
-            self._reaches, self._seen = newest_first, files
+            self._reaches = newest_first
+            self._listing = files
         if not self._reaches:
             # If no server has parameters, the job starts from scratch everywhere, which would delete the others' files.
             check_fresh_start(self.path, self.tag, self._damaged)
@@ -343,7 +345,7 @@ class StateDirectory:
 
     def newest(self, until: int) -> Snapshot | None:
         """Return the newest undamaged snapshot up to a version of θ; None if there is none."""
-        for file in reversed(self._good):
+        for file in reversed(self._intact):
             if self._versions.get(file, until) <= until:
                 snapshot, _ = read_snapshot(file)
                 if snapshot is not None and snapshot.engine is not None and snapshot.version <= until:
@@ -367,14 +369,14 @@ class StateDirectory:
         if beginning.job_id != self._job_id:
             self._archive()
         self._begin(beginning)
-        with _as_state_error(self.path):
+        with as_state_error(self.path):
             remove_segments(self.path)
             self.sync()
 
     def _remove(self, is_obsolete: Callable[[Path], bool]) -> None:
         """Remove snapshots durably."""
-        with self._writing, _as_state_error(self.path):
-            self._good = [file for file in self._good if not is_obsolete(file)]
+        with self._writing, as_state_error(self.path):
+            self._intact = [file for file in self._intact if not is_obsolete(file)]
             for file in filter(is_obsolete, snapshot_files(self.path)):
                 file.unlink()
             self.sync()
@@ -382,13 +384,13 @@ class StateDirectory:
     @property
     def oldest_version(self) -> int | None:
         """The version of the oldest snapshot; None if it is unknown."""
-        versions = [self._versions.get(file) for file in self._good]
+        versions = [self._versions.get(file) for file in self._intact]
         return None if not versions or None in versions else min(v for v in versions if v is not None)
 
     @property
     def newest_version(self) -> int | None:
         """The version of the newest snapshot; None if there is none or its version is unknown."""
-        return self._versions.get(self._good[-1]) if self._good else None
+        return self._versions.get(self._intact[-1]) if self._intact else None
 
     def sync(self) -> None:
         """Sync the directory, so that the names of new files are durable.
@@ -411,7 +413,7 @@ class StateDirectory:
             try:
                 snapshot, fault = read_snapshot(files[-1])
             except StateError as error:
-                raise StateError(f"{error}\n{_GIVE_UP}") from None
+                raise StateError(f"{error}\n{_HOW_TO_ABANDON}") from None
             if snapshot is not None:
                 # Lost parameters and a damaged log must be found before any file here changes.
                 # The snapshots of a script never have parameters.
@@ -424,46 +426,47 @@ class StateDirectory:
                     raise StateError("\n".join([str(error), *damaged.values()])) from None
                 for reason in damaged.values():
                     log.error("%s; continuing from the one before it", reason)
-                self._good = files
+                self._intact = files
                 self._versions[files[-1]] = snapshot.version
                 self._job_id = snapshot.job_id
                 log.info("found %s of version %d", files[-1], snapshot.version)
                 return snapshot
             damaged[files.pop()] = fault
         raise StateError(
-            f"state directory {self.path}: every snapshot is damaged; {_GIVE_UP}\n  " + "\n  ".join(damaged.values())
+            f"state directory {self.path}: every snapshot is damaged; {_HOW_TO_ABANDON}\n  "
+            + "\n  ".join(damaged.values())
         )
 
     def _open(self) -> int:
         """Lock and read the directory, and record this start; return the number of earlier starts."""
-        _lock(self._lock, self.path)
-        mark = self.path / _MARK
+        lock_folder(self._lock, self.path)
+        marker = self.path / MARKER
         # A server that died during its first start leaves a partial file.
-        names = {entry.name for entry in self.path.iterdir()} - {f"{_MARK}.partial", disk.FOLDER_LOCK}
-        if names and _MARK not in names:
+        names = {entry.name for entry in self.path.iterdir()} - {f"{MARKER}.partial", disk.FOLDER_LOCK}
+        if names and MARKER not in names:
             raise StateError(
-                f"state directory {self.path}: holds {min(names)!r} and no {_MARK}, so it is not a state "
+                f"state directory {self.path}: holds {min(names)!r} and no {MARKER}, so it is not a state "
                 "directory; name one that is empty or does not exist"
             )
-        starts = _read_mark(mark) if names else 0
+        starts = read_marker(marker) if names else 0
         self._serial = max((int(file.name[:10]) for file in snapshot_files(self.path)), default=0)
         self._newest = self._load()
         if not names:
             # Some file systems have no permissions.
             with suppress(OSError):
                 make_private(self.path)
-        text = _mark_text(starts + 1).encode()
+        text = marker_text(starts + 1).encode()
         try:
-            self.write_file(_MARK, [memoryview(text)])
+            self.write_file(MARKER, [memoryview(text)])
         except StateError:
             if not names:
                 raise
             # On a full disk, the file's own block can still be written. The text fits in one sector, so it stays whole.
-            with mark.open("r+b", buffering=0) as file:
+            with marker.open("r+b", buffering=0) as file:
                 file.write(text)
                 os.fsync(file.fileno())
         if self._newest is not None:
-            # The last server may have died before it had done so.
+            # The last server may have died before it erased the secret.
             self._erase_secret(self._newest)
         return starts
 
@@ -471,11 +474,11 @@ class StateDirectory:
         """Remove the earlier snapshots of a private job that is done, because they hold the secret of its noise."""
         if not newest.erases_secret:
             return
-        del self._good[:-1]
+        del self._intact[:-1]
         try:
-            archived = [file for file, about in self.finished() if about["job_id"] == newest.job_id]
+            archived = [file for file, metadata in self.finished() if metadata["job_id"] == newest.job_id]
             for file in [*snapshot_files(self.path), *archived]:
-                if file.name != self._good[0].name:
+                if file.name != self._intact[0].name:
                     file.unlink()
             self.sync()
         except OSError as error:
@@ -485,12 +488,13 @@ class StateDirectory:
         # Leftover files do no harm: the next save tries again, and a restart uses the newest.
         with suppress(OSError):
             for file in snapshot_files(self.path):
-                if file not in self._good:
+                if file not in self._intact:
                     with suppress(OSError):
                         file.unlink()
 
     @staticmethod
-    def _write(partial: Path, pieces: Iterable[memoryview]) -> str:
+    def write_synced(partial: Path, pieces: Iterable[memoryview]) -> str:
+        """Write a new file, sync it, and return the SHA-256 of its bytes."""
         digest = hashlib.sha256()
         # A killed server may have left a partial file.
         partial.unlink(missing_ok=True)
@@ -518,99 +522,17 @@ def _new_tag(job_id: str, serial: int, before: str = "") -> str:
     return tag if tag != before else _new_tag(job_id, serial + 1, before)
 
 
-def _mark_text(starts: int, written: int = FORMAT) -> str:
-    body = {"format": written, "starts": starts}
-    return json.dumps({**body, "sha256": hashlib.sha256(json.dumps(body).encode()).hexdigest()}) + "\n"
-
-
-def _read_mark(mark: Path) -> int:
-    text = mark.read_bytes()
-    try:
-        content = json.loads(text)
-        written, starts = content["format"], content["starts"]
-        whole = text == _mark_text(starts, written).encode()
-    except (ValueError, KeyError, TypeError):
-        whole = False
-    if not whole:
-        raise StateError(f"{mark} is damaged: {text[:100]!r}; move the directory away to start again")
-    if written > FORMAT:
-        raise StateError(f"{mark} has format {written}, this program reads up to format {FORMAT}; use a newer one")
-    return int(starts)
-
-
-def rewrite(
-    path: Path, change: Callable[[Snapshot], Snapshot], change_policy: Callable[[TrainSection], TrainSection]
-) -> None:
-    """Change the snapshots of the last job in a state directory, and the policies in its log.
-
-    Files that stay the same are not written. Each of the others is replaced atomically, and the log comes first. So a
-    killed call can be repeated, provided that both functions are idempotent.
-
-    Raises:
-        StateError: if a server uses the directory, or it cannot be read or written.
-    """
-    if not (files := snapshot_files(path) if path.is_dir() else []):
-        return
-    tag, partial = tag_of(files[-1]), path / _PARTIAL
-    with _locked(path) as folder:
-        snapshots = {file: snapshot for file in files if tag_of(file) == tag and (snapshot := read_snapshot(file)[0])}
-        # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
-        changed = {file: new for file, old in reversed(snapshots.items()) if (new := change(old)) is not old}
-        for name, file in segments(path, tag):
-            if (train := policy_of(name, file)) is not None and (policy := change_policy(train)) != train:
-                StateDirectory._write(partial, with_policy(name, file, policy))
-                disk.replace(partial, file)
-                os.fsync(folder)
-        for file, snapshot in changed.items():
-            sha256 = StateDirectory._write(partial, snapshot.pieces(snapshot.theta_sha256))
-            disk.replace(partial, path / f"{file.name[:10]}-{tag}-{sha256}.safetensors")
-            os.fsync(folder)
-            file.unlink()
-            os.fsync(folder)
-
-
-def keep_only_snapshots(path: Path, kept: re.Pattern[str] = _HARMLESS) -> None:
-    """Remove all but the last job's snapshots and log from a state directory that somebody else may have written.
-
-    Waiting jobs, their files and named keys could make a server or its workers run code. `kept` names what stays.
-
-    Raises:
-        StateError: if a server uses the directory, or a file cannot be removed.
-    """
-    # `path` may be a link to any folder. A server refuses a folder without this file.
-    if not (path / _MARK).exists():
-        return
-    with _locked(path):
-        for entry in path.iterdir():
-            if kept.fullmatch(entry.name):
-                continue
-            if entry.is_dir() and not entry.is_symlink():
-                shutil.rmtree(entry)
-            else:
-                entry.unlink()
-
-
 @contextmanager
-def _as_state_error(path: Path) -> Iterator[None]:
+def as_state_error(path: Path) -> Iterator[None]:
+    """Turn an `OSError` in the block into a `StateError` that names the directory."""
     try:
         yield
     except OSError as error:
         raise StateError(f"state directory {path}: {error.strerror}") from None
 
 
-@contextmanager
-def _locked(path: Path) -> Iterator[int]:
-    """Lock a state directory, and yield its descriptor. Every `OSError` in the block becomes a `StateError`."""
-    with _as_state_error(path):
-        folder = disk.open_folder(path)
-        try:
-            _lock(folder, path)
-            yield folder
-        finally:
-            os.close(folder)
-
-
-def _lock(folder: int, path: Path) -> None:
+def lock_folder(folder: int, path: Path) -> None:
+    """Lock the open folder at `path`; raise `StateError` if another server has locked it."""
     try:
         disk.lock(folder)
     except BlockingIOError:

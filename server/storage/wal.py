@@ -109,7 +109,7 @@ class WriteAheadLog:
         #: Why each server cannot write; empty if it can.
         self._errors = [""] * (1 + others)
         #: While training waits for a disk: the reason, the loop time when it began, and the durable version then.
-        self._trouble: tuple[str, float, int] | None = None
+        self._outage: tuple[str, float, int] | None = None
         #: The newest version that must be durable before it is announced. Versions made in rounds are exempt.
         self._promised = logged.engine.version
         #: Number of versions that θ may be ahead of the disk while work is given out.
@@ -123,7 +123,7 @@ class WriteAheadLog:
         #: Bytes of gradients in the newest segment.
         self._bytes = 0
         self._changed = asyncio.Event()
-        if self._logs:
+        if self._needs_log:
             # The recovered state is already on disk.
             self._begin_segment(continues=True)
 
@@ -146,9 +146,9 @@ class WriteAheadLog:
     @property
     def wait(self) -> Wait | None:
         """Describes the wait for a disk, from the first failure until the disk works again; otherwise None."""
-        if self._trouble is None:
+        if self._outage is None:
             return None
-        reason, since, _ = self._trouble
+        reason, since, _ = self._outage
         then = "training continues by itself once it can be written"
         since_s = asyncio.get_running_loop().time() - since
         return Wait(since_s=since_s, reason=f"the job waits for the disk: {reason}; {then}", then=then)
@@ -159,7 +159,7 @@ class WriteAheadLog:
         return self._logged.job.train.mode == "sync"
 
     @property
-    def _logs(self) -> bool:
+    def _needs_log(self) -> bool:
         return self._logged.engine.phase == "train" and not self._in_rounds
 
     def append(self, update: Apply, elapsed_s: float, store: Store) -> None:
@@ -212,9 +212,10 @@ class WriteAheadLog:
         """Record the state of another server's log."""
         if error and error != self._errors[partition]:
             log.error("partition %d: %s; training waits for the disk", partition, error)
-        self._on_disk[partition], self._errors[partition] = durable, error
+        self._on_disk[partition] = durable
+        self._errors[partition] = error
         if error:
-            self._note_trouble(f"server {partition}: {error}")
+            self._record_outage(f"server {partition}: {error}")
             self.request_snapshot()
         self._release()
 
@@ -234,10 +235,11 @@ class WriteAheadLog:
 
     def snapshot_begun(self) -> None:
         """Begin a new segment, since a snapshot of the current version is being written."""
-        if self._logs:
+        if self._needs_log:
             self._begin_segment(continues=self._active)
         else:
-            self._active, self._errors[0] = False, ""
+            self._active = False
+            self._errors[0] = ""
 
     def snapshot_saved(self, version: int) -> None:
         """Note that the snapshot of this version is on disk."""
@@ -248,8 +250,9 @@ class WriteAheadLog:
     def snapshot_failed(self, reason: str) -> None:
         """Note that a snapshot could not be written, and request another if the log depends on it."""
         if self._missing_base is not None or self._errors[0]:
-            self._active, self._errors[0] = False, reason
-            self._note_trouble(reason)
+            self._active = False
+            self._errors[0] = reason
+            self._record_outage(reason)
             self.request_snapshot()
             self._release()
 
@@ -257,17 +260,22 @@ class WriteAheadLog:
         """Write the pending entries and close the log. Callers that wait for later versions get an error."""
         with suppress(StateError):
             await self.until_written()
-        self._active, self._closed, self._errors[0] = False, True, self._errors[0] or "the log was closed"
+        self._active = False
+        self._closed = True
+        self._errors[0] = self._errors[0] or "the log was closed"
         self._wake()
         self._thread.shutdown()
         self._writer.close()
 
     def _begin_segment(self, continues: bool) -> None:
         version = self._logged.engine.version
-        self._active, self._bytes, self._errors[0] = True, 0, ""
+        self._active = True
+        self._bytes = 0
+        self._errors[0] = ""
         self._segment_id = os.urandom(SEGMENT_ID_BYTES)
         if not continues:
-            self._missing_base, self._promised = version, max(self._promised, version)
+            self._missing_base = version
+            self._promised = max(self._promised, version)
         self._add(NewSegment(version, self._logged.job.train, continues, self._segment_id))
 
     async def _write_while(self, condition: Callable[[], bool]) -> None:
@@ -301,34 +309,39 @@ class WriteAheadLog:
         """Schedule a write of the pending entries, without delay if a message is waiting for it."""
         if self._writing or not self._pending or self._is_due:
             return
-        last, is_awaited = self._pending[-1], self._waiting or self._work or self._promises
+        last = self._pending[-1]
+        is_awaited = self._waiting or self._work or self._promises
         if is_awaited or not isinstance(last, Frames) or last.nbytes >= LINGER_BYTES:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._is_due = asyncio.get_running_loop().call_soon(self._write), True
+            self._timer = asyncio.get_running_loop().call_soon(self._write)
+            self._is_due = True
         elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(self._linger_s, self._write)
 
     def _write(self) -> None:
-        group, self._pending = self._pending, []
-        self._timer, self._is_due, self._writing = None, False, True
+        group = self._pending
+        self._pending = []
+        self._timer = None
+        self._is_due = False
+        self._writing = True
         done = asyncio.get_running_loop().run_in_executor(self._thread, self._writer.write, group)
-        done.add_done_callback(self._returned)
+        done.add_done_callback(self._on_written)
 
-    def _returned(self, done: asyncio.Future[int]) -> None:
+    def _on_written(self, done: asyncio.Future[int]) -> None:
         self._writing = False
         try:
             self._on_disk[0] = done.result()
         except OSError as error:
-            self._failed(error)
+            self._on_write_error(error)
         self._schedule()
         self._release()
 
     def _release(self) -> None:
         """Deliver the deferred messages that may now be sent."""
         durable = self.durable
-        if self._trouble is not None and not self.error and (durable > self._trouble[2] or durable >= self._promised):
-            self._trouble = None
+        if self._outage is not None and not self.error and (durable > self._outage[2] or durable >= self._promised):
+            self._outage = None
         for held in (self._work, self._promises):
             while held and held[0][0] <= durable:
                 _, deliver, messages = held.popleft()
@@ -337,20 +350,22 @@ class WriteAheadLog:
         self._wake()
 
     def _wake(self) -> None:
-        changed, self._changed = self._changed, asyncio.Event()
+        changed = self._changed
+        self._changed = asyncio.Event()
         changed.set()
 
-    def _failed(self, error: OSError) -> None:
+    def _on_write_error(self, error: OSError) -> None:
         # It is unknown what a failed sync has left on disk, so this segment is not written again.
-        self._active, self._errors[0] = False, f"the log cannot be written: {error.strerror}"
+        self._active = False
+        self._errors[0] = f"the log cannot be written: {error.strerror}"
         self._pending = [entry for entry in self._pending if isinstance(entry, SnapshotSaved)]
         reason = f"the log in {self._directory.path} cannot be written: {error.strerror}"
         # The status shows how long training has waited. A line for every attempt would flood stderr.
-        if self._trouble is None:
+        if self._outage is None:
             log.error("%s; training waits for the disk", reason)
-        self._note_trouble(reason)
+        self._record_outage(reason)
         self.request_snapshot()
 
-    def _note_trouble(self, reason: str) -> None:
-        _, since, durable = self._trouble or ("", asyncio.get_running_loop().time(), self.durable)
-        self._trouble = reason, since, durable
+    def _record_outage(self, reason: str) -> None:
+        _, since, durable = self._outage or ("", asyncio.get_running_loop().time(), self.durable)
+        self._outage = reason, since, durable

@@ -132,8 +132,8 @@ def frames(file: BinaryIO, segment_id: bytes) -> Iterator[Frame]:
             continue
         _, version, durable, head_bytes, value_bytes, body_crc = _HEADER.unpack_from(header)
         body = file.read(head_bytes + value_bytes)
-        whole = len(body) == head_bytes + value_bytes and zlib.crc32(body) == body_crc
-        yield Frame(version, durable, body[:head_bytes] if whole else b"", memoryview(body)[head_bytes:])
+        is_intact = len(body) == head_bytes + value_bytes and zlib.crc32(body) == body_crc
+        yield Frame(version, durable, body[:head_bytes] if is_intact else b"", memoryview(body)[head_bytes:])
         # The header is undamaged, so the next frame begins after the body, even if the body is damaged.
         at += HEADER_BYTES + head_bytes + value_bytes
 
@@ -148,7 +148,8 @@ def _find(file: BinaryIO, segment_id: bytes, at: int) -> int:
             return at + offset
         # The id may span two chunks.
         searched = max(0, len(window) - len(segment_id) + 1)
-        at, window = at + searched, window[searched:]
+        at = at + searched
+        window = window[searched:]
     return at + len(window)
 
 
@@ -166,7 +167,8 @@ def _frame(
     segment_id: bytes, version: int, durable: int, head: bytes, values: Sequence[memoryview]
 ) -> list[bytes | memoryview]:
     # CRC-32 takes less than half the time of SHA-256, even with processor support.
-    body_crc, length = zlib.crc32(head), 0
+    body_crc = zlib.crc32(head)
+    length = 0
     for piece in values:
         body_crc = zlib.crc32(piece, body_crc)
         length += piece.nbytes

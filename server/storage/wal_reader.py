@@ -107,7 +107,8 @@ def with_policy(name: SegmentName, file: Path, train: TrainSection) -> Iterator[
     is_opened = False
     for frame in _frames(file, name.segment_id):
         if not is_opened and frame.head.startswith(b"{"):
-            is_opened, pieces = True, opening(name, train, frame.durable)
+            is_opened = True
+            pieces = opening(name, train, frame.durable)
         else:
             pieces = encode_frame(name.segment_id, frame)
         yield from (memoryview(piece) for piece in pieces)

@@ -125,7 +125,8 @@ class WalWriter:
             disk.sync_data(self._file)
             self._is_begun = True
         if self._missing_base is None:
-            self._durable, self._promised = max(self._durable, self._written), self._written
+            self._durable = max(self._durable, self._written)
+            self._promised = self._written
         _write_all(self._file, [commit_record(self._segment.segment_id, self._promised)])
 
     def _open(self, new: NewSegment) -> None:
@@ -133,7 +134,8 @@ class WalWriter:
         serial = max((name.serial for name, _ in segments(self._directory.path, self._job)), default=0) + 1
         name = SegmentName(serial, self._job, new.base, new.segment_id)
         self._file = disk.create_for_appending(self._directory.path / str(name), PRIVATE)
-        self._segment, self._is_begun = name, False
+        self._segment = name
+        self._is_begun = False
         if new.continues:
             self._written = self._promised = new.base
         else:

@@ -63,6 +63,30 @@ def test_ignored_files_stay_unless_the_job_imports_them(folder: Path, has_git: b
     assert sent(job_in(folder, "linear_regression")) == set()
 
 
+@pytest.mark.skipif(not shutil.which("git"), reason="Git is not installed")
+@pytest.mark.parametrize(
+    ("top", "nested"),
+    [
+        ("a/*.txt", ""),
+        ("*.txt\n!a", "!b/"),
+        ("b", "!b"),
+        ("a/**\n!a/x.txt", ""),
+        ("a/\n!a/x.txt", "!x.txt"),
+        ("*\n!*/\n!*.txt", "/x.*"),
+        ("**/b/*.txt\nc/  ", ""),
+        ("!\nc\\\n[\n#c\n c\n[w-y].tx?", "!b/**"),
+        ("\\#c", "*/"),
+    ],
+)
+def test_ignore_files_mean_the_same_without_git(folder: Path, top: str, nested: str) -> None:
+    names = {prefix + name for prefix in ("", "a/", "b/", "a/b/", "a/b/a/") for name in ("x.txt", "c", "#c")}
+    write(folder, dict.fromkeys(names, "") | {".gitignore": top, "a/.gitignore": nested})
+    ignored = names - sent(job_in(folder))
+    subprocess.run(["git", "init", "--quiet"], cwd=folder, check=True)
+    command = ["git", "-c", "core.excludesFile=", "check-ignore", *names]
+    assert ignored == {*subprocess.check_output(command, cwd=folder, text=True).splitlines()}
+
+
 def test_a_built_in_model_takes_only_its_data(folder: Path) -> None:
     assert sent(job_in(folder, "linear_regression")) == {"rows.csv"}
     assert sent(job_in(folder, "linear_regression", data={"source": "./settings"})) == {"settings/net.yaml"}

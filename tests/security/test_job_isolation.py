@@ -285,7 +285,7 @@ def test_a_snapshot_that_a_follower_rejects_does_not_block_the_queue(cluster: Cl
         admin.train(short(**changes))
         receiver = SnapshotReceiver(2)
         for reply in admin.stub.ReadSnapshot(pb.ReadSnapshotRequest()):
-            receiver.take(reply.chunk)
+            receiver.add(reply.chunk)
         return [replace(each, job_id="sent") for each in receiver.snapshots()]
 
     def resume(*parts: Snapshot) -> None:

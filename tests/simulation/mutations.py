@@ -383,7 +383,7 @@ MUTATIONS = (
     ),
     Mutation(
         "no sync before the rename",
-        "server.storage.state_directory:StateDirectory._write",
+        "server.storage.state_directory:StateDirectory.write_synced",
         "os.fsync(file.fileno())",
         "pass",
         POWER_CUTS,
@@ -406,7 +406,7 @@ MUTATIONS = (
         "remove the snapshot before the new one is there",
         "server.storage.state_directory:StateDirectory.save",
         "disk.replace(partial, file)",
-        "self._good = []; self._remove_others(); disk.replace(partial, file)",
+        "self._intact = []; self._remove_others(); disk.replace(partial, file)",
         CRASHES,
         seed=10,
     ),
@@ -619,7 +619,7 @@ MUTATIONS = (
     Mutation(
         "remove the version that all servers have",
         "server.storage.state_directory:StateDirectory.save",
-        "older = [f for f in older if self._versions.get(f, common + 1) <= common][-1:]",
+        "older = [path for path in older if self._versions.get(path, common + 1) <= common][-1:]",
         "older = []",
         SERVERS,
         seed=9,

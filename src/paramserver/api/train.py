@@ -135,5 +135,6 @@ train.__doc__ = f"{train.__doc__}\n    {Settings.__doc__}"
 
 def _is_module(model: Any) -> bool:
     """Return whether a model is a PyTorch module or its class, and does not have the methods of `Model` itself."""
-    torch, kind = sys.modules.get("torch"), model if isinstance(model, type) else type(model)
+    torch = sys.modules.get("torch")
+    kind = model if isinstance(model, type) else type(model)
     return torch is not None and issubclass(kind, torch.nn.Module) and not hasattr(kind, "init")

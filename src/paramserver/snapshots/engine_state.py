@@ -85,7 +85,7 @@ class EngineState(BaseModel):
     #: Seconds of training, without the time between a crash and the restart; NaN if it never began.
     elapsed_s: float = math.nan
     staleness: dict[int, int] = {}
-    #: See `stopping.StopRule`.
+    #: Consecutive steps with a flat loss, and updates with a small gradient, as `StopRule` counts them.
     flat_losses: int = 0
     small_gradients: int = 0
     validation: ValidationState = ValidationState()

@@ -50,6 +50,7 @@ def snapshot_files(folder: Path) -> list[Path]:
 
 
 def tag_of(file: Path) -> str:
+    """Return the tag of the job that a snapshot belongs to."""
     return file.name.split("-")[1]
 
 
@@ -105,8 +106,8 @@ def stored_jobs(state: Path) -> list[tuple[str, int]]:
 
 def stored_partitions(state: Path) -> int:
     """Return the number of servers whose state the folder holds, even if the directory of one is missing."""
-    for about in _metadata(state):
-        return int(about["job"].get("server", {}).get("partitions", 1))
+    for metadata in _metadata(state):
+        return int(metadata["job"].get("server", {}).get("partitions", 1))
     # The last server starts first, and so is the first to have a directory.
     numbers = (folder.name.removeprefix("server-") for folder in state.glob("server-*"))
     return 1 + max((int(number) for number in numbers if number.isdecimal()), default=0)

@@ -35,7 +35,7 @@ class Frozen(NamedTuple):
     #: For the best θ, the version that was validated. In modes async and ssp, θ may be a few updates newer.
     version: int
     theta: Array
-    #: By name, in the order of the layout.
+    #: The embedding tables by name, in the order of the layout.
     tables: Mapping[str, Contents]
 
     def copy(self) -> Frozen:
@@ -54,10 +54,10 @@ class Parameters:
     layout: Layout
     theta: Array
     optimizer_state: Mapping[str, Array]
-    #: By name, in the order of the layout.
+    #: The embedding tables by name, in the order of the layout.
     tables: Mapping[str, Contents] = field(default_factory=dict)
     best: Frozen | None = None
-    #: See `Store.former_best`.
+    #: The best θ before an extra validation of the last θ replaced it. A longer job restores it.
     former_best: Frozen | None = None
 
 

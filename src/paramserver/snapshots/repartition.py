@@ -1,7 +1,7 @@
 """Turns the snapshots of a job on m servers into the snapshots that n servers would have taken at the same version.
 
 This is possible because no bit of a job depends on the number of servers. θ and the optimizer's state are cut at other
-places, and the rows of embedding tables are dealt by their keys again. This module reads and writes no files.
+places, and the rows of embedding tables are redistributed by their keys. This module reads and writes no files.
 """
 
 from __future__ import annotations
@@ -56,26 +56,28 @@ def repartition(snapshots: Sequence[Snapshot], partitions: int) -> list[Snapshot
     """
     if len(snapshots) == partitions:
         return list(snapshots)
-    first, stored = snapshots[0], [each.parameters for each in snapshots if each.parameters is not None]
+    first = snapshots[0]
+    stored = [each.parameters for each in snapshots if each.parameters is not None]
     assert first.engine is not None
     assert len(stored) == first.job.server.partitions
-    job, state = with_partitions(first.job, partitions), first.engine
+    job = with_partitions(first.job, partitions)
+    state = first.engine
     whole = _joined(stored)
     if whole.best is None and state.validation.best_version:
         # As after a restart at which the servers' parts of the best θ do not match, see `Validation.forget_best`.
         state = state.model_copy(update={"validation": state.validation.without_best()})
-    own, *others = (
+    coordinator, *others = (
         _part(whole, job, number, layout) for number, layout in enumerate(partition_layouts(whole.layout, job))
     )
     followers = (Snapshot(first.job_id, job, _follower_state(state, job), each, train=first.train) for each in others)
-    return [replace(first, job=job, engine=state, parameters=own), *followers]
+    return [replace(first, job=job, engine=state, parameters=coordinator), *followers]
 
 
 def _follower_state(state: EngineState, job: Job) -> EngineState:
     return EngineState(
         phase="train" if state.phase == "train" else "done",
         reason=state.reason,
-        # See `belongs_to`.
+        # Followers never get the last version of a line search, see `belongs_to`.
         version=min(state.version, state.finished_steps) if job.optimizer.uses_line_search else state.version,
         shards=state.shards,
         total_steps=state.total_steps,
@@ -104,10 +106,10 @@ def _joined_best(first: Frozen | None, parts: Sequence[Parameters]) -> Frozen | 
     """
     if first is None:
         return None
-    kept = [{each.version: each for each in (part.former_best, part.best) if each is not None} for part in parts]
-    if not all(first.version in each for each in kept):
+    by_version = [{each.version: each for each in (part.former_best, part.best) if each is not None} for part in parts]
+    if not all(first.version in each for each in by_version):
         return None
-    same = [each[first.version] for each in kept]
+    same = [each[first.version] for each in by_version]
     theta = np.concatenate([each.theta for each in same])
     return Frozen(first.version, theta, _joined_tables([each.tables for each in same]))
 
@@ -155,12 +157,12 @@ def _part(whole: Parameters, job: Job, partition: int, layout: Layout) -> Parame
 
 def _share(contents: Contents, partition: int, partitions: int) -> Contents:
     """Return the rows of a table that belong to one server. The first server counts all that were removed so far."""
-    mine = np.flatnonzero(partition_of(contents.keys, partitions) == partition)
+    indices = np.flatnonzero(partition_of(contents.keys, partitions) == partition)
     return Contents(
         contents.table,
-        contents.keys[mine],
-        contents.rows[mine],
-        {name: values[mine] for name, values in contents.state.items()},
-        None if contents.touched is None else contents.touched[mine],
+        contents.keys[indices],
+        contents.rows[indices],
+        {name: values[indices] for name, values in contents.state.items()},
+        None if contents.touched is None else contents.touched[indices],
         0 if partition else contents.removed,
     )

@@ -66,7 +66,7 @@ class Snapshot:
     submitted_by: str = ""
     #: The fields of each `Platform` that has computed θ.
     platforms: Sequence[Sequence[str]] = ()
-    #: See `Controller.secret`. It is not written once `erases_secret`.
+    #: Seeds the batches and the noise of a private job. It is not written once `erases_secret`.
     secret: bytes = field(default=b"", repr=False)
 
     @classmethod
@@ -97,8 +97,10 @@ class Snapshot:
     @property
     def theta_sha256(self) -> str:
         """Hash of the bits of θ, computed on every access; empty if there is no θ."""
-        p = self.parameters
-        return "" if p is None else theta_sha256(theta_by_name(p.layout, p.theta, p.tables))
+        params = self.parameters
+        if params is None:
+            return ""
+        return theta_sha256(theta_by_name(params.layout, params.theta, params.tables))
 
     def pieces(self, theta_hash: str) -> Iterator[memoryview]:
         """Yield the bytes of the file without copying arrays; `theta_hash` is the snapshot's `theta_sha256`.
@@ -111,7 +113,8 @@ class Snapshot:
         header: dict[str, Any] = {"__metadata__": {"format": str(FORMAT), "snapshot": json.dumps(record)}}
         end = 0
         for name, array in arrays.items():
-            start, end = end, end + array.nbytes
+            start = end
+            end = end + array.nbytes
             header[name] = {
                 "dtype": _CODES[array.dtype.newbyteorder("<")],
                 "shape": list(array.shape),
@@ -136,30 +139,36 @@ class Snapshot:
         if self.moments is not None:
             arrays |= {"moments/mean": self.moments.mean, "moments/m2": self.moments.m2}
         if self.parameters is not None:
-            p = self.parameters
-            for name, contents in p.tables.items():
+            params = self.parameters
+            for name, contents in params.tables.items():
                 arrays[f"table/{name}/keys"] = contents.keys
                 if contents.touched is not None:
                     arrays[f"table/{name}/touched"] = contents.touched
                     arrays[f"table/{name}/removed"] = np.array([contents.removed], np.int64)
-            bests = {key: best for key, best in (("best", p.best), ("former_best", p.former_best)) if best is not None}
+            bests = {
+                key: best
+                for key, best in (("best", params.best), ("former_best", params.former_best))
+                if best is not None
+            }
             for key, best in bests.items():
                 for name, contents in best.tables.items():
                     arrays[f"{key}.table/{name}/keys"] = contents.keys
                     if contents.touched is not None:
                         arrays[f"{key}.table/{name}/touched"] = contents.touched
-            for name, contents in p.tables.items():
+            for name, contents in params.tables.items():
                 arrays[f"table/{name}/rows"] = contents.rows
                 arrays |= {f"table/{name}/state/{part}": array for part, array in contents.state.items()}
-            arrays |= {f"optimizer/{name}": array for name, array in p.optimizer_state.items()}
-            arrays |= {f"theta/{name}": array for name, array in p.layout.views(p.theta).items()}
+            arrays |= {f"optimizer/{name}": array for name, array in params.optimizer_state.items()}
+            arrays |= {f"theta/{name}": array for name, array in params.layout.views(params.theta).items()}
             for key, best in bests.items():
                 arrays |= {f"{key}.table/{name}/rows": contents.rows for name, contents in best.tables.items()}
-                arrays |= {f"{key}/{name}": array for name, array in p.layout.views(best.theta).items()}
+                arrays |= {f"{key}/{name}": array for name, array in params.layout.views(best.theta).items()}
         return arrays
 
     def _record(self) -> dict[str, Any]:
-        p, stats = self.parameters, self.stats
+        params = self.parameters
+        stats = self.stats
+        tables = {} if params is None else params.tables
         return {
             "job_id": self.job_id,
             "submitted_by": self.submitted_by,
@@ -169,13 +178,11 @@ class Snapshot:
             "train": None if self.train is None else self.train.non_defaults(),
             "engine": None if self.engine is None else self.engine.model_dump(mode="json"),
             "version": self.version,
-            "layout": None if p is None else [[t.name, t.shape] for t in p.layout.whole.tensors],
-            "start": 0 if p is None else p.layout.start,
-            "tables": {}
-            if p is None
-            else {n: [c.table.dim, c.table.scale, c.table.memory] for n, c in p.tables.items()},
-            "best": 0 if p is None or p.best is None else p.best.version,
-            "former_best": 0 if p is None or p.former_best is None else p.former_best.version,
+            "layout": None if params is None else [[each.name, each.shape] for each in params.layout.whole.tensors],
+            "start": 0 if params is None else params.layout.start,
+            "tables": {name: [each.table.dim, each.table.scale, each.table.memory] for name, each in tables.items()},
+            "best": 0 if params is None or params.best is None else params.best.version,
+            "former_best": 0 if params is None or params.former_best is None else params.former_best.version,
             "stats": None if stats is None else MessageToDict(stats),
             "validations": [MessageToDict(validation) for validation in self.validations],
         }
@@ -198,7 +205,8 @@ def parse(data: bytes | memoryview) -> Snapshot:
         StateError: if it was written by a newer program, or is not a snapshot at all.
     """
     try:
-        arrays = load(data := bytes(data))
+        data = bytes(data)
+        arrays = load(data)
         metadata = json.loads(header_of(data))["__metadata__"]
         written = int(metadata["format"])
     except (SafetensorError, AttributeError, *_MALFORMED) as error:

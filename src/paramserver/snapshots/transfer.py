@@ -14,7 +14,8 @@ CHUNK_BYTES = 1 << 20
 
 def chunks(snapshot: Snapshot, partition: int) -> Iterator[pb.SnapshotChunk]:
     """Yield the snapshot of one server. The last chunk has the checksum."""
-    digest, pending = hashlib.sha256(), bytearray()
+    digest = hashlib.sha256()
+    pending = bytearray()
     # The checksum covers θ, so its own hash is left out.
     for piece in snapshot.pieces(""):
         for start in range(0, piece.nbytes, CHUNK_BYTES):

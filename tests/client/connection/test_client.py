@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -63,6 +65,15 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     monkeypatch.setattr("paramserver.client.connection.retry.time", found := Clock())
     return found
+
+
+def test_asking_for_the_status_loads_no_code_of_servers_workers_or_tables(control: Control) -> None:
+    service, address = control
+    service.script["Status"] = [lambda *_: pb.StatusResponse(job_id="j1")]
+    code = "import sys, paramserver as ps; print(ps.Client(sys.argv[1]).status().job_id, *sys.modules)"
+    job_id, *modules = subprocess.check_output([sys.executable, "-c", code, address], text=True).split()
+    assert job_id == "j1"
+    assert not {"paramserver.server", "paramserver.worker", "paramserver.tabular"}.intersection(modules)
 
 
 def test_a_submission_is_retried_with_the_same_id(control: Control, job: Job) -> None:

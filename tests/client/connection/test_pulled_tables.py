@@ -27,7 +27,7 @@ def pulled() -> PulledTables:
 def test_chunks_become_keys_and_rows() -> None:
     tables = pulled()
     for message in (chunk([-2, 0], 3), chunk([5], 3), chunk([], 0, table=1)):
-        tables.take(*message)
+        tables.add(*message)
     found = tables.tensors()
     assert {name: values.tolist() for name, values in found.items()} == {
         "a.keys": [-2, 0, 5],
@@ -40,12 +40,12 @@ def test_chunks_become_keys_and_rows() -> None:
 
 def test_missing_or_invalid_chunks_are_named() -> None:
     tables = pulled()
-    tables.take(*chunk([1], 2))
+    tables.add(*chunk([1], 2))
     with pytest.raises(ProtocolError, match="table 'a' ends after 1 of 2 rows"):
         tables.tensors()
     with pytest.raises(ProtocolError, match="received rows of table 2"):
-        tables.take(*chunk([1], 1, table=2))
+        tables.add(*chunk([1], 1, table=2))
     with pytest.raises(ProtocolError, match="16 bytes came for 2 rows"):
-        tables.take(*chunk([1], 1, count=2))
+        tables.add(*chunk([1], 1, count=2))
     with pytest.raises(ProtocolError, match="must be strictly ascending"):
-        tables.take(*chunk([1, 1], 2))
+        tables.add(*chunk([1, 1], 2))

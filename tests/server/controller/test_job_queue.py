@@ -144,7 +144,7 @@ def test_a_full_disk_refuses_new_jobs_and_keeps_the_waiting_ones(
 def test_a_crash_after_any_write_neither_loses_a_job_nor_runs_it_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    state, copies, write = tmp_path / "state", list[Path](), StateDirectory._write
+    state, copies, write = tmp_path / "state", list[Path](), StateDirectory.write_synced
 
     def copy_first(partial: Path, pieces: Any) -> str:
         copies.append(Path(shutil.copytree(state, tmp_path / str(len(copies)))))
@@ -158,7 +158,7 @@ def test_a_crash_after_any_write_neither_loses_a_job_nor_runs_it_twice(
             await until(lambda: describe(jobs).version > 0)
             await jobs.until_idle()
             with monkeypatch.context() as patch:
-                patch.setattr(StateDirectory, "_write", staticmethod(copy_first))
+                patch.setattr(StateDirectory, "write_synced", staticmethod(copy_first))
                 await jobs.queue.stop("")
                 await until(lambda: states(jobs)["c"] == "done")
                 await jobs.until_idle()

@@ -201,6 +201,6 @@ def test_snapshots_that_some_servers_lack_are_removed(tmp_path: Path) -> None:
     assert kept(directory) == []
     directory.close()
     with opened(tmp_path / "state") as again:
-        newest = again.take_newest()
+        newest = again.pop_newest()
         assert newest is not None
         assert newest.engine is None

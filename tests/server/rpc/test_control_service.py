@@ -124,7 +124,7 @@ def test_a_change_that_is_not_on_disk_is_an_error(tmp_path: Path, disk: Disk, du
             assert jobs.controller is not None
             assert saved.version == jobs.controller.engine.version
         directory = StateDirectory(tmp_path / "state")
-        found = directory.take_newest()
+        found = directory.pop_newest()
         directory.close()
         assert found is not None
         assert found.engine is not None
@@ -306,7 +306,7 @@ def test_a_job_that_fails_while_the_disk_is_full_keeps_its_parameters(
             assert jobs._checkpointer is not None
             await until(lambda: jobs._checkpointer._requested is None)  # type: ignore[union-attr]
         directory = StateDirectory(tmp_path / "state")
-        found = directory.take_newest()
+        found = directory.pop_newest()
         directory.close()
         assert found is not None
         assert found.parameters is not None

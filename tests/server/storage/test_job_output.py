@@ -10,7 +10,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 def report(output: JobOutput, number: int, data: bytes, process: str = "main", stream: int = 1) -> None:
     piece = pb.Output(number=number, process=process, stream=stream, data=data)
-    output.take(pb.ReportRequest(worker="w", output=[piece]), lambda name: name == "main")
+    output.add_report(pb.ReportRequest(worker="w", output=[piece]), lambda name: name == "main")
 
 
 def read(output: JobOutput, after: int = 0, with_hidden: bool = True) -> list[bytes]:

@@ -32,7 +32,7 @@ def snapshot() -> Snapshot:
 def received(*parts: pb.SnapshotChunk) -> Snapshot:
     receiver = SnapshotReceiver(1)
     for chunk in parts:
-        receiver.take(chunk)
+        receiver.add(chunk)
     return receiver.snapshots()[0]
 
 

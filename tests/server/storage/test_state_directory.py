@@ -40,7 +40,7 @@ def plain(s: Snapshot) -> dict[str, Any]:
 
 def reopened(path: Path) -> Snapshot | None:
     with opened(path) as directory:
-        return directory.take_newest()
+        return directory.pop_newest()
 
 
 SWITCHED = replace(snapshot(), train=TrainSection(mode="ssp", staleness=5))
@@ -53,7 +53,7 @@ SWITCHED = replace(snapshot(), train=TrainSection(mode="ssp", staleness=5))
 )
 def test_a_saved_snapshot_is_restored_bit_for_bit(tmp_path: Path, saved: Snapshot) -> None:
     with opened(tmp_path / "new" / "state") as directory:
-        assert directory.take_newest() is None
+        assert directory.pop_newest() is None
         directory.save(saved)
     found = reopened(tmp_path / "new" / "state")
     assert found is not None
@@ -109,7 +109,7 @@ def test_a_torn_snapshot_is_skipped_and_later_removed_while_the_good_one_stays(t
         newest = directory.save(snapshot(7)).file
     newest.write_bytes(newest.read_bytes()[:length])
     with opened(tmp_path) as directory:
-        found = directory.take_newest()
+        found = directory.pop_newest()
         assert found is not None
         assert found.version == 6
         latest = directory.save(snapshot(8)).file
@@ -180,7 +180,7 @@ def test_a_newer_format_is_refused_and_not_skipped(tmp_path: Path, monkeypatch: 
 
 def test_a_newer_marker_file_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as context:
-        context.setattr("paramserver.server.storage.state_directory._mark_text.__defaults__", (2,))
+        context.setattr("paramserver.server.storage.marker.marker_text.__defaults__", (2,))
         with opened(tmp_path):
             pass
     refused_untouched(tmp_path, "has format 2")
@@ -241,17 +241,17 @@ def test_a_script_continues_from_the_snapshot_before_a_damaged_one(tmp_path: Pat
         directory.begin(first)
         directory.save(first).file.write_bytes(b"damaged")
     with opened(tmp_path) as directory:
-        newest = directory.take_newest()
+        newest = directory.pop_newest()
         assert (newest and newest.job) == first.job
 
 
 def test_a_start_on_a_full_disk_finds_the_job_and_is_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(7))
-    monkeypatch.setattr(StateDirectory, "_write", fail)
+    monkeypatch.setattr(StateDirectory, "write_synced", fail)
     for starts in range(1, 12):
         with opened(tmp_path) as directory:
-            newest = directory.take_newest()
+            newest = directory.pop_newest()
             assert (newest and newest.version, directory.first_term) == (7, starts * TERMS_PER_START)
 
 

@@ -25,7 +25,7 @@ class Disk:
         self.free, self.sizes = sys.maxsize, list[int]()
         self.may_write = threading.Event()
         self.may_write.set()
-        write, write_all = StateDirectory._write, wal_writer._write_all
+        write, write_all = StateDirectory.write_synced, wal_writer._write_all
 
         def snapshot(partial: Path, pieces: Any) -> str:
             pieces = [bytes(piece) for piece in pieces]
@@ -38,7 +38,7 @@ class Disk:
             self.check()
             write_all(file, buffers)
 
-        monkeypatch.setattr(StateDirectory, "_write", staticmethod(snapshot))
+        monkeypatch.setattr(StateDirectory, "write_synced", staticmethod(snapshot))
         monkeypatch.setattr(wal_writer, "_write_all", segment)
 
     def check(self, size: int = 0) -> None:

@@ -99,7 +99,7 @@ def opened(folder: Path) -> Iterator[StateDirectory]:
 
 def recovered(folder: Path) -> Snapshot:
     with opened(folder) as directory:
-        found = directory.take_newest()
+        found = directory.pop_newest()
         assert found is not None
         return replay_log(directory, found, load_nothing)
 

@@ -42,7 +42,7 @@ class InProcessState:
             StateError: if the write-ahead log of a server cannot be read.
         """
         directory = self._directory
-        if (snapshot := directory.take_newest()) is None:
+        if (snapshot := directory.pop_newest()) is None:
             return None
         self._saved = snapshot.version, "" if snapshot.engine is None else snapshot.engine.phase
         snapshot = replay_log(directory, snapshot, load)

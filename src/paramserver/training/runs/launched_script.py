@@ -13,7 +13,7 @@ from paramserver.client.script import run_script, script_job_id
 from paramserver.launch.local.processes import START_S
 from paramserver.launch.ranks.leader import Leader
 from paramserver.models.loading.access import Access
-from paramserver.server.storage.state_directory import keep_only_snapshots
+from paramserver.server.storage.untrusted_state import keep_only_snapshots
 from paramserver.system.cores import usable_cores, visible_gpus
 from paramserver.system.disk import FOLDER_LOCK
 from paramserver.tabular.saved_model import JOB

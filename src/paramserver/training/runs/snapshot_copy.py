@@ -35,7 +35,8 @@ SHARE = 0.02
 
 #: Extra bytes allowed for copies, initially and per second. Watching the job costs about as much. Without them, a tiny
 #: model would never be copied, because its snapshot is mostly history and metadata.
-FREE_BYTES, FREE_BYTES_PER_S = 32_000, 4_000
+FREE_BYTES = 32_000
+FREE_BYTES_PER_S = 4_000
 
 #: A copy fails if the server sends nothing for this long.
 SILENCE_S = 60.0
@@ -69,7 +70,8 @@ class CopyBudget:
 
     def begin(self, status: Status, now: float) -> None:
         """Record the start of a copy."""
-        self._copied_at, self._estimate = now, status.snapshot_bytes
+        self._copied_at = now
+        self._estimate = status.snapshot_bytes
 
     def spend(self, nbytes: int) -> None:
         """Count the bytes of the latest copy, even if it failed."""
@@ -147,7 +149,8 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
             self._thread.join()
 
     def _copy_if_due(self) -> None:
-        status, now = self._status, time.monotonic()
+        status = self._status
+        now = time.monotonic()
         is_new = status.version and status.state != "failed" and (status.version, status.state) != self._copied
         if is_new and self._budget.is_due(status, now):
             self._budget.begin(status, now)
@@ -164,7 +167,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
             for reply in replies(self._call, SILENCE_S, self._client.address):
                 if reply.key != status.key:
                     raise JobLost(f"another key has taken the id {status.job_id}")
-                receiver.take(reply.chunk)
+                receiver.add(reply.chunk)
             _save(self._state, receiver.snapshots())
         except Exception as failure:
             error = from_rpc_error(failure, self._client.address) if isinstance(failure, grpc.RpcError) else failure
@@ -191,13 +194,14 @@ def _save(state: Path, snapshots: list[Snapshot]) -> None:
         for folder in folders_of(state, partitions):
             directories.append(StateDirectory(folder))
             stack.callback(directories[-1].close)
-        kept, new = directories[0].take_newest(), snapshots[0]
-        if kept is not None and kept.job_id == new.job_id and kept.finished_steps > new.finished_steps:
+        stored = directories[0].pop_newest()
+        new = snapshots[0]
+        if stored is not None and stored.job_id == new.job_id and stored.finished_steps > new.finished_steps:
             return
         if partitions != len(snapshots):
             replace_state(state, snapshots)
             return
-        common = None if kept is None or len(snapshots) == 1 else kept.version
+        common = None if stored is None or len(snapshots) == 1 else stored.version
         # Write the coordinator's snapshot last, so that the other parts exist whenever it does.
         for directory, snapshot in reversed(list(zip(directories, snapshots, strict=True))):
             # The log of an earlier local run does not continue this snapshot.

@@ -77,7 +77,8 @@ def fill_in(
         earlier: the job of the model that training starts from, if this model is in memory.
     """
     use = model if isinstance(model, str) and model in BUILT_IN else "own"
-    data, optimizer = sections["data"], sections.setdefault("optimizer", {})
+    data = sections["data"]
+    optimizer = sections.setdefault("optimizer", {})
     data.setdefault("batch_of", "step")
     # A file on this machine has at most the rows of one site.
     rows = 0 if data.get("sites") else rows
@@ -99,7 +100,8 @@ def fill_in(
 def fill_in_for_all_modes(sections: Sections, **arguments: Any) -> None:
     """Like `fill_in`, but choose no method that works only in `sync`, such as L-BFGS, so that modes can be compared."""
     train = sections.setdefault("train", {})
-    mode, train["mode"] = train.get("mode", "sync"), "async"
+    mode = train.get("mode", "sync")
+    train["mode"] = "async"
     fill_in(sections, **arguments)
     train["mode"] = mode
 
@@ -112,12 +114,14 @@ def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
     """
     if sites := positive_or_zero(data.get("sites")):
         in_step = positive_or_zero(data.get("batch_size", BATCH_SIZE)) if data["batch_of"] == "step" else 0
-        most = max(1, in_step // sites // max(min_rows, _MIN_SITE_ROWS)) if in_step else math.inf
-        data.setdefault("shards", sites * min(DataSection.default_of("shards"), most))
+        max_shards = max(1, in_step // sites // max(min_rows, _MIN_SITE_ROWS)) if in_step else math.inf
+        data.setdefault("shards", sites * min(DataSection.default_of("shards"), max_shards))
         return
     in_step = positive_or_zero(data.get("batch_size")) if data["batch_of"] == "step" else 0
     of_small_step = 2 if in_step >= min_rows / 2 else 1
-    limits = DataSection.default_of("shards"), rows, in_step, in_step and max(of_small_step, in_step // min_rows)
+    limits = [DataSection.default_of("shards"), rows]
+    if in_step:
+        limits += [in_step, max(of_small_step, in_step // min_rows)]
     data.setdefault("shards", min(filter(None, limits)))
 
 
@@ -175,8 +179,8 @@ def _check_options(use: str, optimizer: Mapping[str, Any]) -> None:
     for option in sorted({*optimizer} & ALL_OPTIONS):
         has_meaning = option in OPTIMIZER_OPTIONS[name] or optimizer[option] == OptimizerSection.default_of(option)
         if not has_meaning:
-            takers = ", ".join(each for each, options in OPTIMIZER_OPTIONS.items() if option in options)
+            alternatives = ", ".join(each for each, options in OPTIMIZER_OPTIONS.items() if option in options)
             raise JobError(
                 f"{option} = {optimizer[option]} has no meaning for {name}, the default optimizer of {use}: name one "
-                f"that has it ({takers})"
+                f"that has it ({alternatives})"
             )

@@ -1,0 +1,87 @@
+"""Makes a state directory safe to continue from if somebody else may have written it. No server may be using it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from paramserver.server.storage.marker import MARKER
+from paramserver.server.storage.state_directory import PARTIAL, StateDirectory, as_state_error, lock_folder
+from paramserver.server.storage.wal_reader import policy_of, segments, with_policy
+from paramserver.snapshots.files import SNAPSHOT_NAME, read_snapshot, snapshot_files, tag_of
+from paramserver.snapshots.snapshot import Snapshot
+from paramserver.system import disk
+from paramserver.wire.job.schema import TrainSection
+
+#: Entries that cannot make a server run code: snapshots and logs (after `rewrite`), the directories of several servers,
+#: and the states of scripts, which hold only values.
+_HARMLESS = re.compile(rf"{SNAPSHOT_NAME.pattern}|[0-9a-f-]+\.log|{MARKER}|{disk.FOLDER_LOCK}|server-\d+|loops")
+
+
+def rewrite(
+    path: Path, change: Callable[[Snapshot], Snapshot], change_policy: Callable[[TrainSection], TrainSection]
+) -> None:
+    """Change the snapshots of the last job in a state directory, and the policies in its log.
+
+    Files that stay the same are not written. Each of the others is replaced atomically, and the log comes first. So a
+    killed call can be repeated, provided that both functions are idempotent.
+
+    Raises:
+        StateError: if a server uses the directory, or it cannot be read or written.
+    """
+    if not (files := snapshot_files(path) if path.is_dir() else []):
+        return
+    tag = tag_of(files[-1])
+    partial = path / PARTIAL
+    with _locked(path) as folder:
+        snapshots = {file: snapshot for file in files if tag_of(file) == tag and (snapshot := read_snapshot(file)[0])}
+        # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
+        changed = {file: new for file, old in reversed(snapshots.items()) if (new := change(old)) is not old}
+        for name, file in segments(path, tag):
+            if (train := policy_of(name, file)) is not None and (policy := change_policy(train)) != train:
+                StateDirectory.write_synced(partial, with_policy(name, file, policy))
+                disk.replace(partial, file)
+                os.fsync(folder)
+        for file, snapshot in changed.items():
+            sha256 = StateDirectory.write_synced(partial, snapshot.pieces(snapshot.theta_sha256))
+            disk.replace(partial, path / f"{file.name[:10]}-{tag}-{sha256}.safetensors")
+            os.fsync(folder)
+            file.unlink()
+            os.fsync(folder)
+
+
+def keep_only_snapshots(path: Path, harmless: re.Pattern[str] = _HARMLESS) -> None:
+    """Remove all but the last job's snapshots and log from a state directory that somebody else may have written.
+
+    Waiting jobs, their files and named keys could make a server or its workers run code. `harmless` matches what stays.
+
+    Raises:
+        StateError: if a server uses the directory, or a file cannot be removed.
+    """
+    # `path` may be a link to any folder. A server refuses a folder without this file.
+    if not (path / MARKER).exists():
+        return
+    with _locked(path):
+        for entry in path.iterdir():
+            if harmless.fullmatch(entry.name):
+                continue
+            if entry.is_dir() and not entry.is_symlink():
+                shutil.rmtree(entry)
+            else:
+                entry.unlink()
+
+
+@contextmanager
+def _locked(path: Path) -> Iterator[int]:
+    """Lock a state directory, and yield its descriptor. Every `OSError` in the block becomes a `StateError`."""
+    with as_state_error(path):
+        folder = disk.open_folder(path)
+        try:
+            lock_folder(folder, path)
+            yield folder
+        finally:
+            os.close(folder)
