@@ -12,7 +12,7 @@ import time
 
 import numpy as np
 
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe
 from paramserver.v1 import paramserver_pb2 as pb

@@ -10,7 +10,7 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from paramserver.server.app import serve
-from paramserver.server.controller.job_list import MOST_FINISHED
+from paramserver.server.jobs.job_list import MOST_FINISHED
 from paramserver.server.storage.state_directory import KEPT_JOBS
 from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.signals import exit_now

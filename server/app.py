@@ -16,9 +16,9 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
-from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.program_jobs import ProgramJobs
 from paramserver.server.follower.follower import Follower
+from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.rpc import backup_service, file_service, key_service, program_service, worker_service
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import partition_service as partition

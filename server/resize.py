@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from paramserver.server.controller.recovery import newest_common, read_version
 from paramserver.server.follower.command_runner import CommandRunner
+from paramserver.server.jobs.durability.recovery import newest_common, read_version
 from paramserver.server.storage.run_state import replace_state
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.files import folders_of, stored_partitions

@@ -40,10 +40,21 @@ ALLOWED = {
 }
 
 #: The subpackages of the server from top to bottom. Each imports only from those below it.
-SERVER_LAYERS = ("monitoring", "rpc", "follower", "controller", "storage", "script", "partition", "engine")
+SERVER_LAYERS = (
+    "monitoring",
+    "rpc",
+    "follower",
+    "jobs",
+    "script_job",
+    "controller",
+    "storage",
+    "script",
+    "partition",
+    "engine",
+)
 
 #: Modules of the server that only decide, besides those in `engine` and `script`.
-PURE = ("controller.arrivals", "follower.follower_engine")
+PURE = ("controller.remote.arrivals", "follower.follower_engine")
 
 _TEXT_METHODS = ".read_text", ".write_text"
 _ONLY_LINUX = (

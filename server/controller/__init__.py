@@ -1,1 +1,1 @@
-"""Jobs from submission to result: events in, commands for the partitions out, snapshots and recovery."""
+"""The running training job: it receives pushes, lets the engine decide, updates θ and answers the workers."""

@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from paramserver.server.controller.arrivals import Arrivals, GradientId
-from paramserver.server.controller.data_statistics import CollectedStats, with_warnings
 from paramserver.server.controller.history import History
 from paramserver.server.controller.platforms import Platform, why_unrepeatable, with_platform
-from paramserver.server.controller.remote_partition import Answer, RemotePartition, fail
+from paramserver.server.controller.remote.arrivals import Arrivals, GradientId
+from paramserver.server.controller.remote.remote_partition import Answer, RemotePartition, fail
+from paramserver.server.controller.statistics.data_statistics import CollectedStats, with_warnings
 from paramserver.server.controller.timeline import Timeline
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine

@@ -7,9 +7,9 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
-from paramserver.server.controller.recovery import check_replayed
 from paramserver.server.engine import events as ev
 from paramserver.server.follower.follower_engine import Command, Effect, Fetch, FollowerEngine, Measure, SendParameters
+from paramserver.server.jobs.durability.recovery import check_replayed
 from paramserver.server.partition import delivery
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.partition import Partition, log_failure

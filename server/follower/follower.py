@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from paramserver.server.controller.checkpointer import why_no_snapshot
 from paramserver.server.engine import events as ev
 from paramserver.server.follower.command_runner import CommandRunner, Send, answer_over
 from paramserver.server.follower.follower_engine import Measure
+from paramserver.server.jobs.durability.checkpointer import why_no_snapshot
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver

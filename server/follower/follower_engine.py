@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from paramserver.server.controller.arrivals import GradientId
+from paramserver.server.controller.remote.arrivals import GradientId
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Code, GradientHeader
 from paramserver.server.engine.leases import ShardState

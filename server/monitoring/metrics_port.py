@@ -18,7 +18,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.monitoring.metrics import traffic_metrics, training_metrics
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.rpc.status import describe

@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack, aclosing, closing
 
 import grpc
 
-from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.remote_partition import OPTIONS
+from paramserver.server.controller.remote.remote_partition import OPTIONS
 from paramserver.server.follower.follower import Follower
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.caller import AbortOnError, Context, caller
 from paramserver.server.storage.open_files import OpenFiles
 from paramserver.v1 import paramserver_pb2 as pb

@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_list import Caller, log_event
-from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.readers import Readers
+from paramserver.server.jobs.job_list import Caller, log_event
+from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.readers import Readers
 from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of, meter_of, next_message
 from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs, summarise
 from paramserver.server.rpc.timeline import describe_timeline

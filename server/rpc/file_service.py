@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.caller import AbortOnError, Context, completed, identity_of, meter_of, next_message
 from paramserver.server.storage.job_files import write_archive
 from paramserver.system.new_files import PRIVATE

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.remote_partition import RemotePartition
+from paramserver.server.controller.remote.remote_partition import RemotePartition
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.caller import AbortOnError, Context, caller, identity_of
 from paramserver.server.storage.key_list import KeyList
 from paramserver.v1 import paramserver_pb2 as pb

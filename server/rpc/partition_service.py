@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 
-from paramserver.server.controller.outbox import Outbox
+from paramserver.server.controller.remote.outbox import Outbox
 from paramserver.server.follower.follower import Follower
 from paramserver.server.partition.export import in_chunks, stream
 from paramserver.server.rpc.caller import AbortOnError, Context

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 
-from paramserver.server.controller.job_list import Caller
-from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.program_jobs import ProgramJobs
+from paramserver.server.jobs.job_list import Caller
+from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.partition.selection import check_selection
 from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of
 from paramserver.server.rpc.control_service import stream_parameters

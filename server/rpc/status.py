@@ -6,10 +6,10 @@ import math
 import time
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_list import with_progress
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine.health.activities import Activity, activities, why_they_wait
 from paramserver.server.engine.leases import WorkerState
+from paramserver.server.jobs.job_list import with_progress
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.v1 import paramserver_pb2 as pb

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.history import POINTS_PER_REPLY, thinned
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.controller.timeline import KEPT
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.timing import Span
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.caller import AbortOnError, Context, identity_of
 from paramserver.server.rpc.status import summarise
 from paramserver.v1 import paramserver_pb2 as pb

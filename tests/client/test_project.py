@@ -16,7 +16,7 @@ from paramserver.client import project
 from paramserver.client.project import with_project
 from paramserver.client.script import fetch_results
 from paramserver.models.files.archive import unpack
-from paramserver.server.controller.continuation import continued_snapshot
+from paramserver.server.jobs.durability.continuation import continued_snapshot
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.schema import Job

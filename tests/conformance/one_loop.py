@@ -21,9 +21,9 @@ import grpc
 from paramserver import Client
 from paramserver.models.loading.model_names import method_loader
 from paramserver.server.app import OPTIONS, add_services, make_job_manager
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine.engine import Engine
 from paramserver.server.follower.follower import Follower
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array, theta_sha256

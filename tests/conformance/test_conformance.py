@@ -31,8 +31,8 @@ import pytest
 from threadpoolctl import threadpool_limits
 
 from paramserver.pull_push.connection import Connection
-from paramserver.server.controller import followers
 from paramserver.server.engine.engine import Engine
+from paramserver.server.jobs import followers
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.parameters import theta_by_name
 from paramserver.snapshots.repartition import repartition

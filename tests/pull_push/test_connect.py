@@ -16,7 +16,7 @@ from tests.support.workloads.counting import ONE, connect, count, in_thread, tot
 
 IMPATIENT_SERVER = """
 import runpy
-from paramserver.server.controller import program_workers
+from paramserver.server.jobs.programs import program_workers
 program_workers.ABANDONED_S = 0.5
 runpy.run_module("paramserver.server", run_name="__main__")
 """

@@ -17,7 +17,7 @@ import pytest
 
 from paramserver import Client
 from paramserver.client.connection.backup import back_up
-from paramserver.server.controller.recovery import newest_common
+from paramserver.server.jobs.durability.recovery import newest_common
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc

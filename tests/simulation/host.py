@@ -10,9 +10,9 @@ from random import Random
 from typing import Any, Protocol
 
 from paramserver.server.app import make_job_manager
-from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.program_jobs import ProgramJobs
 from paramserver.server.follower.follower import Follower
+from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
 from paramserver.server.rpc.program_service import ProgramService

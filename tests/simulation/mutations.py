@@ -412,7 +412,7 @@ MUTATIONS = (
     ),
     Mutation(
         "acknowledge a checkpoint before it is on the disk",
-        "server.controller.checkpointer:Checkpointer.save",
+        "server.jobs.durability.checkpointer:Checkpointer.save",
         "return await asyncio.shield(self._take())",
         "self._take(); from paramserver.server.storage.state_directory import Saved; "
         "return Saved('', self._controller.engine.version, '')",
@@ -435,7 +435,7 @@ MUTATIONS = (
     ),
     Mutation(
         "accept a job without saving it",
-        "server.controller.job_manager:JobManager._save_submission",
+        "server.jobs.job_manager:JobManager._save_submission",
         "self._directory.begin(first)",
         "pass",
         CRASHES,
@@ -484,7 +484,7 @@ MUTATIONS = (
     ),
     Mutation(
         "roll back to the end of one server's log",
-        "server.controller.job_manager:newest_common",
+        "server.jobs.job_manager:newest_common",
         "if all(any(",
         "if any(any(",
         LOGGED_SERVERS,
@@ -551,7 +551,7 @@ MUTATIONS = (
     ),
     Mutation(
         "count a gradient that some servers lack",
-        "server.controller.arrivals:Arrivals.arrived",
+        "server.controller.remote.arrivals:Arrivals.arrived",
         "== self._followers:",
         ">= 0:",
         SERVERS_WITH_WORKER_KILLS,
@@ -589,7 +589,7 @@ MUTATIONS = (
     ),
     Mutation(
         "roll back to a version that some servers lack",
-        "server.controller.job_manager:newest_common",
+        "server.jobs.job_manager:newest_common",
         "if all(any(",
         "if any(any(",
         SERVERS,
@@ -610,7 +610,7 @@ MUTATIONS = (
     ),
     Mutation(
         "keep later snapshots after a rollback",
-        "server.controller.job_manager:JobManager.roll_back",
+        "server.jobs.job_manager:JobManager.roll_back",
         "directory.continue_from(beginning, version)",
         "pass",
         BIT_FLIPS_AND_TORN_WRITES,
@@ -626,14 +626,14 @@ MUTATIONS = (
     ),
     Mutation(
         "acknowledge a snapshot that only one server has",
-        "server.controller.checkpointer:Checkpointer._write",
+        "server.jobs.durability.checkpointer:Checkpointer._write",
         "(await answer).saved.error",
         '""',
         SERVER_POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
         "report the end during the last update",
-        "server.controller.job_manager:JobManager.until_idle",
+        "server.jobs.job_manager:JobManager.until_idle",
         "await controller.until_handled()",
         # The wait and this flag each hide the end from clients, so the fault must remove both.
         "controller._awaited = None",
@@ -650,7 +650,7 @@ MUTATIONS = (
     ),
     Mutation(
         "forget the policy when the job restarts from scratch",
-        "server.controller.job_manager:JobManager.roll_back",
+        "server.jobs.job_manager:JobManager.roll_back",
         "train=before.job.train",
         "train=None",
         RESTARTS_FROM_SCRATCH,
@@ -828,7 +828,7 @@ MUTATIONS = (
     ),
     Mutation(
         "let a program leave its loop before the result is saved",
-        "server.controller.program_jobs:ProgramJobs.progress",
+        "server.jobs.programs.program_jobs:ProgramJobs.progress",
         "await jobs.until_idle()",
         "pass",
         replace(POWER_CUTS_AFTER_ACK, ranks=(True,), steps=(2,)),
@@ -836,7 +836,7 @@ MUTATIONS = (
     ),
     Mutation(
         "keep the name of a program whose creation a crash interrupted",
-        "server.controller.program_jobs:ProgramJobs._exists",
+        "server.jobs.programs.program_jobs:ProgramJobs._exists",
         "record.end is not None",
         "True",
         PROGRAMS,

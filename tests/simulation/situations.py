@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from itertools import pairwise
 
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.follower.follower import Follower
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
 
 SITUATIONS = (

@@ -10,7 +10,7 @@ from tests.simulation.scripts import ScriptWorld
 SEEDS = 200
 
 _LOOPS, _PROCESSES = "server.script.loops:Loops.", "server.script.processes:Processes."
-_CONTROLLER = "server.controller.script_controller:ScriptController."
+_CONTROLLER = "server.script_job.controller:ScriptController."
 _ROUNDS, _REDUCTION = "server.script.rounds:RoundScheduler.", "worker.all_reduce.reduction:Reduction."
 _PARTICIPANT = "worker.all_reduce.participant:Participant."
 

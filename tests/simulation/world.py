@@ -15,9 +15,9 @@ from paramserver.client.connection.status import Status
 from paramserver.models.loading.access import Access
 from paramserver.pull_push.session_thread import RANK_S
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.follower.follower import Follower
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import MAX_WAITING
 from paramserver.server.storage.wal import WriteAheadLog

@@ -14,7 +14,7 @@ def test_a_worker_reconnects_to_all_servers_when_it_loses_a_follower(monkeypatch
     async def run() -> None:
         async with asyncio.timeout(DEADLINE_S):
             servers = Servers(3)
-            monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+            monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
             try:
                 while not servers.coordinator.followers.is_open:
                     await asyncio.sleep(0.001)

@@ -6,8 +6,8 @@ import secrets
 from collections.abc import Callable
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import events as ev
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.intake import Received, header_of, receive_push
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb

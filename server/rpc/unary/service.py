@@ -8,10 +8,10 @@ import math
 import numpy as np
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_list import Caller
-from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.program_jobs import ProgramJobs
 from paramserver.server.engine.events import Grant
+from paramserver.server.jobs.job_list import Caller
+from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of
 from paramserver.server.rpc.unary import messages
 from paramserver.server.rpc.unary.rank import UnaryRank

@@ -16,7 +16,7 @@ from paramserver.models.built_in import BUILT_IN
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import classifies
-from paramserver.server.controller.data_statistics import CollectedStats
+from paramserver.server.controller.statistics.data_statistics import CollectedStats
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import is_converted
 from paramserver.tabular.readers.formats import open_data

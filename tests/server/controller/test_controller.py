@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from paramserver.server.controller.controller import Action, Controller
-from paramserver.server.controller.followers import begin_on_remotes
 from paramserver.server.engine import events as ev
+from paramserver.server.jobs.followers import begin_on_remotes
 from paramserver.snapshots.engine_state import ValidationState
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from paramserver.models.loading.access import Access
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job.schema import Job, ServerSection

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.controller.readers import GRACE_S, LONGEST_S, Readers
+from paramserver.server.jobs.readers import GRACE_S, LONGEST_S, Readers
 from paramserver.wire.errors import Busy
 
 

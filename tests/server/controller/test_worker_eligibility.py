@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.many_workers import Crowd
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb

@@ -34,7 +34,7 @@ def test_a_damaged_snapshot_is_not_mistaken_for_a_missing_one(
 
     async def scenario() -> None:
         servers = Servers(2, tmp_path)
-        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
         try:
             await until(lambda: servers.coordinator.followers.is_open)
             await servers.coordinator.queue.submit("job", Job.from_dict(tables))

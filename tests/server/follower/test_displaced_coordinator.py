@@ -17,7 +17,7 @@ def test_a_coordinator_retakes_the_lead_after_a_late_message_from_its_predecesso
     async def run() -> None:
         async with asyncio.timeout(DEADLINE_S):
             servers = Servers(2)
-            monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+            monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
             follower = servers._jobs[1]
             try:
                 while not servers.coordinator.followers.is_open:

@@ -28,7 +28,7 @@ def test_a_follower_without_memory_does_not_block_later_snapshots(
 
     async def scenario() -> None:
         servers = Servers(2, tmp_path)
-        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
         coordinator = servers.coordinator
         try:
             async with asyncio.timeout(DEADLINE_S):

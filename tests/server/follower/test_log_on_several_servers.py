@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.recovery import newest_common
 from paramserver.server.engine.events import Apply, GradientHeader
+from paramserver.server.jobs.durability.recovery import newest_common
 from paramserver.server.partition.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog

@@ -82,7 +82,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
             return await at_once(computation, theta, shard, step, out)
 
         servers = ServersWithLostState(COUNT, tmp_path)
-        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
         try:
             await until(lambda: servers.coordinator.followers.is_open)
             await servers.coordinator.queue.submit("job", Job.from_dict(plain))
@@ -137,7 +137,7 @@ def test_a_server_refuses_the_state_directory_of_another_server(
 
     async def train_and_save() -> None:
         servers = Servers(COUNT, tmp_path)
-        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
         try:
             await servers.train(Job.from_dict(tables), {"a": at_once}, {})
             # Otherwise the last snapshot may not be on all disks yet, and the job would just begin again.
@@ -152,7 +152,7 @@ def test_a_server_refuses_the_state_directory_of_another_server(
 
     async def scenario() -> None:
         servers = ServersWithLostState(COUNT, tmp_path)
-        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
         try:
             async with asyncio.timeout(DEADLINE_S):
                 await until(servers.says("partition 1 at 1", "is that of another server"))

@@ -116,7 +116,7 @@ def test_status_counts_the_rows_of_all_servers(monkeypatch: pytest.MonkeyPatch) 
 
     async def run() -> None:
         servers = Servers(2)
-        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
         try:
             await servers.train(job, {"a": at_once}, {})
             total = (await servers.theta())["w.keys"].size

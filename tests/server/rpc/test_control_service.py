@@ -15,10 +15,10 @@ import grpc
 import pytest
 
 from paramserver.models.loading.access import Access
-from paramserver.server.controller import checkpointer as checkpoints
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import events as ev
+from paramserver.server.jobs.durability import checkpointer as checkpoints
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.control_service import ControlService
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc import training_service
 from paramserver.server.rpc.training_service import TrainingService
 

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
-from paramserver.server.controller.outbox import Outbox
+from paramserver.server.controller.remote.outbox import Outbox
 from paramserver.server.rpc.partition_service import FollowerControl, PartitionService
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage import snapshot_transfer
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.snapshots.snapshot import Snapshot, header_of

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.job.schema import Job

@@ -456,7 +456,7 @@ def test_nothing_is_acknowledged_before_the_first_snapshot_is_durable(
 def test_a_full_disk_stops_training_until_a_snapshot_can_be_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str
 ) -> None:
-    monkeypatch.setattr("paramserver.server.controller.checkpointer.RETRY_S", 0.01)
+    monkeypatch.setattr("paramserver.server.jobs.durability.checkpointer.RETRY_S", 0.01)
     training = Crashing(tmp_path / "state", job())
     real, failures = getattr(os, function), []
 
@@ -496,7 +496,7 @@ def test_a_client_is_told_that_the_disk_is_full_instead_of_waiting(
         os.fsync(file)
 
     monkeypatch.setattr("os.fdatasync", sync)
-    monkeypatch.setattr("paramserver.server.controller.checkpointer.RETRY_S", 0.01)
+    monkeypatch.setattr("paramserver.server.jobs.durability.checkpointer.RETRY_S", 0.01)
 
     async def scenario() -> None:
         nonlocal full

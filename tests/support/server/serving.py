@@ -9,7 +9,7 @@ from pathlib import Path
 
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job.schema import Job
 from paramserver.worker.identity import Identity

@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 
 from paramserver.models.loading.access import Access
-from paramserver.server.controller.job_manager import JobManager
-from paramserver.server.controller.remote_partition import RemotePartition
+from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.follower.follower import Follower
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.partition_service import PartitionService
@@ -362,7 +362,7 @@ def train(
     async def run() -> None:
         async with asyncio.timeout(DEADLINE_S):
             servers = Servers(count, folder, shares, remote_workers)
-            monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+            monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
             try:
                 await servers.train(Job.from_dict(tables), computes or {"a": at_once, "b": at_once}, actions or {})
                 theta.update(await servers.theta())

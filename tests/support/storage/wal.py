@@ -13,8 +13,8 @@ import pytest
 
 import paramserver.server.storage.wal as log_module
 from paramserver.models.loading.access import Access
-from paramserver.server.controller.checkpointer import Checkpointer
-from paramserver.server.controller.recovery import replay_log
+from paramserver.server.jobs.durability.checkpointer import Checkpointer
+from paramserver.server.jobs.durability.recovery import replay_log
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.snapshots.snapshot import Snapshot

@@ -17,7 +17,7 @@ from paramserver import Client, Job, JobFailed, train
 from paramserver.client.connection.client import ENDED
 from paramserver.models.loading.access import Access
 from paramserver.server.app import OPTIONS, add_services
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.tensors.layout import theta_sha256
 from paramserver.wire.transport.grpc_channels import add_port, port_options

@@ -6,9 +6,9 @@ import logging
 import time
 from pathlib import Path
 
-from paramserver.server.controller.checkpointer import why_no_snapshot
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.recovery import replay_log
+from paramserver.server.jobs.durability.checkpointer import why_no_snapshot
+from paramserver.server.jobs.durability.recovery import replay_log
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_reader import remove_segments, segments
 from paramserver.snapshots.snapshot import Snapshot

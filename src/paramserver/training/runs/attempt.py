@@ -25,7 +25,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.models.model import Model
-from paramserver.server.controller.continuation import continue_in
+from paramserver.server.jobs.durability.continuation import continue_in
 from paramserver.server.resize import resize
 from paramserver.snapshots.files import stored_jobs, stored_partitions
 from paramserver.snapshots.repartition import with_partitions

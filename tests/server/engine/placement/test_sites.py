@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.controller.continuation import continued_snapshot
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
+from paramserver.server.jobs.durability.continuation import continued_snapshot
 from paramserver.snapshots.engine_state import EngineState
 from paramserver.snapshots.parameters import Parameters
 from paramserver.snapshots.snapshot import Snapshot

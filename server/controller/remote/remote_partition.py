@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 
-from paramserver.server.controller.outbox import Outbox
+from paramserver.server.controller.remote.outbox import Outbox
 from paramserver.server.engine import events as ev
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.snapshots.snapshot import Snapshot

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_list import JobList
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.placement.ranks import SILENT_S, is_blocked
+from paramserver.server.jobs.job_list import JobList
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, Unreachable

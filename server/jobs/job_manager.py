@@ -12,23 +12,23 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
-from paramserver.server.controller.checkpointer import Checkpointer
-from paramserver.server.controller.continuation import continued_snapshot
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.earlier_jobs import EarlierJobs
-from paramserver.server.controller.followers import Followers, begin_on_remotes
-from paramserver.server.controller.job_list import JobList
-from paramserver.server.controller.job_queue import JobQueue
-from paramserver.server.controller.program_workers import ProgramWorkers
-from paramserver.server.controller.quotas import Quotas
-from paramserver.server.controller.readers import Readers
-from paramserver.server.controller.recovery import newest_common, read_version, replay_log
-from paramserver.server.controller.remote_partition import RemotePartition
-from paramserver.server.controller.script_controller import ScriptController
+from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.engine import events as ev
+from paramserver.server.jobs.durability.checkpointer import Checkpointer
+from paramserver.server.jobs.durability.continuation import continued_snapshot
+from paramserver.server.jobs.durability.recovery import newest_common, read_version, replay_log
+from paramserver.server.jobs.earlier_jobs import EarlierJobs
+from paramserver.server.jobs.followers import Followers, begin_on_remotes
+from paramserver.server.jobs.job_list import JobList
+from paramserver.server.jobs.job_queue import JobQueue
+from paramserver.server.jobs.programs.program_workers import ProgramWorkers
+from paramserver.server.jobs.quotas import Quotas
+from paramserver.server.jobs.readers import Readers
 from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
+from paramserver.server.script_job.controller import ScriptController
 from paramserver.server.storage.job_files import JobFiles
 from paramserver.server.storage.job_output import KEPT_POINTS, Outputs
 from paramserver.server.storage.job_records import JobOutcome, JobRecord

@@ -9,13 +9,13 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
-from paramserver.server.controller.continuation import check_same_problem, continued_snapshot
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.earlier_jobs import EarlierJobs
-from paramserver.server.controller.followers import Followers
-from paramserver.server.controller.job_list import Caller, JobList, log_end, log_event, with_progress
-from paramserver.server.controller.quotas import Quotas
 from paramserver.server.engine import events as ev
+from paramserver.server.jobs.durability.continuation import check_same_problem, continued_snapshot
+from paramserver.server.jobs.earlier_jobs import EarlierJobs
+from paramserver.server.jobs.followers import Followers
+from paramserver.server.jobs.job_list import Caller, JobList, log_end, log_event, with_progress
+from paramserver.server.jobs.quotas import Quotas
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Busy, JobError, NotReady, ParamserverError, RequestError, StateError, Unreachable

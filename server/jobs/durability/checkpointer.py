@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.remote_partition import Answer
+from paramserver.server.controller.remote.remote_partition import Answer
 from paramserver.server.engine import events as ev
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot

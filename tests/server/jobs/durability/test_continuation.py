@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.server.controller.continuation import continue_in, continued_snapshot
 from paramserver.server.controller.controller import Controller
+from paramserver.server.jobs.durability.continuation import continue_in, continued_snapshot
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SegmentName, commit_record, opening
 from paramserver.server.storage.wal_reader import acknowledged, policy_of
@@ -33,7 +33,7 @@ def test_a_job_that_is_extended_at_any_step_ends_like_an_undisturbed_one(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A private job that was done draws a new secret. Nothing else may differ.
-    monkeypatch.setattr("paramserver.server.controller.continuation.new_secret", lambda job: beginning(job).secret)
+    monkeypatch.setattr("paramserver.server.jobs.durability.continuation.new_secret", lambda job: beginning(job).secret)
     job = job_of(name, STEPS)
     expected = outcome(trained(beginning(job)))
     for steps in range(1, STEPS):
@@ -149,7 +149,7 @@ def on_two_servers(monkeypatch: pytest.MonkeyPatch, job: Job, folder: Path) -> l
 
     async def run() -> None:
         servers = Servers(2, folder)
-        monkeypatch.setattr("paramserver.server.controller.followers.RemotePartition", servers.link)
+        monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
         try:
             async with asyncio.timeout(DEADLINE_S):
                 await servers.train(job, {"a": at_once}, {})

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.followers import Followers
-from paramserver.server.controller.job_list import JobList
 from paramserver.server.engine import events as ev
+from paramserver.server.jobs.followers import Followers
+from paramserver.server.jobs.job_list import JobList
 from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, stream
 from paramserver.server.partition.selection import select_saved
 from paramserver.server.storage.state_directory import StateDirectory

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from paramserver.server.controller import job_list, job_queue
-from paramserver.server.controller.job_list import Caller
-from paramserver.server.controller.job_manager import JobManager
+from paramserver.server.jobs.job_list import Caller
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.status import describe, describe_waiting, list_jobs
 from paramserver.server.storage.job_records import RECORDS
 from paramserver.server.storage.state_directory import StateDirectory

@@ -10,9 +10,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.job_list import Caller
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine.placement import ranks
+from paramserver.server.jobs.job_list import Caller
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.wire.errors import JobFailed, JobLost, NotAllowed, NotReady, RequestError, did_you_mean
 from paramserver.wire.job.program import check_parameters, differing_arguments

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.controller.arrivals import Arrivals, GradientId
+from paramserver.server.controller.remote.arrivals import Arrivals, GradientId
 from paramserver.server.engine.events import GradientHeader
 
 

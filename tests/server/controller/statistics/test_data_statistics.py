@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from paramserver.models.loading.access import Access
-from paramserver.server.controller.data_statistics import CollectedStats, with_warnings
+from paramserver.server.controller.statistics.data_statistics import CollectedStats, with_warnings
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import Job

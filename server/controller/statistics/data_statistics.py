@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paramserver.server.controller.site_differences import SiteStats, notes_on_differences
+from paramserver.server.controller.statistics.site_differences import SiteStats, notes_on_differences
 from paramserver.server.engine import events as ev
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ParamserverError, TensorError, how_to_set

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.remote_partition import RemotePartition
+from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ParamserverError, StateError, Unreachable
 from paramserver.wire.tensors.partitions import Place, partition_layouts

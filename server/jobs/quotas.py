@@ -13,7 +13,7 @@ from functools import partial
 from operator import is_
 from pathlib import Path
 
-from paramserver.server.controller.job_list import JobList
+from paramserver.server.jobs.job_list import JobList
 from paramserver.server.script.saved_state import RunIdentity
 from paramserver.server.storage.job_files import UNCLAIMED_S, JobFiles
 from paramserver.server.storage.job_output import Outputs

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.server.controller.job_manager import JobManager
 from paramserver.server.engine import events as ev
+from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import JobOutcome
 from paramserver.server.storage.state_directory import FINISHED

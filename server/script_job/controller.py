@@ -11,8 +11,6 @@ from typing import Any
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.history import History
-from paramserver.server.controller.relay import Relay
-from paramserver.server.controller.script_watch import ScriptWatch
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.partition import Partition
 from paramserver.server.partition.worker_session import Session
@@ -23,6 +21,8 @@ from paramserver.server.script.planning import Traits
 from paramserver.server.script.processes import SETTLE_S, Process, Processes
 from paramserver.server.script.rounds import Close, GiveUp, Open, Send
 from paramserver.server.script.saved_state import RunIdentity, SavedState
+from paramserver.server.script_job.relay import Relay
+from paramserver.server.script_job.watch import ScriptWatch
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.snapshots.snapshot import Snapshot

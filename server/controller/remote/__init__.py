@@ -1,0 +1,1 @@
+"""What the controller needs only if θ is divided over several servers."""

@@ -1,0 +1,1 @@
+"""The statistics of a job's data, which the workers compute before training."""

@@ -1,0 +1,1 @@
+"""When a job is saved, and how it continues after a crash or with more steps."""
