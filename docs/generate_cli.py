@@ -10,7 +10,6 @@ from typing import Any
 import typer
 
 from paramserver.cli.app import GROUPS, app
-from paramserver.cli.forwarding import ForwardingCommand
 
 CLI_PAGE = Path(__file__).resolve().parent / "cli.md"
 _MARK = "<!-- commands -->\n"
@@ -32,7 +31,7 @@ def _paragraphs(name: str, command: Any, described: dict[str, str]) -> Iterator[
     yield f"### `{name}`"
     yield inspect.cleandoc(command.help)
     new, repeated = [], []
-    rows = command.forwarded_options() if isinstance(command, ForwardingCommand) else map(_row, command.params)
+    rows = [_row(parameter) for parameter in command.params if not parameter.hidden]
     for option, text in rows:
         if described.get(option) == text:
             repeated.append(f"`{option}`")

@@ -31,14 +31,14 @@ from paramserver.server.rpc.partition_service import FollowerControl, PartitionS
 from paramserver.server.rpc.training_service import TrainingService
 from paramserver.server.rpc.unary import service as unary
 from paramserver.server.storage.key_list import KeyList
-from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
+from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.system.new_files import PRIVATE, write_text
 from paramserver.system.signals import on_end
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.v1.pull_push_pb2_grpc import add_ParameterServiceServicer_to_server
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.methods import Loader, load_nothing
-from paramserver.wire.limits import QUOTA_GB
+from paramserver.wire.limits import KEPT_JOBS, QUOTA_GB
 from paramserver.wire.security.keys import KEY_VARIABLE, RUN_VARIABLE, own_key
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.address import (

@@ -184,6 +184,11 @@ def test_only_objects_of_the_users_own_program_are_unpickled() -> None:
             assert not re.search(r"allow_pickle\s*=\s*True", path.read_text(encoding="utf-8")), path
 
 
+def test_only_typer_parses_command_lines() -> None:
+    for path in (*MODULES.values(), *PACKAGE.glob("*.py")):
+        assert not {"argparse", "optparse", "getopt"}.intersection(imports(path)), path
+
+
 def test_only_one_folder_imports_pytorch() -> None:
     importing = {name for name, path in MODULES.items() if "torch" in {each.split(".")[0] for each in imports(path)}}
     assert {name.split(".")[1] for name in importing} == {"torch"}

@@ -23,7 +23,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("module", ["server.__main__", "worker.__main__"])
+@pytest.mark.parametrize("module", ["server.__main__", "server.app", "worker.__main__"])
 def test_a_server_or_worker_process_does_not_load_the_client(module: str) -> None:
     code = f"import sys, paramserver.{module}; print([m for m in sys.modules if m.startswith('paramserver.client')])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

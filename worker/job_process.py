@@ -1,25 +1,22 @@
 """`python -m paramserver.worker.job_process`: joins the server, computes for one job file, and ends.
 
-It has the options of `paramserver work`. If no worker has started it, it stays after its job, unless it has `--once`.
+Its only argument is its `WorkerOptions` as JSON. Without a supervisor, it stays after its job, unless `once` is set.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import signal
-import socket
 import sys
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.signals import exit_now
 from paramserver.system.sockets import run
+from paramserver.system.streams import tolerate_any_encoding
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, exit_status
 from paramserver.wire.job.schema import Job
@@ -27,7 +24,7 @@ from paramserver.wire.logs import report_error
 from paramserver.wire.transport.address import addresses_of
 from paramserver.worker.compute import GradientComputation
 from paramserver.worker.identity import Identity
-from paramserver.worker.options import new_name, set_up
+from paramserver.worker.options import WorkerOptions, set_up_process
 from paramserver.worker.processes.pool import ProcessRunner
 from paramserver.worker.project import close_project, open_project, why_missing
 from paramserver.worker.reconnect import work_until_signalled
@@ -41,19 +38,18 @@ from paramserver.worker.supervision.worker import status_after
 class _OneJob(WorkerSession):
     """A session that ends with its first job, or before it would begin another one."""
 
-    def __init__(self, arguments: argparse.Namespace, access: Access) -> None:
-        site = (arguments.name or f"{socket.gethostname()}:{access.base.resolve().name}") if arguments.site else ""
-        name = arguments.child_of or (new_name() if arguments.name is None else arguments.name)
-        runner = ProcessRunner(arguments.processes) if arguments.processes > 1 else Runner()
-        identity = Identity(name, arguments.shards, site)
-        super().__init__(identity, access, on_end=self._note_end, transport=arguments.transport, runner=runner)
-        self._arguments, self._has_begun = arguments, False
+    def __init__(self, options: WorkerOptions) -> None:
+        runner = ProcessRunner(options.processes) if options.processes > 1 else Runner()
+        identity = Identity(options.name, tuple(options.shards), options.site)
+        super().__init__(identity, options.access, on_end=self._note_end, transport=options.transport, runner=runner)
+        self._options = options
+        self._has_begun = False
         #: The job, and the folder of the files that were sent with it; None without such files.
         self._project: tuple[str, Path] | None = None
         # The user's code may redirect stdout.
-        self._to_worker = os.fdopen(os.dup(1), "wb", buffering=0) if arguments.child_of else None
+        self._to_worker = os.fdopen(os.dup(1), "wb", buffering=0) if options.is_supervised else None
         #: The exit status. A scheduler that has stopped a worker with `--once` should start another one.
-        self.status = 128 + signal.SIGTERM if arguments.once else 0
+        self.status = 128 + signal.SIGTERM if options.once else 0
 
     def _tell_worker(self, **note: object) -> None:
         """Send a note to the worker that has started this process, if there is one."""
@@ -66,9 +62,9 @@ class _OneJob(WorkerSession):
             raise asyncio.CancelledError
         self._has_begun = True
         self._tell_worker(job=job_id)
-        if self._arguments.accept_code and job.project:
+        if self._options.accepts_code and job.project:
             access = self._access
-            folder = await self.runner.in_thread(open_project, self._arguments.server, job_id, job, access.base)
+            folder = await self.runner.in_thread(open_project, self._options.server, job_id, job, access.base)
             self._project = job_id, folder
             self._access = replace(access, base=folder, folders=(access.base, *access.folders))
             os.chdir(folder)
@@ -78,7 +74,7 @@ class _OneJob(WorkerSession):
         """Release the files of the job. Unless `is_deliberate`, the worker treats the exit as a crash."""
         if self._project is not None:
             os.chdir(self._project[1].parent)
-            if notice := close_project(self._arguments.server, *self._project, was_main=False, returns=False):
+            if notice := close_project(self._options.server, *self._project, was_main=False, returns=False):
                 print(notice, file=sys.stderr)
         if is_deliberate:
             self._tell_worker(exit_status=self.status)
@@ -89,13 +85,13 @@ class _OneJob(WorkerSession):
         await super()._fail(error)
 
     def _note_end(self, ended: pb.JobEnded) -> None:
-        if self._arguments.once:
+        if self._options.once:
             self._end(status_after(ended))
 
     def _take_end(self, ended: pb.JobEnded) -> None:
         super()._take_end(ended)
         # The successor of a process that has failed or was refused would meet the same job, unless that has ended.
-        has_successor = self._arguments.child_of and not self._arguments.once
+        has_successor = self._options.is_supervised and not self._options.once
         if has_successor and self._has_begun and ended.status != pb.JOB_STATE_REFUSED:
             self._end(START_AGAIN)
 
@@ -107,25 +103,27 @@ class _OneJob(WorkerSession):
             working.cancel()
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def main(options: WorkerOptions) -> int:
     """Work for one job, or until a signal stops the process; return the exit status."""
-    arguments, access = set_up(argv)
-    if access.is_restricted:
+    set_up_process(options)
+    if not options.is_unrestricted:
         # A dataset may open files by relative path while it is being read.
-        os.chdir(access.base)
+        os.chdir(options.base)
     keep_freed_memory()
-    session, is_deliberate = _OneJob(arguments, access), True
+    session = _OneJob(options)
+    is_deliberate = True
     try:
         with only_the_main_thread_starts():
-            run(work_until_signalled(lambda: addresses_of(arguments.server), session, arguments.connect_timeout))
+            run(work_until_signalled(lambda: addresses_of(options.server), session, options.connect_timeout_s))
     except ParamserverError as error:
         report_error(str(error))
         session.status = exit_status(error)
         # A job can cause a message that one side refuses. The worker must still be there for the next job.
-        is_deliberate = not isinstance(error, ProtocolError) or arguments.once
+        is_deliberate = not isinstance(error, ProtocolError) or options.once
     session.close(is_deliberate)
     return session.status
 
 
 if __name__ == "__main__":
-    exit_now(main())
+    tolerate_any_encoding()
+    exit_now(main(WorkerOptions.from_json(sys.argv[1])))

@@ -17,15 +17,12 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import NotAllowed, RequestError, StateError
 from paramserver.wire.job.names import check_job_name, default_name, is_same_user, unique_name
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import LISTED_TEXT, MOST_COUNT, NAME
+from paramserver.wire.limits import LISTED_TEXT, MOST_COUNT, MOST_FINISHED, NAME
 from paramserver.wire.logs import event
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import ADMIN, KeyIdentity
 
 log = logging.getLogger(__name__)
-
-#: Number of finished jobs that the server remembers for each key.
-MOST_FINISHED = 1000
 
 
 class Caller(NamedTuple):

@@ -33,7 +33,7 @@ from paramserver.server.storage.job_files import JobFiles
 from paramserver.server.storage.job_output import KEPT_POINTS, Outputs
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.server.storage.loop_states import LoopStates
-from paramserver.server.storage.state_directory import KEPT, KEPT_JOBS, Reach, Saved, StateDirectory
+from paramserver.server.storage.state_directory import KEPT, Reach, Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import remove_segments
 from paramserver.snapshots.snapshot import Snapshot
@@ -55,7 +55,7 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.methods import Loader, load_nothing, resolve
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import FOREIGN_STATE_S, LAST_STATE_S, QUOTA_GB
+from paramserver.wire.limits import FOREIGN_STATE_S, KEPT_JOBS, LAST_STATE_S, QUOTA_GB
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import KeyIdentity
 from paramserver.wire.tensors.partitions import Place

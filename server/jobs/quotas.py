@@ -19,10 +19,11 @@ from paramserver.server.storage.job_files import UNCLAIMED_S, JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord, waiting_name
 from paramserver.server.storage.loop_states import LOOPS, LoopStates
-from paramserver.server.storage.state_directory import KEPT_JOBS, StateDirectory
+from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire import limits
 from paramserver.wire.errors import Busy, JobError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.limits import KEPT_JOBS
 from paramserver.wire.security.named_keys import ROOT
 
 log = logging.getLogger(__name__)

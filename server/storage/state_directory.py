@@ -41,6 +41,7 @@ from paramserver.snapshots.snapshot import Snapshot, read_metadata
 from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE, create, make_private
 from paramserver.wire.errors import StateError
+from paramserver.wire.limits import KEPT_JOBS
 
 log = logging.getLogger(__name__)
 
@@ -50,8 +51,6 @@ KEPT = 2
 #: Number of lease terms reserved for each server start. Each range lies above all earlier ones.
 TERMS_PER_START = 1 << 32
 
-#: How many earlier jobs of each key leave their last parameters in `finished/`, by default.
-KEPT_JOBS = 100
 
 FINISHED = "finished"
 PARTIAL = "snapshot.partial"

@@ -149,22 +149,24 @@ def proxied(seed: int) -> Iterator[list[LocalProcess]]:
         until(file.exists, str(file))
         return file.read_text(encoding="utf-8").strip()
 
-    def start(name: str, logs: Path, module: str, *given: str, **named: Any) -> LocalProcess:
-        arguments, file = [*given], logs / "proxy.address"
+    start_worker = LocalCluster._start_worker
+
+    def start(cluster: LocalCluster, name: str, servers: str, transport: str) -> LocalProcess:
+        logs = cluster._logs
+        file = logs / "proxy.address"
         # Workers alternate between two transports, and one of each kind gets the proxy.
-        if name.startswith("worker-") and int(name.removeprefix("worker-")) % 4 in (0, 3):
-            place = arguments.index("--server") + 1
-            server, *others = arguments[place].split(",")
+        if int(name.removeprefix("worker-")) % 4 in (0, 3):
+            server, *others = servers.split(",")
             if not proxies:
                 server = address_in(Path(server[1:])) if server.startswith("@") else server
                 own = "--server", server, "--seed", str(seed), "--address-file", str(file)
                 with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[2])):
-                    proxies.append(LocalProcess("proxy", logs, "tests.chaos.message_proxy", *own, **named))
-            arguments[place] = ",".join([address_in(file), *others])
-        return LocalProcess(name, logs, module, *arguments, **named)
+                    proxies.append(LocalProcess("proxy", logs, "tests.chaos.message_proxy", *own, key=cluster.key))
+            servers = ",".join([address_in(file), *others])
+        return start_worker(cluster, name, servers, transport)
 
     try:
-        with patch("paramserver.launch.local.cluster.LocalProcess", start):
+        with patch.object(LocalCluster, "_start_worker", start):
             yield proxies
         assert proxies[0].alive, proxies[0].exit_report()
     finally:

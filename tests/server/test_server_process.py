@@ -23,6 +23,7 @@ from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE
 from paramserver.worker.identity import Identity
 from paramserver.worker.job_process import main
 from paramserver.worker.session import WorkerSession
+from tests.support.command_line import job_process_options, run_cli
 from tests.support.jobs import make_job
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.protocol import SERVICES
@@ -105,9 +106,7 @@ def test_a_worker_without_a_server_ends_with_status_3(cluster: Cluster) -> None:
 def test_an_invalid_shard_list_is_refused_with_the_allowed_forms(
     shards: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with pytest.raises(SystemExit) as caught:
-        main([f"--shards={shards}"])
-    assert caught.value.code == 2
+    assert run_cli("work", f"--shards={shards}") == 2
     assert f"'{shards}' is not auto or a list such as 0,1" in capsys.readouterr().err
 
 
@@ -132,7 +131,7 @@ def test_the_options_set_the_accepted_shards_and_the_name_of_the_site(
 
     monkeypatch.setattr("paramserver.worker.job_process.work_until_signalled", note)
     monkeypatch.setattr("paramserver.worker.job_process.keep_freed_memory", lambda: None)
-    assert main(arguments.split()) == 0
+    assert main(job_process_options(*arguments.split())) == 0
     assert [(identity.accepts, identity.site) for identity in told] == [(accepts, site)]
 
 

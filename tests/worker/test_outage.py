@@ -13,6 +13,7 @@ import pytest
 from paramserver.wire.errors import Busy
 from paramserver.worker import job_process as command
 from paramserver.worker import reconnect
+from tests.support.command_line import job_process_options
 
 
 def test_the_same_reason_is_logged_once_for_each_outage(
@@ -96,5 +97,5 @@ def test_only_the_once_and_timeout_options_limit_the_wait(
     monkeypatch.setattr(command, "work_until_signalled", work)
     monkeypatch.setattr("paramserver.worker.options.log_to_stderr", lambda _format: None)
     monkeypatch.setattr(command, "keep_freed_memory", lambda: None)
-    command.main(["--unrestricted", *options])
+    command.main(job_process_options("--unrestricted", *options))
     assert given == [patience_s]

@@ -1,6 +1,5 @@
 """The worker as a supervisor: it runs no code of a job itself, but starts, restarts and ends the job's processes."""
 
-from paramserver.worker.supervision.setting import CommandLine
 from paramserver.worker.supervision.worker import WorkerSupervisor
 
-__all__ = ["CommandLine", "WorkerSupervisor"]
+__all__ = ["WorkerSupervisor"]

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from paramserver.system.processes import start_module
@@ -39,21 +40,23 @@ class JobProcess(Piped):
 
     def __init__(self, setting: Setting) -> None:
         self._setting = setting
-        self._supervisor = Supervisor(restarts=setting.restarts, report=lambda text: setting.notify(self.job_id, text))
+        self._supervisor = Supervisor(
+            restarts=setting.options.restarts, report=lambda text: setting.notify(self.job_id, text)
+        )
         #: The job whose deaths the supervisor counts.
         self._counted = ""
-        super().__init__(f"the job process of worker {setting.name}", setting.pipes)
+        super().__init__(f"the job process of worker {setting.options.name}", setting.pipes)
 
     def _start(self) -> subprocess.Popen[bytes]:
         setting, self.attempt = self._setting, 0.0
         self._notes: dict[str, Any] = {}
         #: When the process is killed, because its job is over.
         self._deadline = math.inf
-        arguments = setting.command_line.arguments or ()
+        options = replace(setting.options, is_supervised=True)
         word = os.urandom(8).hex()
         self._note = re.compile(rb"\0paramserver %b (\{.*\})\n" % word.encode())
-        options = self._options(os.environ | setting.environment | {_WORD: word})
-        return start_module("paramserver.worker.job_process", *arguments, f"--child-of={setting.name}", **options)
+        popen_options = self._popen_options(os.environ | setting.environment | {_WORD: word})
+        return start_module("paramserver.worker.job_process", options.to_json(), **popen_options)
 
     @property
     def job_id(self) -> str:
@@ -72,7 +75,7 @@ class JobProcess(Piped):
         self.attempt = self.attempt or response.attempt
         if (response.job_id, response.attempt) != (self.job_id, self.attempt):
             self._deadline = min(self._deadline, time.monotonic() + GRACE_S)
-        elif (reason := response.restart.get(self._setting.name)) and request.attempt:
+        elif (reason := response.restart.get(self._setting.options.name)) and request.attempt:
             self.kill(reason)
 
     def tend(self, is_ending: bool) -> int | None:
@@ -91,7 +94,7 @@ class JobProcess(Piped):
         status = int(self._notes.get("exit_status", status))
         if is_deliberate and status != START_AGAIN:
             return status
-        if is_ending or (is_overdue and self._setting.command_line.once):
+        if is_ending or (is_overdue and self._setting.options.once):
             return None
         if self.job_id and self.job_id != self._counted:
             self._counted = self.job_id
@@ -101,8 +104,8 @@ class JobProcess(Piped):
             self.start_again()
         elif not self._supervisor.keep_running(self) and "is_given_up" not in self._notes:
             self._notes["is_given_up"] = True
-            text = f"{self.exit_reason()}, and has had all its {self._setting.restarts} restarts"
-            if self._setting.command_line.once or not self.job_id:
+            text = f"{self.exit_reason()}, and has had all its {self._setting.options.restarts} restarts"
+            if self._setting.options.once or not self.job_id:
                 raise ParamserverError(text)
             self._setting.notify(self.job_id, f"{text}; this worker waits for the next job")
         return None
@@ -128,5 +131,5 @@ class JobProcess(Piped):
         with suppress(OSError, ValueError):
             (file := sys.stdout if stream == STDOUT else sys.stderr).buffer.write(data)
             file.flush()
-        if self.job_id and not setting.command_line.is_site:
-            setting.reports.add(self.job_id, setting.name, stream, for_owner)
+        if self.job_id and not setting.options.site:
+            setting.reports.add(self.job_id, setting.options.name, stream, for_owner)

@@ -52,7 +52,7 @@ class Piped(Supervised):
             self._pipes.register(pipe, selectors.EVENT_READ, (self, stream))
 
     @staticmethod
-    def _options(environment: Mapping[str, str], folder: Path | None = None) -> dict[str, Any]:
+    def _popen_options(environment: Mapping[str, str], folder: Path | None = None) -> dict[str, Any]:
         pipe = subprocess.PIPE
         return {"stdin": subprocess.DEVNULL, "stdout": pipe, "stderr": pipe, "env": environment, "cwd": folder}
 

@@ -45,29 +45,36 @@ class ScriptProcess(Piped):
 
     def __init__(self, setting: Setting, job_id: str, job: Job, folder: Path, number: int) -> None:
         self._setting, self._job_id, self._job, self._folder, self._number = setting, job_id, job, folder, number
-        super().__init__(f"process {number} of worker {setting.name}", setting.pipes)
+        super().__init__(f"process {number} of worker {setting.options.name}", setting.pipes)
 
     def _start(self) -> subprocess.Popen[bytes]:
         setting, script = self._setting, self._job.script
         assert script is not None
         #: The name under which the server knows this start.
-        self.id = f"{setting.name}/{self._number}#{os.urandom(4).hex()}"
+        self.id = f"{setting.options.name}/{self._number}#{os.urandom(4).hex()}"
         #: When the worker saw an end after which it does not start the process again.
         self.ended_at = math.inf
         self._tail = b""
         # A launcher such as torchrun starts a worker with one process for each GPU.
-        rank = os.environ.get("LOCAL_RANK", "0") if setting.processes == 1 else str(self._number)
-        own = {"PARAMSERVER_SERVER": setting.server, "PARAMSERVER_JOB": self._job_id, "PARAMSERVER_PROCESS": self.id}
+        rank = os.environ.get("LOCAL_RANK", "0") if setting.options.processes == 1 else str(self._number)
+        own = {
+            "PARAMSERVER_SERVER": setting.options.server,
+            "PARAMSERVER_JOB": self._job_id,
+            "PARAMSERVER_PROCESS": self.id,
+        }
         own |= {"LOCAL_RANK": rank, **dict.fromkeys(ONE_THREAD, str(script.threads)), **setting.environment}
         own["PARAMSERVER_SHARDS"] = str(script.shards)
         own["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP, os.environ.get("PYTHONPATH")]))
         folder, file = self._folder, self._job.task.use
-        if not (setting.access.is_restricted or script.module) and folder == setting.access.base != Path.cwd():
+        if (
+            not (setting.options.access.is_restricted or script.module)
+            and folder == setting.options.access.base != Path.cwd()
+        ):
             # The user's own copy runs where the command was given, as with `python ../train.py`.
             folder, file = Path.cwd(), str(folder / file)
         target = ("-m", script.module) if script.module else ("--", file)
-        options = self._options({"PYTHONHASHSEED": "0"} | child_environment(own), folder)
-        return start_command([sys.executable, *target, *script.arguments], **options)
+        popen_options = self._popen_options({"PYTHONHASHSEED": "0"} | child_environment(own), folder)
+        return start_command([sys.executable, *target, *script.arguments], **popen_options)
 
     def report(self, main: str, shows_end: bool) -> pb.ProcessReport:
         """Describe the process; without `shows_end`, as if it were still running."""
@@ -102,10 +109,14 @@ class Script:
     def __init__(self, setting: Setting, job_id: str, attempt: float, job: Job, is_trusted: bool) -> None:
         assert job.script is not None
         self._setting, self.job_id, self.attempt, self._job = setting, job_id, attempt, job
-        self._supervisor = Supervisor(restarts=setting.restarts, report=partial(setting.notify, job_id))
+        self._supervisor = Supervisor(restarts=setting.options.restarts, report=partial(setting.notify, job_id))
         self._places: list[ScriptProcess] = []
         self._main, self._further, self._refusal = "", 0, ""
-        count = script_processes(setting.processes, visible_gpus() > 0) if setting.is_automatic else setting.processes
+        count = (
+            script_processes(setting.options.processes, visible_gpus() > 0)
+            if setting.options.is_automatic
+            else setting.options.processes
+        )
         self._planned = 0 if job.script.is_running else count
         #: When the processes are killed; infinite until they were asked to end.
         self._deadline = math.inf
@@ -115,16 +126,18 @@ class Script:
         self._opening: Future[Path] | None = None
         self._closing: Future[str] | None = None
         self._is_closed = False
-        options = setting.command_line
-        if options.is_site or options.has_shards:
+        options = setting.options
+        if options.site or options.shards:
             self._refusal = "a worker with --site or --shards runs no scripts: start another one without this option"
         elif job.script.is_running:
             return
         elif options.accepts_code and job.project:
-            self._opening = self._transfer(partial(open_project, setting.server, job_id, job, setting.access.base))
+            self._opening = self._transfer(
+                partial(open_project, setting.options.server, job_id, job, setting.options.access.base)
+            )
         else:
-            self._refusal = "" if is_trusted else why_refused(job, setting.access)
-            self._folder = None if self._refusal else setting.access.base
+            self._refusal = "" if is_trusted else why_refused(job, setting.options.access)
+            self._folder = None if self._refusal else setting.options.access.base
         setting.log(f"job {job_id}: {self._refusal or job.task.use}")
 
     @property
@@ -207,7 +220,7 @@ class Script:
 
     def _keep_running(self, folder: Path) -> None:
         setting = self._setting
-        for number in range(len(self._places), min(setting.processes, self._planned + self._further)):
+        for number in range(len(self._places), min(setting.options.processes, self._planned + self._further)):
             self._places.append(ScriptProcess(setting, self.job_id, self._job, folder, number))
             setting.reports.hurry()
         for place in self._places:
@@ -224,7 +237,7 @@ class Script:
     def _close(self, returns: bool) -> None:
         if self._opening is not None and self._folder is not None and self._closing is None:
             was_main = any(each.id == self._main for each in self._places)
-            arguments = self._setting.server, self.job_id, self._folder, was_main, returns
+            arguments = self._setting.options.server, self.job_id, self._folder, was_main, returns
             self._closing = self._transfer(partial(close_project, *arguments))
 
     def _transfer(self, function: Callable[[], T]) -> Future[T]:
@@ -241,7 +254,7 @@ class Script:
 
     def _note_closed(self, closing: Future[str]) -> None:
         error, self._is_closed = closing.exception(), True
-        where = f"the files of the job are on worker {self._setting.name} in {self._folder}"
+        where = f"the files of the job are on worker {self._setting.options.name} in {self._folder}"
         self._setting.notify(self.job_id, f"{where}: {error}" if error else closing.result())
         self._setting.reports.hurry()
 

@@ -8,10 +8,10 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
-from paramserver.models.loading.access import Access
 from paramserver.system.processes import RUN_VARIABLE
+from paramserver.worker.options import WorkerOptions
 from paramserver.worker.supervision.pipes import NOTICE
 from paramserver.worker.supervision.reports import Reports
 
@@ -20,29 +20,15 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class CommandLine(NamedTuple):
-    """The options that only `paramserver work` has."""
-
-    #: All arguments, for the job process. None: the worker runs one script inside another program, and prints nothing.
-    arguments: tuple[str, ...] | None = None
-    accepts_code: bool = False
-    is_site: bool = False
-    has_shards: bool = False
-    once: bool = False
-
-
 @dataclass(frozen=True)
 class Setting:
-    """The options of a worker, see `WorkerSupervisor`, and its ways to read and to send output."""
+    """The options of a worker, and its means to read the output of its processes and to send it to the server."""
 
-    server: str
-    name: str
-    access: Access
-    processes: int
-    is_automatic: bool
-    restarts: int
+    options: WorkerOptions
+    #: The key of the run; empty for the user's key.
     key: str
-    command_line: CommandLine
+    #: Whether the worker runs one script inside another program. It then logs nothing.
+    is_embedded: bool
     pipes: selectors.BaseSelector
     reports: Reports
 
@@ -53,7 +39,7 @@ class Setting:
 
     def log(self, text: str, level: int = logging.INFO) -> None:
         """Write a line to the log of `paramserver work`."""
-        if self.command_line.arguments is not None:
+        if not self.is_embedded:
             log.log(level, "%s", text)
 
     def notify(self, job_id: str, text: str) -> None:

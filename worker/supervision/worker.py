@@ -9,17 +9,16 @@ from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Self
 
-from paramserver.models.loading.access import Access
 from paramserver.system.processes import pipe_selector
-from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotAllowed
 from paramserver.wire.logs import report_error
 from paramserver.wire.transport.handshake import check_key
+from paramserver.worker.options import WorkerOptions
 from paramserver.worker.supervision.job_files import JobProcess
 from paramserver.worker.supervision.pipes import read_pipes
 from paramserver.worker.supervision.reports import Reports
-from paramserver.worker.supervision.setting import CommandLine, Setting, in_background
+from paramserver.worker.supervision.setting import Setting, in_background
 
 if TYPE_CHECKING:
     from paramserver.wire.job.schema import Job
@@ -55,33 +54,16 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
         - No child outlives `run`.
 
     Args:
-        server: the address, or `@FILE`.
-        access: the code that jobs may run. Scripts start in its base directory.
-        is_automatic: start no more processes than a script can use.
         job: the id of the only job to run, and that job, which is a script. What the server says about its command
             is ignored.
-        restarts: maximum number of restarts of each process.
         key: the key of the run, instead of the user's.
     """
 
-    def __init__(
-        self,
-        server: str,
-        name: str,
-        access: Access,
-        processes: int,
-        *,
-        is_automatic: bool = False,
-        job: tuple[str, Job] | None = None,
-        restarts: int = MAX_RESTARTS,
-        key: str = "",
-        command_line: CommandLine = CommandLine(),  # noqa: B008
-    ) -> None:
-        self._reports, self._pipes = Reports(server, name, key), pipe_selector()
-        self._setting = Setting(
-            server, name, access, processes, is_automatic, restarts, key, command_line, self._pipes, self._reports
-        )
-        self._once = command_line.once
+    def __init__(self, options: WorkerOptions, *, job: tuple[str, Job] | None = None, key: str = "") -> None:
+        self._reports = Reports(options.server, options.name, key)
+        self._pipes = pipe_selector()
+        self._setting = Setting(options, key, is_embedded=job is not None, pipes=self._pipes, reports=self._reports)
+        self._once = options.once
         self._own_id = "" if job is None else job[0]
         self._own_job = None if job is None else job[1]
         self._job_process: JobProcess | None = None

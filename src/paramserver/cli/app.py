@@ -9,10 +9,9 @@ from typing import Annotated, Any, NoReturn
 import typer
 from typer.core import TyperGroup
 
-from paramserver.cli.forwarding import ForwardingCommand
 from paramserver.cli.key_command import key_app
 from paramserver.cli.launch_command import check, launch
-from paramserver.cli.local_commands import dashboard, demo, plan, serve, train, work
+from paramserver.cli.local_commands import dashboard, demo, plan, train
 from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.server_commands import (
     backup,
@@ -28,10 +27,14 @@ from paramserver.cli.server_commands import (
     watch,
 )
 from paramserver.cli.version import describe_version
+from paramserver.launch.local.server import make_loader
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
+from paramserver.server.command import serve
 from paramserver.system.signals import ENDING, interrupt_on, signal_of
+from paramserver.wire.command_line import HELP_SETTINGS, new_app
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security.keys import use_no_key
+from paramserver.worker.command import work
 
 #: The commands in the order of --help, under their headings.
 GROUPS = {
@@ -60,15 +63,11 @@ class _Commands(TyperGroup):
             sys.exit(128 + signal_of(error))
 
 
-app = typer.Typer(
+app = new_app(
     cls=_Commands,
     help="Train PyTorch, JAX, numpy and tabular models on several processes or machines. Start with `demo`.",
-    # Plain text wraps better at 80 columns than panels, which also show a type beside every flag.
-    rich_markup_mode=None,
-    context_settings={"max_content_width": 110, "help_option_names": ["-h", "--help"]},
+    context_settings=HELP_SETTINGS,
     no_args_is_help=True,
-    add_completion=False,
-    pretty_exceptions_enable=False,
 )
 
 
@@ -95,12 +94,11 @@ def _root(
         )
 
 
-for _forwarding in (serve, work):
-    app.command(cls=ForwardingCommand)(_forwarding)
+app.command(context_settings={"obj": make_loader})(serve)
 for _with_script in (launch, check):
     # The options end at the file, so that a script can have the same ones.
     app.command(context_settings={"allow_interspersed_args": False})(_with_script)
-for _local in (demo, train, plan, predict, evaluate, dashboard):
+for _local in (demo, work, train, plan, predict, evaluate, dashboard):
     app.command()(_local)
 for _remote in (export, jobs, status, watch, logs, stop, resume, prioritize, checkpoint, backup):
     app.command()(_remote)

@@ -1,4 +1,4 @@
-"""Commands that start processes on this machine: demo, train, plan, serve, work and dashboard."""
+"""Commands that start processes on this machine: demo, train, plan and dashboard."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from paramserver.cli.output import print_answer, print_json, print_result, print
 from paramserver.cli.server_commands import AsJson, Server
 from paramserver.dashboard.process import check_installed
 from paramserver.system.new_files import PRIVATE, write_text
-from paramserver.system.signals import exit_now
 from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import JobFailed, RequestError, Unreachable
@@ -194,20 +193,6 @@ def plan(
     job = Job.from_toml(job_file)
     result = plan_job(job, workers, server=server, progress=lambda what: print(f"measuring: {what}", file=sys.stderr))
     print_answer(as_json, result.summary(), result.as_text(str(job_file)))
-
-
-def serve(context: typer.Context) -> None:
-    """Start a server, which stores and updates the parameters."""
-    from paramserver.launch.local.server import main
-
-    exit_now(main(context.args))
-
-
-def work(context: typer.Context) -> None:
-    """Start a worker, which computes gradients for a server."""
-    from paramserver.worker.__main__ import main
-
-    exit_now(main(context.args))
 
 
 def dashboard(

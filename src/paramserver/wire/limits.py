@@ -140,6 +140,12 @@ OWN_WAITING_JOBS = 1000
 #: Characters of settings in the list of jobs, for the waiting jobs of a key and again for its finished ones.
 LISTED_TEXT = 4 * JOB_TEXT
 
+#: Number of finished jobs that the server remembers for each key.
+MOST_FINISHED = 1000
+
+#: The default of `serve --keep-jobs`: the number of finished jobs of each key whose results stay on disk.
+KEPT_JOBS = 100
+
 #: The default of `serve --quota`, in GB.
 QUOTA_GB = 10.0
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import logging
 import math
@@ -47,17 +46,6 @@ class _Json(logging.Formatter):
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)
         return json.dumps(line, default=str)
-
-
-def add_log_format(parser: argparse.ArgumentParser) -> None:
-    """Add the option whose value `log_to_stderr` takes."""
-    parser.add_argument(
-        "--log-format",
-        choices=("text", "json"),
-        metavar="text|json",
-        default="text",
-        help="Format of the log on stderr; json writes one object per line.  [default: %(default)s]",
-    )
 
 
 def log_to_stderr(log_format: str = "text") -> None:

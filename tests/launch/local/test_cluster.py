@@ -42,7 +42,7 @@ def pids_of(folder: Path) -> dict[str, list[int]]:
         except OSError:
             continue
         for module, pids in found.items():
-            if module in command and any(part.startswith(str(folder)) for part in command):
+            if module in command and any(str(folder) in part for part in command):
                 pids.append(int(entry.name))
     return found
 

@@ -110,7 +110,7 @@ def growing_table():
 def killed_parent():
     """Print the ids of a server and of a launched command, and die once both are running."""
     from paramserver.client.script import script_job, script_job_id
-    from paramserver.models.loading.access import Access
+    from paramserver.worker.options import WorkerOptions
     from paramserver.worker.supervision import WorkerSupervisor
 
     code = "import os, time; print(os.getpid(), file=open('pids', 'a'), flush=True); time.sleep(3600)"
@@ -123,9 +123,8 @@ def killed_parent():
     with LocalCluster(0) as cluster, ps.Client(cluster.address) as client:
         job = script_job("sleep.py")
         own = client.submit(job, script_job_id(job, cluster.address)), job
-        WorkerSupervisor(
-            cluster.address, "own", Access.unrestricted(Path.cwd()), 1, job=own, key=cluster.key
-        ).__enter__()
+        options = WorkerOptions(cluster.address, "own", str(Path.cwd()), is_unrestricted=True)
+        WorkerSupervisor(options, job=own, key=cluster.key).__enter__()
         until(pids)
         kill(int(pids()[0]))
         until(lambda: len(pids()) == 2)

@@ -15,10 +15,11 @@ from safetensors import safe_open
 from safetensors.numpy import load_file
 
 import paramserver.snapshots.snapshot as snapshot_module
-from paramserver.server.storage.state_directory import KEPT_JOBS, TERMS_PER_START, StateDirectory
+from paramserver.server.storage.state_directory import TERMS_PER_START, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.limits import KEPT_JOBS
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.storage.state_directory import JOB, listing, opened, refused_untouched, snapshot
 

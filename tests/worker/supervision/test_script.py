@@ -21,6 +21,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.grpc_channels import add_port
+from paramserver.worker.options import WorkerOptions
 from paramserver.worker.supervision import WorkerSupervisor, worker
 from paramserver.worker.supervision.own_copy import why_refused
 from tests.support.processes.cluster import Cluster, until
@@ -229,9 +230,8 @@ def test_a_worker_in_a_program_runs_only_its_own_command_and_as_many_processes_a
     stage: Stage, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = "j", job_of(stage.folder, arguments=["mine"])
-    with WorkerSupervisor(
-        stage.address, "a", Access.unrestricted(stage.folder), 6, is_automatic=True, job=own
-    ) as running:
+    options = WorkerOptions(stage.address, "a", str(stage.folder), processes=6, is_automatic=True, is_unrestricted=True)
+    with WorkerSupervisor(options, job=own) as running:
         last = stage.started(3)
         assert (Path(last["argv"][0]).name, *last["argv"][1:]) == ("train.py", "mine")
         assert len(stage.requests[-1].processes) == 4

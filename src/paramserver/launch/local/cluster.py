@@ -15,7 +15,7 @@ from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
 from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key
 from paramserver.wire.tensors.partitions import Place
-from paramserver.worker.options import TRANSPORTS
+from paramserver.worker.options import TRANSPORTS, WorkerOptions
 
 #: Workers alternate between the transports auto and stream.
 MIXED = "mixed"
@@ -122,19 +122,26 @@ class LocalCluster:
         coordinator = self._launch_server(0, peers)
         if not peers:
             # Processes take about a second to start, so the workers do not wait for the server.
-            self._start_workers(f"@{coordinator.address_file}")
+            self._start_workers(f"@{coordinator.address_file.absolute()}")
             self.address = self._wait_for(coordinator)
         else:
             self.address = self._wait_for(coordinator)
             self._start_workers(",".join([self.address, *peers]))
 
     def _start_workers(self, servers: str) -> None:
-        module = "paramserver.worker.job_process" if self._is_for_one_job else "paramserver.worker"
         for number in range(self._count):
-            name = f"worker-{number}"
-            transport = ("auto", "stream")[number % 2] if self._transport == MIXED else self._transport
-            arguments = "--server", servers, "--name", name, "--transport", transport, "--base", str(self._base)
-            self._workers.append(LocalProcess(name, self._logs, module, *arguments, "--unrestricted", key=self.key))
+            transport = self._transport
+            if transport == MIXED:
+                transport = "auto" if number % 2 == 0 else "stream"
+            self._workers.append(self._start_worker(f"worker-{number}", servers, transport))
+
+    def _start_worker(self, name: str, servers: str, transport: str) -> LocalProcess:
+        base = str(Path(self._base).absolute())
+        if self._is_for_one_job:
+            options = WorkerOptions(servers, name, base, is_unrestricted=True, transport=transport)
+            return LocalProcess(name, self._logs, "paramserver.worker.job_process", options.to_json(), key=self.key)
+        arguments = "--server", servers, "--name", name, "--transport", transport, "--base", base, "--unrestricted"
+        return LocalProcess(name, self._logs, "paramserver.worker", *arguments, key=self.key)
 
     def __exit__(self, *_: object) -> None:
         self.stop()

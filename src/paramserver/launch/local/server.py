@@ -6,22 +6,16 @@ package must not import.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from paramserver.server.__main__ import main as run_server
-from paramserver.system.signals import exit_now
+from paramserver.server.command import serve
+from paramserver.wire.command_line import run_command
 from paramserver.wire.job.methods import Loader
 from paramserver.wire.job.schema import Job
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run a server until a signal stops it; return the exit status."""
-    return run_server(argv, _loader)
-
-
-def _loader(base: Path, is_unrestricted: bool) -> Loader:
+def make_loader(base: Path, is_unrestricted: bool) -> Loader:
     """Return the function with which the server loads the methods of a job from a folder."""
 
     def load(job: Job, name: str) -> Any:
@@ -38,4 +32,4 @@ def _loader(base: Path, is_unrestricted: bool) -> Loader:
 
 
 if __name__ == "__main__":
-    exit_now(main())
+    run_command(serve, obj=make_loader)

@@ -12,7 +12,6 @@ from paramserver.client.project import with_project
 from paramserver.client.script import run_script, script_job_id
 from paramserver.launch.local.processes import START_S
 from paramserver.launch.ranks.leader import Leader
-from paramserver.models.loading.access import Access
 from paramserver.server.storage.untrusted_state import keep_only_snapshots
 from paramserver.system.cores import usable_cores, visible_gpus
 from paramserver.system.disk import FOLDER_LOCK
@@ -25,7 +24,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import run_key_for
-from paramserver.worker.options import new_name
+from paramserver.worker.options import WorkerOptions, new_name
 from paramserver.worker.supervision import WorkerSupervisor
 
 log = logging.getLogger(__name__)
@@ -98,16 +97,16 @@ def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detac
 def _own_worker(launch: Launch, job: Job, server: str, address: str) -> WorkerSupervisor:
     """Return a worker that runs only this script, in the user's folder."""
     assert job.script is not None
-    return WorkerSupervisor(
+    options = WorkerOptions(
         server,
         new_name(),
-        Access.unrestricted(job.folder),
-        launch.processes or visible_gpus() or max(1, usable_cores() // job.script.threads),
+        str(job.folder),
+        processes=launch.processes or visible_gpus() or max(1, usable_cores() // job.script.threads),
         is_automatic=not launch.processes,
-        job=(script_job_id(job, address), job),
         restarts=launch.restarts,
-        key=run_key_for(address),
+        is_unrestricted=True,
     )
+    return WorkerSupervisor(options, job=(script_job_id(job, address), job), key=run_key_for(address))
 
 
 @contextmanager
