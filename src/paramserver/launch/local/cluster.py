@@ -8,12 +8,13 @@ from pathlib import Path
 from typing import Self
 
 from paramserver.client.connection.client import ControlClient
-from paramserver.launch.local.processes import START_S, ServerProcess, stop_processes, wait_until
+from paramserver.launch.local.processes import START_S, wait_until
+from paramserver.launch.local.server_group import ServerGroup, ServerProcess
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
-from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, use_key_for, write_key
+from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, write_key
 from paramserver.wire.tensors.partitions import Place
 from paramserver.worker.options import TRANSPORTS, WorkerOptions
 
@@ -97,8 +98,7 @@ class LocalCluster:
         self._logs = logs or self._cleanup.enter_context(TemporaryFolder())
         self._count, self._base, self._state = workers, base or Path.cwd(), state
         self._supervisor = Supervisor(self._logs / "supervisor.log", restarts)
-        #: In descending order of their partitions, the coordinator last.
-        self._servers: list[ServerProcess] = []
+        self._servers = ServerGroup(self._logs, self._base, self._supervisor)
         self._workers: list[LocalProcess] = []
         #: The only key that these processes accept.
         self.key = new_key()
@@ -118,14 +118,15 @@ class LocalCluster:
         peers: list[str] = []
         # The coordinator starts last, because it needs the addresses of the others.
         for partition in reversed(range(1, self._partitions)):
-            peers.insert(0, self._wait_for(self._launch_server(partition)))
-        coordinator = self._launch_server(0, peers)
+            follower = self._start_server(partition)
+            peers.insert(0, follower.wait_and_use_key(self._cleanup))
+        coordinator = self._start_server(0, peers)
         if not peers:
             # Processes take about a second to start, so the workers do not wait for the server.
             self._start_workers(f"@{coordinator.address_file.absolute()}")
-            self.address = self._wait_for(coordinator)
+            self.address = coordinator.wait_and_use_key(self._cleanup)
         else:
-            self.address = self._wait_for(coordinator)
+            self.address = coordinator.wait_and_use_key(self._cleanup)
             self._start_workers(",".join([self.address, *peers]))
 
     def _start_workers(self, servers: str) -> None:
@@ -167,15 +168,14 @@ class LocalCluster:
         Raises:
             JobFailed: if the server or all workers have died too often.
         """
-        for server in self._servers:
-            server.check(self._supervisor)
+        self._servers.check()
         usable = [self._supervisor.keep_running(worker) for worker in self._workers]
         if self._workers and not any(usable):
             raise JobFailed("\n".join(worker.exit_report() for worker in self._workers))
 
     def pids(self) -> dict[str, int]:
         """Return the ids of the running processes by name: `server` (or `server-0`, …), `worker-0`, …"""
-        members = (*reversed(self._servers), *self._workers)
+        members = (*reversed(self._servers.processes.values()), *self._workers)
         return {member.name: member.process.pid for member in members if member.alive}
 
     def stop(self) -> None:
@@ -184,24 +184,19 @@ class LocalCluster:
         The coordinator stops before the other servers, because it needs them for its last snapshot.
         """
         with self._cleanup:
-            stop_processes(self._workers, self._servers[self._partitions - 1 :], self._servers[: self._partitions - 1])
+            self._servers.stop(self._workers)
 
-    def _launch_server(self, partition: int, peers: Sequence[str] = ()) -> ServerProcess:
+    def _start_server(self, partition: int, peers: Sequence[str] = ()) -> ServerProcess:
         """Start a server. The coordinator gets the addresses of its `peers`."""
         name, state = "server", self._state
         if self._partitions > 1:
             name = f"server-{partition}"
-            state = state and state / name
+            if state is not None:
+                state = state / name
         key_file, place = key_beside(self._logs / f"{name}.address"), Place(partition, self._partitions)
         # Only other programs need the file. If the disk is full, the server says so.
         with suppress(OSError):
             write_key(key_file, self.key, replace=True)
             self._cleanup.callback(key_file.unlink, missing_ok=True)
-        options = state, self._base, place, peers, self._is_for_one_job and not partition
-        self._servers.append(ServerProcess(name, self._logs, self.key, "127.0.0.1:0", *options))
-        return self._servers[-1]
-
-    def _wait_for(self, server: ServerProcess) -> str:
-        use_key_for(address := server.wait_for_address(), self.key)
-        self._cleanup.callback(use_key_for, address, "")
-        return address
+        is_for_one_job = self._is_for_one_job and partition == 0
+        return self._servers.start(name, self.key, "127.0.0.1:0", state, place, peers, is_for_one_job)

@@ -15,7 +15,8 @@ from typing import Self
 import grpc
 
 from paramserver.client.connection.client import ControlClient
-from paramserver.launch.local.processes import START_S, ServerProcess, local_host, stop_processes, wait_until
+from paramserver.launch.local.processes import START_S, wait_until
+from paramserver.launch.local.server_group import ServerGroup, local_host
 from paramserver.launch.ranks import rendezvous
 from paramserver.launch.ranks.rank import SERVERS, disk_of, worker_name
 from paramserver.launch.ranks.roles import Member, plan_followers, plan_workers
@@ -27,7 +28,6 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.logs import warn_once
-from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.tensors.partitions import Place
 from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.grpc_channels import open_channel
@@ -60,17 +60,16 @@ class Leader:
     def __init__(
         self, folder: Path, key: str, listen: str, base: Path | None, world_size: int = 0, restarts: int = MAX_RESTARTS
     ) -> None:
-        self._folder, self.key, self._listen, self._base = folder, key, listen, base
+        self._folder, self.key, self._listen = folder, key, listen
         self._world_size, self.roster = world_size, Roster()
-        self._supervisor = Supervisor(folder / "logs/supervisor.log", restarts)
+        self._servers = ServerGroup(folder / "logs", base, Supervisor(folder / "logs/supervisor.log", restarts))
         #: Is closed after the server has stopped, which needs its followers for its last snapshot.
         self.stack = ExitStack()
         #: `check` calls these too.
         self.checks: list[Callable[[], None]] = []
         #: What a rank needs in order to take part, for messages.
         self.remedy = ""
-        #: The server; None until `start`. This machine reaches it at `address`.
-        self.server: ServerProcess | None = None
+        #: The address at which this machine reaches the server; empty until `start`.
         self.address = ""
         #: The number of servers, and whether all of them keep their state in the `state` of this run directory.
         self.partitions, self.shares_disk = 1, True
@@ -125,14 +124,15 @@ class Leader:
             raise JobFailed(f"no rank is left to run the {self.partitions} servers")
         # The same disks in the same order find their state again. Any others start empty, and get the client's copy.
         disks = hashlib.sha256(repr([self._disk, *(each.disk for each in followers)]).encode()).hexdigest()[:16]
-        own, *states = folders_of(Path("state") if self.shares_disk else Path(SERVERS, disks), self.partitions)
-        peers = self.roster.start_followers(followers, [str(s) * self._has_state for s in states], self._check_others)
-        state, place = self._folder / own if self._has_state else None, Place(0, self.partitions)
-        options = self._listen, state, self._base, place, peers, self._is_for_one_job
-        self.server = ServerProcess("server", self._folder / "logs", self.key, *options)
-        self.address, self._listen = self.server.wait_for_address(), self.server.arguments[1]
-        use_key_for(self.address, self.key)
-        self.stack.callback(use_key_for, self.address, "")
+        root = Path("state") if self.shares_disk else Path(SERVERS, disks)
+        coordinator_folder, *follower_folders = folders_of(root, self.partitions)
+        follower_states = [str(folder) if self._has_state else "" for folder in follower_folders]
+        peers = self.roster.start_followers(followers, follower_states, self._check_others)
+        state = self._folder / coordinator_folder if self._has_state else None
+        place = Place(0, self.partitions)
+        server = self._servers.start("server", self.key, self._listen, state, place, peers, self._is_for_one_job)
+        self.address = server.wait_and_use_key(self.stack)
+        self._listen = server.listen
 
     def open(self, client: ControlClient, shards: int | None = None) -> None:
         """Let the ranks start their workers, and wait for them. Otherwise, the first would read all the data."""
@@ -188,9 +188,9 @@ class Leader:
         if lost := sorted(self.roster.heard_at().keys() - alive - self._missed):
             self._missed.update(lost)
             log.warning("no report from %s for %g s; training continues without it", _named(lost), SILENT_S)
-        if self.server is None:
+        if not self._servers.processes:
             return
-        self.server.check(self._supervisor)
+        self._servers.check()
         try:
             self.roster.check()
         except ServerLost as error:
@@ -211,8 +211,7 @@ class Leader:
 
     def stop_server(self) -> None:
         """Stop the server of this machine."""
-        server, self.server = self.server, None
-        stop_processes([] if server is None else [server])
+        self._servers.stop()
 
     def wait_for_added_machines(self) -> None:
         """Keep the server running until the workers know that the job has ended, or have been silent for a minute."""

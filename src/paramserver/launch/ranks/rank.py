@@ -10,7 +10,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
-from paramserver.launch.local.processes import GRACE_S, ServerProcess, stop_processes, wait_until
+from paramserver.launch.local.processes import GRACE_S, stop_processes, wait_until
+from paramserver.launch.local.server_group import ServerGroup
 from paramserver.launch.ranks.rendezvous import Answer, Locate, Reporter
 from paramserver.launch.ranks.roles import Member, WorkerPlan
 from paramserver.launch.ranks.roster import SILENT_S
@@ -94,7 +95,7 @@ class Rank:
         #: At most one, and what it was started with.
         self._workers: list[LocalProcess] = []
         self._started_with: object = None
-        self._followers: list[ServerProcess] = []
+        self._followers = ServerGroup(self._logs, base, self._supervisor)
         #: The last answer; None before the first.
         self.answer: Answer | None = None
         self._answered_at = time.monotonic()
@@ -112,9 +113,9 @@ class Rank:
         with ExitStack() as stack:
             # A thread that is still in compiled code when Python exits can abort the process.
             stack.callback(self._thread.join)
-            stack.callback(stop_processes, self._workers, self._followers)
+            stack.callback(self._followers.stop, self._workers)
             stack.callback(self._is_closed.set)
-            if isinstance(error, KeyboardInterrupt) and self._followers:
+            if isinstance(error, KeyboardInterrupt) and self._followers.processes:
                 # If the leader is interrupted too, it needs all servers for its last snapshot.
                 wait_until(lambda: self.is_alone, timeout_s=GRACE_S)
 
@@ -160,18 +161,16 @@ class Rank:
         # A rank that is cut off must release its state directories, which other ranks may get.
         wanted = role.followers if self.silent_s < SILENT_S else {}
         if role.attempt != self._member.attempt or wanted.keys() != self._member.followers.keys():
-            stop_processes(self._followers)
-            self._followers = []
+            self._followers.stop()
             addresses = {number: self._start_follower(number, state, answer) for number, state in wanted.items()}
             self._member = self._member.model_copy(update={"attempt": role.attempt, "followers": addresses})
-        for follower in self._followers:
-            follower.check(self._supervisor)
+        self._followers.check()
 
     def _start_follower(self, partition: int, state: str, answer: Answer) -> str:
         name, place = f"server-{partition}", Place(partition, answer.role.partitions)
         listen, folder = join_address(any_host(), 0), self._folder / state if state else None
-        self._followers.append(ServerProcess(name, self._logs, answer.key, listen, folder, self._base, place))
-        return join_address(answer.host, split_address(self._followers[-1].wait_for_address())[1])
+        follower = self._followers.start(name, answer.key, listen, folder, place)
+        return join_address(answer.host, split_address(follower.wait_for_address())[1])
 
     def _keep_worker(self, answer: Answer) -> None:
         role = answer.role
