@@ -17,45 +17,46 @@ from paramserver.system.processes import start_module
 from paramserver.system.supervisor import Supervisor
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
-from paramserver.worker.supervision.pipes import START_AGAIN, STDERR, STDOUT, Piped
-from paramserver.worker.supervision.setting import Setting
+from paramserver.worker.supervision.context import WorkerContext
+from paramserver.worker.supervision.pipes import START_AGAIN, STDERR, STDOUT, PipedProcess
 
 #: A process that has not ended this long after its job, or after SIGTERM, is killed.
 GRACE_S = 2.0
 
 #: The environment variable with the random prefix of notes. It keeps a model's output from being mistaken for one.
-_WORD = "PARAMSERVER_NOTE"
+_TOKEN_VARIABLE = "PARAMSERVER_NOTE"
 
-#: Routine lines of the log, in both formats. They stay on the worker, because they may quote files, see `error_text`.
-_OWN_LINE = re.compile(rb' (INFO|WARNING) paramserver\.|"level": "(info|warning)", "logger": "paramserver\.')
+#: Routine lines of the log, in both formats. They may quote files, so they are not sent to the job's owner.
+_ROUTINE_LOG_LINE = re.compile(rb' (INFO|WARNING) paramserver\.|"level": "(info|warning)", "logger": "paramserver\.')
 
 
 def note_line(note: dict[str, object]) -> bytes:
     """Return what a job process writes to stdout to tell its worker its `job`, or its `exit_status`."""
-    return f"\0paramserver {os.environ[_WORD]} {json.dumps(note)}\n".encode()
+    return f"\0paramserver {os.environ[_TOKEN_VARIABLE]} {json.dumps(note)}\n".encode()
 
 
-class JobProcess(Piped):
-    """The place of the job process."""
+class JobProcess(PipedProcess):
+    """The worker's job process, across all its restarts."""
 
-    def __init__(self, setting: Setting) -> None:
-        self._setting = setting
+    def __init__(self, context: WorkerContext) -> None:
+        self._context = context
         self._supervisor = Supervisor(
-            restarts=setting.options.restarts, report=lambda text: setting.notify(self.job_id, text)
+            restarts=context.options.restarts, report=lambda text: context.notify(self.job_id, text)
         )
         #: The job whose deaths the supervisor counts.
-        self._counted = ""
-        super().__init__(f"the job process of worker {setting.options.name}", setting.pipes)
+        self._counted_job_id = ""
+        super().__init__(f"the job process of worker {context.options.name}", context.pipes)
 
     def _start(self) -> subprocess.Popen[bytes]:
-        setting, self.attempt = self._setting, 0.0
+        context = self._context
+        self.attempt = 0.0
         self._notes: dict[str, Any] = {}
         #: When the process is killed, because its job is over.
         self._deadline = math.inf
-        options = replace(setting.options, is_supervised=True)
-        word = os.urandom(8).hex()
-        self._note = re.compile(rb"\0paramserver %b (\{.*\})\n" % word.encode())
-        popen_options = self._popen_options(os.environ | setting.environment | {_WORD: word})
+        options = replace(context.options, is_supervised=True)
+        token = os.urandom(8).hex()
+        self._note_pattern = re.compile(rb"\0paramserver %b (\{.*\})\n" % token.encode())
+        popen_options = self._popen_options(os.environ | context.environment | {_TOKEN_VARIABLE: token})
         return start_module("paramserver.worker.job_process", options.to_json(), **popen_options)
 
     @property
@@ -68,17 +69,17 @@ class JobProcess(Piped):
         """Whether the process should have ended by now."""
         return time.monotonic() >= self._deadline
 
-    def follow(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
+    def on_response(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
         """Act on the answer to a report."""
         if not self.job_id or request.job_id != self.job_id:
             return
         self.attempt = self.attempt or response.attempt
         if (response.job_id, response.attempt) != (self.job_id, self.attempt):
             self._deadline = min(self._deadline, time.monotonic() + GRACE_S)
-        elif (reason := response.restart.get(self._setting.options.name)) and request.attempt:
+        elif (reason := response.restart.get(self._context.options.name)) and request.attempt:
             self.kill(reason)
 
-    def tend(self, is_ending: bool) -> int | None:
+    def supervise(self, is_ending: bool) -> int | None:
         """Replace the process if it has ended. Return an exit status if the worker must end with it.
 
         Raises:
@@ -94,20 +95,20 @@ class JobProcess(Piped):
         status = int(self._notes.get("exit_status", status))
         if is_deliberate and status != START_AGAIN:
             return status
-        if is_ending or (is_overdue and self._setting.options.once):
+        if is_ending or (is_overdue and self._context.options.once):
             return None
-        if self.job_id and self.job_id != self._counted:
-            self._counted = self.job_id
+        if self.job_id and self.job_id != self._counted_job_id:
+            self._counted_job_id = self.job_id
             self._supervisor.forget(self)
         if is_deliberate or is_overdue:
             self._supervisor.forget(self)
             self.start_again()
         elif not self._supervisor.keep_running(self) and "is_given_up" not in self._notes:
             self._notes["is_given_up"] = True
-            text = f"{self.exit_reason()}, and has had all its {self._setting.options.restarts} restarts"
-            if self._setting.options.once or not self.job_id:
+            text = f"{self.exit_reason()}, and has had all its {self._context.options.restarts} restarts"
+            if self._context.options.once or not self.job_id:
                 raise ParamserverError(text)
-            self._setting.notify(self.job_id, f"{text}; this worker waits for the next job")
+            self._context.notify(self.job_id, f"{text}; this worker waits for the next job")
         return None
 
     def end(self) -> None:
@@ -115,21 +116,22 @@ class JobProcess(Piped):
         self.process.terminate()
         self._deadline = min(self._deadline, time.monotonic() + GRACE_S)
 
-    def _take_stdout(self, data: bytes) -> None:
-        for note in self._note.findall(data):
+    def _on_stdout(self, data: bytes) -> None:
+        for note in self._note_pattern.findall(data):
             self._notes |= json.loads(note)
-            self._setting.reports.hurry()
-        data = self._note.sub(b"", data)
-        self._pass_on(STDOUT, data, data)
+            self._context.reports.send_soon()
+        data = self._note_pattern.sub(b"", data)
+        self._forward(STDOUT, data, data)
 
-    def _take_lines(self, lines: list[bytes]) -> None:
-        self._pass_on(STDERR, b"".join(lines), b"".join(line for line in lines if not _OWN_LINE.search(line)))
+    def _on_stderr_lines(self, lines: list[bytes]) -> None:
+        self._forward(STDERR, b"".join(lines), b"".join(line for line in lines if not _ROUTINE_LOG_LINE.search(line)))
 
-    def _pass_on(self, stream: pb.Output.Stream, data: bytes, for_owner: bytes) -> None:
-        setting = self._setting
+    def _forward(self, stream: pb.Output.Stream, data: bytes, for_owner: bytes) -> None:
+        context = self._context
         # The job continues if the log is on a full disk.
         with suppress(OSError, ValueError):
-            (file := sys.stdout if stream == STDOUT else sys.stderr).buffer.write(data)
+            file = sys.stdout if stream == STDOUT else sys.stderr
+            file.buffer.write(data)
             file.flush()
-        if self.job_id and not setting.options.site:
-            setting.reports.add(self.job_id, setting.options.name, stream, for_owner)
+        if self.job_id and not context.options.site:
+            context.reports.add(self.job_id, context.options.name, stream, for_owner)

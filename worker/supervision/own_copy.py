@@ -7,7 +7,7 @@ from paramserver.models.loading.imported_files import sources_of
 from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.job.schema import Job
 
-_WAY_ON = "To run the code that is sent with a job, start the worker with --accept-code"
+_REMEDY = "To run the code that is sent with a job, start the worker with --accept-code"
 
 
 def why_refused(job: Job, access: Access) -> str:
@@ -15,13 +15,14 @@ def why_refused(job: Job, access: Access) -> str:
     try:
         _check(job, access)
     except (RequestError, OSError) as error:
-        return f"{error}. {_WAY_ON}"
+        return f"{error}. {_REMEDY}"
     return ""
 
 
 def _check(job: Job, access: Access) -> None:
     assert job.script is not None
-    base, origin = access.base.resolve(), job.script.module or job.task.use
+    base = access.base.resolve()
+    origin = job.script.module or job.task.use
     if job.script.module and (
         job.task.use.endswith("/__main__.py") or base.joinpath(*origin.split("."), "__main__.py").exists()
     ):
@@ -30,11 +31,11 @@ def _check(job: Job, access: Access) -> None:
         raise ModelError(f"{origin} is no script: the name of a file must end with .py, and that of a module must not")
     access.check_code(origin, ModelError)
     sources = sources_of(origin, base)
-    if (base / job.task.use).resolve() not in {each.file.resolve() for each in sources.values()}:
+    if (base / job.task.use).resolve() not in {source.file.resolve() for source in sources.values()}:
         raise ModelError(f"this worker has no {job.task.use} in {base}")
     for name, source in sources.items():
         if source.digest not in job.versions.values():
             raise ModelError(f"{name} in {base} is not the file that was submitted: copy that file to this machine")
     # Otherwise a member could run any program in the folder, with any arguments.
-    if access.is_restricted and not any(b"paramserver" in each.file.read_bytes() for each in sources.values()):
+    if access.is_restricted and not any(b"paramserver" in source.file.read_bytes() for source in sources.values()):
         raise ModelError(f"neither {job.task.use} nor the files that it imports use paramserver")

@@ -14,26 +14,28 @@ from paramserver.system.processes import kill_process_group
 from paramserver.system.supervisor import Supervised
 from paramserver.v1 import paramserver_pb2 as pb
 
-STDOUT, STDERR, NOTICE = pb.Output.STREAM_STDOUT, pb.Output.STREAM_STDERR, pb.Output.STREAM_NOTICE
+STDOUT = pb.Output.STREAM_STDOUT
+STDERR = pb.Output.STREAM_STDERR
+NOTICE = pb.Output.STREAM_NOTICE
 
 #: The exit status with which a process asks to be replaced at once. It is EX_TEMPFAIL of sysexits.h.
 START_AGAIN = 75
 
-#: Enough to empty a pipe with one read. It also limits the length of a line.
+#: A read of this size empties a pipe. The size also limits the length of a line.
 _READ_BYTES = 1 << 20
 
 
 def read_pipes(pipes: selectors.BaseSelector, wait_s: float) -> None:
-    """Pass new output to the processes that have written it; wait up to `wait_s` for some."""
+    """Wait up to `wait_s` for output, and pass it to `on_output` of the process that has written it."""
     for key, _ in sorted(pipes.select(wait_s), key=lambda ready: ready[0].data[1]):
-        member, stream = key.data
+        process, stream = key.data
         if data := os.read(key.fd, _READ_BYTES):
-            member.take(stream, data)
+            process.on_output(stream, data)
         else:
             pipes.unregister(key.fileobj)
 
 
-class Piped(Supervised):
+class PipedProcess(Supervised):
     """A supervised process, and the processes that it starts. Its stderr is passed on in whole lines."""
 
     def __init__(self, name: str, pipes: selectors.BaseSelector) -> None:
@@ -42,9 +44,9 @@ class Piped(Supervised):
 
     def start_again(self) -> None:
         """Start a new process. The last one must have been collected."""
-        self._partial = b""
+        self._partial_line = b""
         #: Why the worker has killed the process; usually empty.
-        self._why_killed = ""
+        self._kill_reason = ""
         super().start_again()
         self._is_collected = False
         for stream, pipe in ((STDOUT, self.process.stdout), (STDERR, self.process.stderr)):
@@ -68,7 +70,7 @@ class Piped(Supervised):
             # The workers of a DataLoader would keep the connection to the server open.
             kill_process_group(self.process)
             read_pipes(self._pipes, 0)
-            self._take_lines([self._partial] if self._partial else [])
+            self._on_stderr_lines([self._partial_line] if self._partial_line else [])
             for key in [key for key in self._pipes.get_map().values() if key.data[0] is self]:
                 self._pipes.unregister(key.fileobj)
             # Closes the pipes.
@@ -79,27 +81,27 @@ class Piped(Supervised):
     def kill(self, reason: str = "") -> None:
         """Kill the process and its group, even if it is stopped."""
         if not self._is_collected:
-            self._why_killed = reason
+            self._kill_reason = reason
             kill_process_group(self.process)
             # A process that hangs again and again must use up its restarts, however long it has lived.
             self.started_at = float("inf")
 
     def exit_reason(self) -> str:
         """Return in one line how the process ended."""
-        return self._why_killed or super().exit_reason()
+        return self._kill_reason or super().exit_reason()
 
-    def take(self, stream: int, data: bytes) -> None:
-        """Take what the process has written."""
+    def on_output(self, stream: int, data: bytes) -> None:
+        """Handle output that the process has written."""
         if stream == STDOUT:
-            self._take_stdout(data)
+            self._on_stdout(data)
             return
-        lines = (self._partial + data).splitlines(keepends=True)
+        lines = (self._partial_line + data).splitlines(keepends=True)
         is_whole = lines[-1].endswith((b"\n", b"\r")) or len(lines[-1]) >= _READ_BYTES
-        self._partial = b"" if is_whole else lines.pop()
-        self._take_lines(lines)
+        self._partial_line = b"" if is_whole else lines.pop()
+        self._on_stderr_lines(lines)
 
     @abstractmethod
-    def _take_stdout(self, data: bytes) -> None: ...
+    def _on_stdout(self, data: bytes) -> None: ...
 
     @abstractmethod
-    def _take_lines(self, lines: list[bytes]) -> None: ...
+    def _on_stderr_lines(self, lines: list[bytes]) -> None: ...

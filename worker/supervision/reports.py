@@ -21,16 +21,16 @@ from paramserver.wire.transport.grpc_channels import PINGS, open_channel
 
 log = logging.getLogger(__name__)
 
-#: Output that waits for the server. Beyond this, the oldest is dropped.
+#: Maximum size of the output that waits for the server. Beyond it, the oldest output is dropped.
 _UNSENT_BYTES = 1 << 21
 
-#: Memory that a piece takes besides its data.
+#: Memory that a piece of output needs besides its data.
 _PIECE_BYTES = 256
 
 #: Pause after a report that got no answer.
 _RETRY_S = 0.25
 
-#: Long enough for the most output on a slow link. Pings detect a lost server sooner.
+#: Timeout of a report, long enough for the largest one on a slow link. Pings detect a lost server sooner.
 _ANSWER_S = 120.0
 
 
@@ -38,15 +38,17 @@ class Reports:
     """Sends one report at a time, with the output that the server has not acknowledged."""
 
     def __init__(self, server: str, worker: str, key: str) -> None:
-        self._server, self._worker, self._key = server, worker, key
+        self._server = server
+        self._worker = worker
+        self._key = key
         #: The address of the last connection.
         self.address = ""
         self._channel: grpc.Channel | None = None
-        #: The open call, and its request.
+        #: The call that waits for its answer; None if there is none.
         self._call: Any = None
         self._request = pb.ReportRequest()
-        self._due = 0.0
-        #: Pieces with the ids of their jobs, the oldest first.
+        self._due_at = 0.0
+        #: Pieces of output with the ids of their jobs, the oldest first.
         self.unsent: deque[tuple[str, pb.Output]] = deque()
         self._unsent_bytes = 0
         # A worker that is restarted under the same name must continue with higher numbers.
@@ -68,10 +70,10 @@ class Reports:
     def _drop_oldest(self) -> None:
         self._unsent_bytes -= len(self.unsent.popleft()[1].data) + _PIECE_BYTES
 
-    def hurry(self) -> None:
-        """Send the next report without a pause, unless the server is away."""
+    def send_soon(self) -> None:
+        """Send the next report without a pause, unless the server is unreachable."""
         if self.error is None:
-            self._due = 0.0
+            self._due_at = 0.0
 
     @property
     def is_waiting(self) -> bool:
@@ -89,15 +91,16 @@ class Reports:
         try:
             if self._call is not None and self._call.done():
                 return self._request, self._receive()
-            if self._call is None and (now >= self._due or (self.error is None and self._is_behind)):
-                self._sent_at, self._due = now, float("inf")
+            if self._call is None and (now >= self._due_at or (self.error is None and self._is_behind)):
+                self._sent_at = now
+                self._due_at = float("inf")
                 self._send(report())
         except (grpc.RpcError, Unreachable) as error:
-            before = str(self.error)
+            previous_error = str(self.error)
             self.error = error if isinstance(error, Unreachable) else from_rpc_error(error, self.address)
-            if type(self.error) in (Busy, RequestError) and str(self.error) != before:
+            if type(self.error) in (Busy, RequestError) and str(self.error) != previous_error:
                 log.warning("the server refuses this worker's reports: %s", self.error)
-            self._due = now + _RETRY_S
+            self._due_at = now + _RETRY_S
             # The server may come back with another address or key.
             self.close()
         return None
@@ -113,16 +116,21 @@ class Reports:
                 use_key_for(self.address, self._key)
             self._channel = open_channel(self.address, (*PINGS, ("grpc.use_local_subchannel_pool", 1)))
         if self.unsent and self.unsent[0][0] != request.job_id:
-            request, self._due = pb.ReportRequest(job_id=self.unsent[0][0]), 0.0
-        request.worker, request.host = self._worker, socket.gethostname()
+            request = pb.ReportRequest(job_id=self.unsent[0][0])
+            self._due_at = 0.0
+        request.worker = self._worker
+        request.host = socket.gethostname()
         request.output.extend(output for _, output in takewhile(lambda each: each[0] == request.job_id, self.unsent))
         stub = WorkerServiceStub(self._channel)  # type: ignore[no-untyped-call]
-        self._request, self._call = request, stub.Report.future(request, timeout=_ANSWER_S)
+        self._request = request
+        self._call = stub.Report.future(request, timeout=_ANSWER_S)
 
     def _receive(self) -> pb.ReportResponse:
         response: pb.ReportResponse = self._call.result()
-        self._call, self.error, self.answered_at = None, None, self._sent_at
-        self._due = min(self._due, time.monotonic() + response.pause_s)
+        self._call = None
+        self.error = None
+        self.answered_at = self._sent_at
+        self._due_at = min(self._due_at, time.monotonic() + response.pause_s)
         while self.unsent and self._request.output and self.unsent[0][1].number <= self._request.output[-1].number:
             self._drop_oldest()
         return response

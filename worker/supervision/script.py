@@ -21,9 +21,9 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.worker.project import close_project, open_project, why_missing
+from paramserver.worker.supervision.context import WorkerContext, in_background
 from paramserver.worker.supervision.own_copy import why_refused
-from paramserver.worker.supervision.pipes import NOTICE, START_AGAIN, STDERR, STDOUT, Piped
-from paramserver.worker.supervision.setting import Setting, in_background
+from paramserver.worker.supervision.pipes import NOTICE, START_AGAIN, STDERR, STDOUT, PipedProcess
 
 #: Time for a process to save its state after SIGTERM.
 GRACE_S = 10.0
@@ -34,46 +34,56 @@ _STARTUP = str(Path(__file__).with_name("startup"))
 
 T = TypeVar("T")
 
-_PREFIX, _TRACEBACK = b"paramserver: ", b"Traceback (most recent call last)"
+_NOTICE_PREFIX = b"paramserver: "
+_TRACEBACK = b"Traceback (most recent call last)"
 
-#: The error of a process is taken from this many bytes of stderr. Without a traceback, it is their last lines.
-_TAIL_BYTES, _TAIL_LINES = 1 << 14, 15
+#: The error of a process is searched for in this many bytes at the end of its stderr.
+_TAIL_BYTES = 1 << 14
+#: Without a traceback, the error is this many lines at the end of stderr.
+_TAIL_LINES = 15
 
 
-class ScriptProcess(Piped):
-    """One place for a process of a script."""
+class ScriptProcess(PipedProcess):
+    """One process of a script, across all its restarts."""
 
-    def __init__(self, setting: Setting, job_id: str, job: Job, folder: Path, number: int) -> None:
-        self._setting, self._job_id, self._job, self._folder, self._number = setting, job_id, job, folder, number
-        super().__init__(f"process {number} of worker {setting.options.name}", setting.pipes)
+    def __init__(self, context: WorkerContext, job_id: str, job: Job, folder: Path, number: int) -> None:
+        self._context = context
+        self._job_id = job_id
+        self._job = job
+        self._folder = folder
+        self._number = number
+        super().__init__(f"process {number} of worker {context.options.name}", context.pipes)
 
     def _start(self) -> subprocess.Popen[bytes]:
-        setting, script = self._setting, self._job.script
+        context = self._context
+        script = self._job.script
         assert script is not None
-        #: The name under which the server knows this start.
-        self.id = f"{setting.options.name}/{self._number}#{os.urandom(4).hex()}"
-        #: When the worker saw an end after which it does not start the process again.
+        #: The name under which the server knows the process. Every restart gets a new one.
+        self.id = f"{context.options.name}/{self._number}#{os.urandom(4).hex()}"
+        #: When the process ended without being restarted; infinite until then.
         self.ended_at = math.inf
         self._tail = b""
         # A launcher such as torchrun starts a worker with one process for each GPU.
-        rank = os.environ.get("LOCAL_RANK", "0") if setting.options.processes == 1 else str(self._number)
-        own = {
-            "PARAMSERVER_SERVER": setting.options.server,
+        rank = os.environ.get("LOCAL_RANK", "0") if context.options.processes == 1 else str(self._number)
+        variables = {
+            "PARAMSERVER_SERVER": context.options.server,
             "PARAMSERVER_JOB": self._job_id,
             "PARAMSERVER_PROCESS": self.id,
         }
-        own |= {"LOCAL_RANK": rank, **dict.fromkeys(ONE_THREAD, str(script.threads)), **setting.environment}
-        own["PARAMSERVER_SHARDS"] = str(script.shards)
-        own["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP, os.environ.get("PYTHONPATH")]))
-        folder, file = self._folder, self._job.task.use
+        variables |= {"LOCAL_RANK": rank, **dict.fromkeys(ONE_THREAD, str(script.threads)), **context.environment}
+        variables["PARAMSERVER_SHARDS"] = str(script.shards)
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP, os.environ.get("PYTHONPATH")]))
+        folder = self._folder
+        file = self._job.task.use
         if (
-            not (setting.options.access.is_restricted or script.module)
-            and folder == setting.options.access.base != Path.cwd()
+            not (context.options.access.is_restricted or script.module)
+            and folder == context.options.access.base != Path.cwd()
         ):
             # The user's own copy runs where the command was given, as with `python ../train.py`.
-            folder, file = Path.cwd(), str(folder / file)
+            file = str(folder / file)
+            folder = Path.cwd()
         target = ("-m", script.module) if script.module else ("--", file)
-        popen_options = self._popen_options({"PYTHONHASHSEED": "0"} | child_environment(own), folder)
+        popen_options = self._popen_options({"PYTHONHASHSEED": "0"} | child_environment(variables), folder)
         return start_command([sys.executable, *target, *script.arguments], **popen_options)
 
     def report(self, main: str, shows_end: bool) -> pb.ProcessReport:
@@ -85,18 +95,21 @@ class ScriptProcess(Piped):
             start = self._tail.find(_TRACEBACK)
             text = self._tail[start:] if start >= 0 else b"\n".join(self._tail.splitlines()[-_TAIL_LINES:])
             report.error = text.decode(errors="replace").rstrip()
-            report.error += why_missing(self._folder, report.error) if self._job.project else ""
+            if self._job.project:
+                report.error += why_missing(self._folder, report.error)
         return report
 
-    def _take_stdout(self, data: bytes) -> None:
-        self._setting.reports.add(self._job_id, self.id, STDOUT, data)
+    def _on_stdout(self, data: bytes) -> None:
+        self._context.reports.add(self._job_id, self.id, STDOUT, data)
 
-    def _take_lines(self, lines: list[bytes]) -> None:
-        add = partial(self._setting.reports.add, self._job_id, self.id)
-        add(STDERR, text := b"".join(line for line in lines if not line.startswith(_PREFIX)))
+    def _on_stderr_lines(self, lines: list[bytes]) -> None:
+        add = partial(self._context.reports.add, self._job_id, self.id)
+        text = b"".join(line for line in lines if not line.startswith(_NOTICE_PREFIX))
+        add(STDERR, text)
         self._tail = (self._tail + text)[-_TAIL_BYTES:]
-        for line in (line for line in lines if line.startswith(_PREFIX)):
-            add(NOTICE, line.removeprefix(_PREFIX).rstrip())
+        for line in lines:
+            if line.startswith(_NOTICE_PREFIX):
+                add(NOTICE, line.removeprefix(_NOTICE_PREFIX).rstrip())
 
 
 class Script:
@@ -106,39 +119,45 @@ class Script:
         is_trusted: the job comes from the program in which the worker runs, not from the server.
     """
 
-    def __init__(self, setting: Setting, job_id: str, attempt: float, job: Job, is_trusted: bool) -> None:
+    def __init__(self, context: WorkerContext, job_id: str, attempt: float, job: Job, is_trusted: bool) -> None:
         assert job.script is not None
-        self._setting, self.job_id, self.attempt, self._job = setting, job_id, attempt, job
-        self._supervisor = Supervisor(restarts=setting.options.restarts, report=partial(setting.notify, job_id))
-        self._places: list[ScriptProcess] = []
-        self._main, self._further, self._refusal = "", 0, ""
+        self._context = context
+        self.job_id = job_id
+        self.attempt = attempt
+        self._job = job
+        self._supervisor = Supervisor(restarts=context.options.restarts, report=partial(context.notify, job_id))
+        self._children: list[ScriptProcess] = []
+        self._main_id = ""
+        self._extra_processes = 0
+        self._refusal = ""
         count = (
-            script_processes(setting.options.processes, visible_gpus() > 0)
-            if setting.options.is_automatic
-            else setting.options.processes
+            script_processes(context.options.processes, visible_gpus() > 0)
+            if context.options.is_automatic
+            else context.options.processes
         )
-        self._planned = 0 if job.script.is_running else count
+        self._planned_processes = 0 if job.script.is_running else count
         #: When the processes are killed; infinite until they were asked to end.
         self._deadline = math.inf
         #: Where the processes run; None if none may start.
         self._folder: Path | None = None
-        #: The download of the project, and the upload of the main process's files or the removal of the folder.
+        #: The download of the project; None if the worker runs its own copy.
         self._opening: Future[Path] | None = None
+        #: The upload of the main process's files, or the removal of the folder; None until it begins.
         self._closing: Future[str] | None = None
         self._is_closed = False
-        options = setting.options
+        options = context.options
         if options.site or options.shards:
             self._refusal = "a worker with --site or --shards runs no scripts: start another one without this option"
         elif job.script.is_running:
             return
         elif options.accepts_code and job.project:
             self._opening = self._transfer(
-                partial(open_project, setting.options.server, job_id, job, setting.options.access.base)
+                partial(open_project, context.options.server, job_id, job, context.options.access.base)
             )
         else:
-            self._refusal = "" if is_trusted else why_refused(job, setting.options.access)
-            self._folder = None if self._refusal else setting.options.access.base
-        setting.log(f"job {job_id}: {self._refusal or job.task.use}")
+            self._refusal = "" if is_trusted else why_refused(job, context.options.access)
+            self._folder = None if self._refusal else context.options.access.base
+        context.log(f"job {job_id}: {self._refusal or job.task.use}")
 
     @property
     def is_ending(self) -> bool:
@@ -147,52 +166,59 @@ class Script:
 
     def report(self) -> pb.ReportRequest:
         """Describe the processes. One that the worker has ended is left out: its status says nothing of the job."""
-        places = [each for each in self._places if each.alive or not self.is_ending]
-        processes = [each.report(self._main, self._shows_end(each)) for each in places]
+        children = [child for child in self._children if child.alive or not self.is_ending]
+        processes = [child.report(self._main_id, self._shows_end(child)) for child in children]
         return pb.ReportRequest(
-            job_id=self.job_id, attempt=self.attempt, processes=processes, refusal=self._refusal, planned=self._planned
+            job_id=self.job_id,
+            attempt=self.attempt,
+            processes=processes,
+            refusal=self._refusal,
+            planned=self._planned_processes,
         )
 
-    def _shows_end(self, place: ScriptProcess) -> bool:
+    def _shows_end(self, child: ScriptProcess) -> bool:
         """Hide an end until the files are returned, or it is certain that the process is not the main one."""
-        if self._opening is None or (place.process.returncode or 0) < 0:
+        if self._opening is None or (child.process.returncode or 0) < 0:
             return True
-        return self._is_closed if place.id == self._main else place.ended_at < self._setting.reports.answered_at
+        return self._is_closed if child.id == self._main_id else child.ended_at < self._context.reports.answered_at
 
-    def follow(self, response: pb.ReportResponse) -> None:
+    def on_response(self, response: pb.ReportResponse) -> None:
         """Act on an answer that names this job as the running one."""
-        is_new = response.attempt != self.attempt
+        is_new_attempt = response.attempt != self.attempt
         if self.is_ending:
             return
         if self._closing is not None or self._refusal:
-            if is_new or any(each.id in response.restart for each in self._places):
+            if is_new_attempt or any(child.id in response.restart for child in self._children):
                 # The worker begins again with a new `Script`.
                 self.end()
             return
-        self.attempt, self._main, self._further = response.attempt, response.main, response.further
-        for place in self._places:
-            reason, has_ended = response.restart.get(place.id, ""), place.ended_at < math.inf
-            if has_ended and (reason or is_new):
-                self._setting.notify(self.job_id, reason)
-                self._supervisor.forget(place)
+        self.attempt = response.attempt
+        self._main_id = response.main
+        self._extra_processes = response.further
+        for child in self._children:
+            reason = response.restart.get(child.id, "")
+            has_ended = child.ended_at < math.inf
+            if has_ended and (reason or is_new_attempt):
+                self._context.notify(self.job_id, reason)
+                self._supervisor.forget(child)
                 with self._starting():
-                    place.start_again()
+                    child.start_again()
                 if self.is_ending:
                     return
             elif reason:
-                place.kill(f"process {place.id}: {reason}")
+                child.kill(f"process {child.id}: {reason}")
 
     def end(self) -> None:
         """Ask the processes to end."""
         if not self.is_ending:
             self._deadline = time.monotonic() + GRACE_S
-            for place in self._places:
-                place.process.terminate()
+            for child in self._children:
+                child.process.terminate()
 
-    def tend(self) -> bool:
+    def supervise(self) -> bool:
         """Start and restart processes. Return False once they have all ended after `end`."""
         if self._closing is not None and self._closing.done() and not self._is_closed:
-            self._note_closed(self._closing)
+            self._on_project_closed(self._closing)
         if self._opening is not None and self._opening.done() and self._folder is None:
             if error := self._opening.exception():
                 self._refusal = str(error)
@@ -211,37 +237,39 @@ class Script:
         try:
             yield
         except (OSError, ValueError) as error:
-            if self._places:
+            if self._children:
                 # The worker begins again with a new `Script`, instead of leaving the others unsupervised.
-                self._setting.notify(self.job_id, f"a process cannot be started: {error}")
+                self._context.notify(self.job_id, f"a process cannot be started: {error}")
                 self.end()
             else:
                 self._refusal = f"the script cannot be started: {error}"
 
     def _keep_running(self, folder: Path) -> None:
-        setting = self._setting
-        for number in range(len(self._places), min(setting.options.processes, self._planned + self._further)):
-            self._places.append(ScriptProcess(setting, self.job_id, self._job, folder, number))
-            setting.reports.hurry()
-        for place in self._places:
-            if place.ended_at == math.inf and (status := place.collect()) is not None:
+        context = self._context
+        for number in range(
+            len(self._children), min(context.options.processes, self._planned_processes + self._extra_processes)
+        ):
+            self._children.append(ScriptProcess(context, self.job_id, self._job, folder, number))
+            context.reports.send_soon()
+        for child in self._children:
+            if child.ended_at == math.inf and (status := child.collect()) is not None:
                 if status == START_AGAIN:
-                    place.start_again()
-                elif status >= 0 or not self._supervisor.keep_running(place):
-                    place.ended_at = time.monotonic()
-                if place.alive or place.ended_at < math.inf:
-                    setting.reports.hurry()
-            if place.id == self._main and place.ended_at < math.inf and place.process.returncode >= 0:
-                self._close(returns=True)
+                    child.start_again()
+                elif status >= 0 or not self._supervisor.keep_running(child):
+                    child.ended_at = time.monotonic()
+                if child.alive or child.ended_at < math.inf:
+                    context.reports.send_soon()
+            if child.id == self._main_id and child.ended_at < math.inf and child.process.returncode >= 0:
+                self._close_project(returns=True)
 
-    def _close(self, returns: bool) -> None:
+    def _close_project(self, returns: bool) -> None:
         if self._opening is not None and self._folder is not None and self._closing is None:
-            was_main = any(each.id == self._main for each in self._places)
-            arguments = self._setting.options.server, self.job_id, self._folder, was_main, returns
+            was_main = any(child.id == self._main_id for child in self._children)
+            arguments = self._context.options.server, self.job_id, self._folder, was_main, returns
             self._closing = self._transfer(partial(close_project, *arguments))
 
     def _transfer(self, function: Callable[[], T]) -> Future[T]:
-        """Call a function in the background, and again for as long as the server is away."""
+        """Call a function in the background, and again for as long as the server is unreachable."""
 
         def retry() -> T:
             while not self.is_ending:
@@ -252,17 +280,18 @@ class Script:
 
         return in_background(retry)
 
-    def _note_closed(self, closing: Future[str]) -> None:
-        error, self._is_closed = closing.exception(), True
-        where = f"the files of the job are on worker {self._setting.options.name} in {self._folder}"
-        self._setting.notify(self.job_id, f"{where}: {error}" if error else closing.result())
-        self._setting.reports.hurry()
+    def _on_project_closed(self, closing: Future[str]) -> None:
+        error = closing.exception()
+        self._is_closed = True
+        where = f"the files of the job are on worker {self._context.options.name} in {self._folder}"
+        self._context.notify(self.job_id, f"{where}: {error}" if error else closing.result())
+        self._context.reports.send_soon()
 
     def _wind_down(self) -> bool:
-        is_late = time.monotonic() >= self._deadline
-        for place in self._places if is_late else ():
-            place.kill()
-        if None in [place.collect() for place in self._places]:
+        if time.monotonic() >= self._deadline:
+            for child in self._children:
+                child.kill()
+        if None in [child.collect() for child in self._children]:
             return True
-        self._close(returns=False)
+        self._close_project(returns=False)
         return self._closing is not None and not self._is_closed and time.monotonic() < self._deadline + GRACE_S

@@ -15,10 +15,10 @@ from paramserver.wire.errors import NotAllowed
 from paramserver.wire.logs import report_error
 from paramserver.wire.transport.handshake import check_key
 from paramserver.worker.options import WorkerOptions
+from paramserver.worker.supervision.context import WorkerContext, in_background
 from paramserver.worker.supervision.job_files import JobProcess
 from paramserver.worker.supervision.pipes import read_pipes
 from paramserver.worker.supervision.reports import Reports
-from paramserver.worker.supervision.setting import Setting, in_background
 
 if TYPE_CHECKING:
     from paramserver.wire.job.schema import Job
@@ -27,11 +27,13 @@ if TYPE_CHECKING:
 #: The processes of a script end if the server has not named their job for this long.
 ORPHANED_S = 600.0
 
-#: How long a worker that ends waits for the server to take the last output.
+#: How long a worker that ends waits for the server to accept the last output.
 _LAST_REPORT_S = 1.0
 
-#: Pauses of the loop: usually, and while an answer is expected.
-_PAUSE_S, _SHORT_PAUSE_S = 0.05, 0.005
+#: The usual pause of the loop.
+_PAUSE_S = 0.05
+#: The pause of the loop while an answer is expected.
+_SHORT_PAUSE_S = 0.005
 
 
 def status_after(ended: pb.JobEnded) -> int:
@@ -62,15 +64,19 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
     def __init__(self, options: WorkerOptions, *, job: tuple[str, Job] | None = None, key: str = "") -> None:
         self._reports = Reports(options.server, options.name, key)
         self._pipes = pipe_selector()
-        self._setting = Setting(options, key, is_embedded=job is not None, pipes=self._pipes, reports=self._reports)
+        self._context = WorkerContext(
+            options, key, is_embedded=job is not None, pipes=self._pipes, reports=self._reports
+        )
         self._once = options.once
-        self._own_id = "" if job is None else job[0]
-        self._own_job = None if job is None else job[1]
+        self._only_job_id = "" if job is None else job[0]
+        self._only_job = None if job is None else job[1]
         self._job_process: JobProcess | None = None
         self._script: Script | None = None
-        #: The last job and attempt that the server has named, and when it last named the job of the script.
-        self._known, self._named_at = ("", 0.0), time.monotonic()
-        #: Why that job could not even be prepared; usually empty.
+        #: The last job and attempt that the server has named.
+        self._last_attempt = ("", 0.0)
+        #: When the server last named the script's job as the running one.
+        self._named_at = time.monotonic()
+        #: Why the last job could not be prepared; usually empty.
         self._refusal = ""
         self._is_stopped = False
         #: The exit status; None until the worker has a reason to end.
@@ -100,19 +106,21 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
         Raises:
             ParamserverError: if the server refuses the key, or the job process dies too often.
         """
-        if self._own_job is None:
-            self._job_process = JobProcess(self._setting)
+        if self._only_job is None:
+            self._job_process = JobProcess(self._context)
         try:
             while not self._is_stopped and self._status is None:
-                self._turn(is_ending=False)
+                self._poll(is_ending=False)
                 if self._job_process is None and self._reports.error is not None:
                     self._check_key()
         finally:
             self._end()
+        if self._status is not None:
+            return self._status
         # A scheduler that has stopped a worker with `--once` should start another one.
-        return self._status if self._status is not None else 128 + signal.SIGTERM if self._once else 0
+        return 128 + signal.SIGTERM if self._once else 0
 
-    def _turn(self, is_ending: bool) -> None:
+    def _poll(self, is_ending: bool) -> None:
         if self._reports.is_full and self._reports.is_waiting:
             time.sleep(_SHORT_PAUSE_S)
         else:
@@ -120,66 +128,74 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
         if self._is_stopped and not is_ending:
             # A scheduler signals all processes at once, and their exit statuses are no failures.
             return
-        status = None if self._job_process is None else self._job_process.tend(is_ending)
-        self._status = status if self._status is None else self._status
+        status = None if self._job_process is None else self._job_process.supervise(is_ending)
+        if self._status is None:
+            self._status = status
         if self._script is not None and time.monotonic() > self._named_at + ORPHANED_S:
             self._script.end()
-        if self._script is not None and not self._script.tend():
-            self._script, self._known = None, ("", 0.0)
-            self._reports.hurry()
-        if (answered := self._reports.exchange(self._report)) is not None and not is_ending:
-            self._follow(*answered)
+        if self._script is not None and not self._script.supervise():
+            self._script = None
+            self._last_attempt = ("", 0.0)
+            self._reports.send_soon()
+        answered = self._reports.exchange(self._report)
+        if answered is not None and not is_ending:
+            self._on_response(*answered)
 
     def _report(self) -> pb.ReportRequest:
         if self._job_process is not None and self._job_process.job_id and self._script is None:
             return pb.ReportRequest(job_id=self._job_process.job_id, attempt=self._job_process.attempt)
         if self._script is not None:
             return self._script.report()
-        return pb.ReportRequest(job_id=self._own_id or self._known[0], attempt=self._known[1], refusal=self._refusal)
+        return pb.ReportRequest(
+            job_id=self._only_job_id or self._last_attempt[0], attempt=self._last_attempt[1], refusal=self._refusal
+        )
 
-    def _follow(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
+    def _on_response(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
         script = self._script
         if self._job_process is not None:
-            self._job_process.follow(request, response)
+            self._job_process.on_response(request, response)
         is_over = response.HasField("ended")
         if is_over and self._once and self._is_last_job(request.job_id):
             self._status = status_after(response.ended)
         elif script is not None:
             if response.job_id == script.job_id and not is_over:
                 self._named_at = time.monotonic()
-                script.follow(response)
+                script.on_response(response)
             elif (is_over and request.job_id == script.job_id) or response.job_id:
                 script.end()
-        elif response.job_json and self._own_id in ("", response.job_id):
+        elif response.job_json and self._only_job_id in ("", response.job_id):
             try:
                 self._refusal = ""
-                self._begin(response)
+                self._begin_job(response)
             except Exception as error:
                 # Whatever is wrong with one job, the worker must be there for the next.
-                self._known, self._refusal = (response.job_id, response.attempt), f"the job cannot start: {error!r}"
-                self._setting.log(f"job {response.job_id}: {self._refusal}")
+                self._last_attempt = (response.job_id, response.attempt)
+                self._refusal = f"the job cannot start: {error!r}"
+                self._context.log(f"job {response.job_id}: {self._refusal}")
 
     def _is_last_job(self, job_id: str) -> bool:
-        """Return whether a worker with `--once` ends with this job. A job process that can, decides that itself."""
+        """Return whether a worker with `--once` ends with this job. A responsive job process decides that itself."""
         if self._script is not None:
             return job_id == self._script.job_id
-        return (process := self._job_process) is not None and process.job_id == job_id and process.is_overdue
+        process = self._job_process
+        return process is not None and process.job_id == job_id and process.is_overdue
 
-    def _begin(self, response: pb.ReportResponse) -> None:
-        is_script = self._own_job is not None or "script" in json.loads(response.job_json)
+    def _begin_job(self, response: pb.ReportResponse) -> None:
+        is_script = self._only_job is not None or "script" in json.loads(response.job_json)
         if is_script and self._job_process is not None and self._job_process.job_id:
             # The process of the last job has to end first.
             return
-        self._known, self._named_at = (response.job_id, response.attempt), time.monotonic()
+        self._last_attempt = (response.job_id, response.attempt)
+        self._named_at = time.monotonic()
         if not is_script:
             return
         # These modules load numpy, which would delay the start of every worker.
         from paramserver.wire.job.schema import Job
         from paramserver.worker.supervision.script import Script
 
-        job = self._own_job or Job.from_json(response.job_json)
-        self._script = Script(self._setting, *self._known, job, is_trusted=self._own_job is not None)
-        self._script.follow(response)
+        job = self._only_job or Job.from_json(response.job_json)
+        self._script = Script(self._context, *self._last_attempt, job, is_trusted=self._only_job is not None)
+        self._script.on_response(response)
 
     def _check_key(self) -> None:
         """Raise an error if reports fail because the server refuses the key. Usually the job process does this."""
@@ -189,14 +205,15 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
             check_key(self._reports.address)
 
     def _end(self) -> None:
-        for each in (self._script, self._job_process):
-            if each is not None:
-                each.end()
+        if self._script is not None:
+            self._script.end()
+        if self._job_process is not None:
+            self._job_process.end()
         while self._script is not None or (self._job_process is not None and self._job_process.alive):
-            self._turn(is_ending=True)
+            self._poll(is_ending=True)
         deadline = time.monotonic() + _LAST_REPORT_S
         while self._reports.unsent and self._reports.error is None and time.monotonic() < deadline:
-            self._reports.hurry()
-            self._turn(is_ending=True)
+            self._reports.send_soon()
+            self._poll(is_ending=True)
         self._reports.close()
         self._pipes.close()

@@ -71,8 +71,8 @@ app = new_app(
 )
 
 
-def _print_version(asked: bool) -> None:
-    if asked:
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
         print(describe_version())
         raise typer.Exit
 
@@ -109,14 +109,14 @@ app.add_typer(key_app, name="key")
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run one command and exit with its status."""
     check_may_start("paramserver")
-    given = sys.argv[1:] if arguments is None else list(arguments)
-    if "--insecure" in given and given[0] not in ("serve", "work", "launch", "check"):
+    arguments = sys.argv[1:] if arguments is None else list(arguments)
+    if "--insecure" in arguments and arguments[0] not in ("serve", "work", "launch", "check"):
         # Every command that connects accepts `--insecure`, even after the command's name.
-        given = ["--insecure", *(each for each in given if each != "--insecure")]
+        arguments = ["--insecure", *(word for word in arguments if word != "--insecure")]
     try:
         # `ENDING` includes Ctrl-C. `ps.train` returns on Ctrl-C, but a command exits and says how to resume.
         with interrupt_on(ENDING), only_the_main_thread_starts():
-            app(args=given, prog_name="paramserver")
+            app(args=arguments, prog_name="paramserver")
     except ParamserverError as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(exit_status(error))

@@ -100,7 +100,7 @@ def add(
     server: Server = DEFAULT_SERVER,
 ) -> None:
     """Make a named key and print it. The server cannot show it again."""
-    if file is not None and _is_kept(file, name, role, server):
+    if file is not None and _has_valid_key(file, name, role, server):
         print(f"{file} has the key {name} already", file=sys.stderr)
         return
     text = _call(server, "AddKey", pb.AddKeyRequest(name=name, role=role, replace=replace)).key
@@ -120,8 +120,13 @@ def list_keys(server: Server = DEFAULT_SERVER, as_json: AsJson = False) -> None:
     """Show the named keys of a server."""
     reply = _call(server, "ListKeys", pb.ListKeysRequest())
     rows = [
-        {"name": each.name, "role": each.role, "state": _state(each, reply.signer), "added": _time(each.added_s)}
-        for each in reply.keys
+        {
+            "name": entry.name,
+            "role": entry.role,
+            "state": _key_state(entry, reply.signer),
+            "added": _format_time(entry.added_s),
+        }
+        for entry in reply.keys
     ]
     if as_json:
         print_json({"keys": rows})
@@ -140,7 +145,7 @@ def revoke(name: Name, server: Server = DEFAULT_SERVER) -> None:
     print(f"the key {name} is revoked")
 
 
-def _is_kept(file: Path, name: str, role: str, server: str) -> bool:
+def _has_valid_key(file: Path, name: str, role: str, server: str) -> bool:
     """Return whether a file has the valid key of this name and role.
 
     Raises:
@@ -156,17 +161,17 @@ def _is_kept(file: Path, name: str, role: str, server: str) -> bool:
     reply = _call(server, "ListKeys", pb.ListKeysRequest())
     holder = read_named_key(text, str(file)).holder
     return holder.role == role and any(
-        (each.name, each.id, _state(each, reply.signer)) == (name, holder.id, "valid") for each in reply.keys
+        (entry.name, entry.id, _key_state(entry, reply.signer)) == (name, holder.id, "valid") for entry in reply.keys
     )
 
 
-def _state(entry: pb.KeyEntry, signer: str) -> str:
+def _key_state(entry: pb.KeyEntry, signer: str) -> str:
     if entry.revoked_s:
         return "revoked"
     return "valid" if entry.signer == signer else "outdated"
 
 
-def _time(seconds: float) -> str:
+def _format_time(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M} UTC"
 
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from paramserver.cli.local_commands import report, train
-from paramserver.launch.local.cluster import MOST_PROCESSES
+from paramserver.launch.local.cluster import MAX_PROCESSES
 from paramserver.launch.ranks.environment import find_group
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.training.progress.stderr import progress_on_stderr
@@ -81,40 +81,54 @@ def launch(
     from paramserver.training.runs.launched_script import launch_script, submit_script
     from paramserver.training.runs.same_job import numbered_run
 
-    arguments, is_job_file = arguments or [], not module and file.endswith(".toml")
+    arguments = arguments or []
+    is_job_file = not module and file.endswith(".toml")
     group = None if server else find_group(os.environ)
-    of_scripts = {
+    script_options = {
         "--shards": shards,
         "--threads": threads > 1,
         "--continue-from": continue_from,
         "--hang-limit": hang_limit,
     }
-    of_job_files = {"--server-per-machine": server_per_machine, "--json": as_json}
+    job_file_options = {"--server-per-machine": server_per_machine, "--json": as_json}
     if is_job_file and arguments:
         raise RequestError(f"a job file takes no arguments, but {arguments[0]!r} follows it: options come before it")
-    _refuse(of_scripts if is_job_file else of_job_files, f"is not for a {'job file' if is_job_file else 'script'}")
+    if is_job_file:
+        _refuse(script_options, "is not for a job file")
+    else:
+        _refuse(job_file_options, "is not for a script")
     if server:
         _refuse({"--listen": listen, "--hosts": hosts, "--server-per-machine": server_per_machine}, "excludes --server")
-        _refuse({"--processes": processes and is_job_file}, "adds no worker for a job file: use `paramserver work`")
-        _refuse({"--processes": processes and detach}, "excludes --detach, because the processes end with this command")
-    _refuse({"--detach": detach and not server}, "needs --server, because a run's own server ends with this command")
-    _refuse({"--hosts": hosts and group}, "cannot be used under another launcher, which has chosen the machines")
-    if listen and (fault := "host:port is expected" if listen.startswith("unix:") else address_fault(listen, 0)):
-        raise RequestError(f"cannot listen on {listen}: {fault}")
+        if processes and is_job_file:
+            raise RequestError("--processes adds no worker for a job file: use `paramserver work`")
+        if processes and detach:
+            raise RequestError("--processes excludes --detach, because the processes end with this command")
+    if detach and not server:
+        raise RequestError("--detach needs --server, because a run's own server ends with this command")
+    if hosts and group:
+        raise RequestError("--hosts cannot be used under another launcher, which has chosen the machines")
+    if listen:
+        fault = "host:port is expected" if listen.startswith("unix:") else address_fault(listen, 0)
+        if fault:
+            raise RequestError(f"cannot listen on {listen}: {fault}")
     if insecure:
         use_no_key()
-        _say("--insecure: anyone who can reach the server can read and change the model, and run code on the workers")
-    folder, machines = run or _default_run(file, arguments, name), [*dict.fromkeys(filter(None, hosts.split(",")))]
+        _print_notice(
+            "--insecure: anyone who can reach the server can read and change the model, and run code on the workers"
+        )
+    folder = run or _default_run(file, arguments, name)
+    machines = [*dict.fromkeys(filter(None, hosts.split(",")))]
     # Ranks start at different times, so they could not agree on a new directory.
     if is_job_file and not run and not group:
         folder = numbered_run(folder, Job.from_toml(Path(file)), name)
-    plan = Launch(folder, group, machines, listen, _count(processes), restarts, server_per_machine, name)
+    plan = Launch(folder, group, machines, listen, _parse_processes(processes), restarts, server_per_machine, name)
     if is_job_file and server:
         train(Path(file), server=server, run=folder, name=name, detach=detach, as_json=as_json)
     elif is_job_file:
         with progress_on_stderr() as progress:
-            job, base = Job.from_toml(Path(file)), Path(file).parent.resolve()
-            result = launch_job(plan, job, base, progress, partial(_say_how_to_add, plan))
+            job = Job.from_toml(Path(file))
+            base = Path(file).parent.resolve()
+            result = launch_job(plan, job, base, progress, partial(_print_how_to_join, plan))
         if result is not None:
             report(result, as_json)
     else:
@@ -126,7 +140,7 @@ def launch(
             if server:
                 submit_script(plan, job, server, bool(processes), detach)
             else:
-                launch_script(plan, job, partial(_say_how_to_add, plan))
+                launch_script(plan, job, partial(_print_how_to_join, plan))
         except ScriptFailed as error:
             print(f"error: {error}", file=sys.stderr)
             raise typer.Exit(error.status) from None
@@ -151,7 +165,8 @@ def check(
     script_job(file, module=module)
     if not module and Path(file).is_relative_to(Path.cwd()):
         file = os.path.relpath(file)
-    if not check_script([*["-m"] * module, file, *(arguments or [])], shards, steps, partial(print, flush=True)):
+    script = ["-m", file] if module else [file]
+    if not check_script([*script, *(arguments or [])], shards, steps, partial(print, flush=True)):
         raise typer.Exit(1)
     print("The result does not depend on the processes or on a kill, as far as these steps show.")
     print("Comparison 4 says how close it is to a plain loop.")
@@ -163,33 +178,33 @@ def _default_run(file: str, arguments: list[str], name: str) -> Path:
     return Path("runs", Path(file).name.removesuffix(".py").removesuffix(".toml") + suffix)
 
 
-def _count(processes: str) -> int:
+def _parse_processes(processes: str) -> int:
     if processes in ("", "auto"):
         return 0
-    if not (processes.isdecimal() and 1 <= int(processes) <= MOST_PROCESSES):
-        raise RequestError(f"--processes is {processes!r}, allowed are auto and 1 to {MOST_PROCESSES}")
+    if not (processes.isdecimal() and 1 <= int(processes) <= MAX_PROCESSES):
+        raise RequestError(f"--processes is {processes!r}, allowed are auto and 1 to {MAX_PROCESSES}")
     return int(processes)
 
 
-def _refuse(options: Mapping[str, object], why: str) -> None:
+def _refuse(options: Mapping[str, object], reason: str) -> None:
     for option, is_given in options.items():
         if is_given:
-            raise RequestError(f"{option} {why}")
+            raise RequestError(f"{option} {reason}")
 
 
-def _say_how_to_add(plan: Launch) -> None:
+def _print_how_to_join(plan: Launch) -> None:
     from paramserver.training.runs.launch import ADDRESS, KEY
 
-    _say(f"to follow the run: paramserver watch --server @{plan.run / ADDRESS}")
+    _print_notice(f"to follow the run: paramserver watch --server @{plan.run / ADDRESS}")
     if not plan.is_open:
         return
     command = f"paramserver work --accept-code --once --server {(plan.run / ADDRESS).read_text(encoding='utf-8')}"
     if own_key() is None:
-        _say(f"to add a machine, run there:\n  {command} --insecure")
+        _print_notice(f"to add a machine, run there:\n  {command} --insecure")
     else:
         # The key itself would end up in logs that others may read.
-        _say(f"to add a machine, run this there (KEY is in {plan.run / KEY}):\n  {RUN_VARIABLE}=KEY {command}")
+        _print_notice(f"to add a machine, run this there (KEY is in {plan.run / KEY}):\n  {RUN_VARIABLE}=KEY {command}")
 
 
-def _say(text: str) -> None:
+def _print_notice(text: str) -> None:
     print(f"paramserver: {text}", file=sys.stderr, flush=True)

@@ -126,8 +126,8 @@ def train(
         raise RequestError(f"{option} needs --server: without it, the run has a server of its own, which ends with it")
     job = Job.from_toml(job_file)
     settings: dict[str, Any] = {} if mode is None else {"mode": mode}
-    chosen = run or unfinished_run(job, name, **settings)
-    with nullcontext(chosen) if chosen else new_run(job) as directory:
+    known_run = run or unfinished_run(job, name, **settings)
+    with nullcontext(known_run) if known_run else new_run(job) as directory:
         if detach and server:
             submitted = submit(job, server, directory, name, servers, **settings)
             if isinstance(submitted, Result):
@@ -151,9 +151,10 @@ def train(
                     **settings,
                 )
         except JobFailed:
+            result_file = directory / RESULT
             # The file is missing if the disk is full.
-            if as_json and (written := directory / RESULT).exists():
-                print_json(json.loads(written.read_text(encoding="utf-8")))
+            if as_json and result_file.exists():
+                print_json(json.loads(result_file.read_text(encoding="utf-8")))
             raise
     report(result, as_json)
 
@@ -191,7 +192,7 @@ def plan(
     from paramserver.lab.planner.planning import plan as plan_job
 
     job = Job.from_toml(job_file)
-    result = plan_job(job, workers, server=server, progress=lambda what: print(f"measuring: {what}", file=sys.stderr))
+    result = plan_job(job, workers, server=server, progress=lambda setup: print(f"measuring: {setup}", file=sys.stderr))
     print_answer(as_json, result.summary(), result.as_text(str(job_file)))
 
 
@@ -214,7 +215,7 @@ def dashboard(
     check_installed()
     from paramserver.dashboard.web import serve as serve_page
 
-    # The page waits for a server that is away, but a malformed address or a missing key is an error.
+    # The page waits for an unreachable server, but a malformed address or a missing key is an error.
     with suppress(Unreachable):
         own_certificate(addresses_of(server)[0])
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 #: A result shows the slopes of a linear regression with at most this many features.
-MOST_TERMS = 5
+MAX_TERMS = 5
 
 
 def print_json(record: Mapping[str, Any]) -> None:
@@ -59,7 +59,7 @@ def _coefficients(result: Result) -> str:
     if result.model is None or result.job.task.use != "linear_regression":
         return ""
     try:
-        if result.model.linear()[0].size > MOST_TERMS:
+        if result.model.linear()[0].size > MAX_TERMS:
             return ""
         *slopes, (_, intercept) = result.coefficients.items()
     except ModelError:
@@ -134,7 +134,11 @@ def _platforms(status: Status) -> list[str]:
             names.setdefault(platform_text(worker.platform), []).append(worker.name)
     if len(names) == 1:
         return [f"workers: {text}" for text in names]
-    return [f"{each[0]}{f' and {len(each) - 1} more' * (len(each) > 1)}: {text}" for text, each in names.items()]
+    lines = []
+    for platform, (first, *others) in names.items():
+        more = f" and {len(others)} more" if others else ""
+        lines.append(f"{first}{more}: {platform}")
+    return lines
 
 
 def _console() -> Console:

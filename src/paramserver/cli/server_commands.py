@@ -101,7 +101,7 @@ def watch(
 
     The exit status is 1 if the job failed or was stopped.
     """
-    last = Status()
+    last_status = Status()
     with Client(server, TIMEOUT_S if timeout is None else timeout) as client, progress_on_stderr(server) as progress:
         if timeout is not None:
             client.absent_s = timeout
@@ -111,17 +111,21 @@ def watch(
                 client.follow(client.status(job).job_id)
             for update in client.watch():
                 progress(update)
-                last = update.status
+                last_status = update.status
         except KeyboardInterrupt as error:
-            again = shlex.join(["paramserver", "watch", *([job] if job else []), "--server", server])
-            error.add_note(f"the job continues; follow it again with: {again}")
+            command = shlex.join(["paramserver", "watch", *([job] if job else []), "--server", server])
+            error.add_note(f"the job continues; follow it again with: {command}")
             raise
     if as_json:
-        print_json(summary(last))
+        print_json(summary(last_status))
     else:
-        print_status(last)
-    if last.state != "done":
-        raise JobFailed(f"the job was {last.state}: {last.reason}" if last.state == "stopped" else last.reason)
+        print_status(last_status)
+    if last_status.state != "done":
+        raise JobFailed(
+            f"the job was {last_status.state}: {last_status.reason}"
+            if last_status.state == "stopped"
+            else last_status.reason
+        )
 
 
 def logs(
@@ -132,7 +136,8 @@ def logs(
     """Show the output and the tracebacks of a job."""
     with client_of(job, server) as client:
         reply = client.output(all=show_all)
-        pieces, newest = list(reply.output), reply.newest
+        pieces = list(reply.output)
+        newest = reply.newest
         while reply.output and pieces[-1].number < newest:
             reply = client.output(reply.job.job_id, pieces[-1].number, show_all)
             pieces += reply.output
@@ -141,7 +146,12 @@ def logs(
     for (process, stream), group in groupby(pieces, lambda each: (each.process, each.stream)):
         is_notice = stream == pb.Output.STREAM_NOTICE
         text = (b"\n" if is_notice else b"").join(each.data for each in group).decode(errors="replace")
-        prefix = "paramserver: " if is_notice else f"[{process}] " if show_all else ""
+        if is_notice:
+            prefix = "paramserver: "
+        elif show_all:
+            prefix = f"[{process}] "
+        else:
+            prefix = ""
         for line in text.splitlines():
             print(prefix + printable(line.expandtabs()))
 
@@ -167,8 +177,9 @@ def export(
 
     if out.is_dir() or not out.suffix:
         with Client(server, TIMEOUT_S) as client:
-            check_choice(job, chosen := client.output(job).job, client.address)
-            if not (files := fetch_results(client, chosen.job_id, out)):
+            chosen_job = client.output(job).job
+            check_choice(job, chosen_job, client.address)
+            if not (files := fetch_results(client, chosen_job.job_id, out)):
                 raise RequestError(
                     "the job has returned no files. To export parameters, name a .npz or .safetensors file"
                 )
@@ -180,8 +191,8 @@ def export(
     epoch = status.best.epoch if status.HasField("best") and status.best.version == version else None
     write_theta(out, theta)
     scaling = out.with_name(f"{out.stem}.scaling.npz")
-    if needed := scaling_for_export(status):
-        write_theta(scaling, needed)
+    if scaling_arrays := scaling_for_export(status):
+        write_theta(scaling, scaling_arrays)
     record = {
         "job": status.job_id,
         "name": status.name,
@@ -191,17 +202,17 @@ def export(
         "epoch": epoch,
         "parameters": sum(values.size for values in theta.values()),
         "theta_sha256": theta_sha256(theta),
-        "scaling": str(scaling) if needed else None,
+        "scaling": str(scaling) if scaling_arrays else None,
     }
     if as_json:
         print_json(record)
     else:
-        whence = "" if epoch is None else f" (after epoch {epoch:.4g}, with the best validation score)"
+        epoch_note = "" if epoch is None else f" (after epoch {epoch:.4g}, with the best validation score)"
         print(f"job {status.name} {describe_state(status)}")
-        print(f"{out}: version {version}{whence}, {record['parameters']} parameters in {len(theta)} tensors")
+        print(f"{out}: version {version}{epoch_note}, {record['parameters']} parameters in {len(theta)} tensors")
         print(f"θ sha256 {record['theta_sha256']}")
-        if needed:
-            print(f"{scaling}: {', '.join(needed)}")
+        if scaling_arrays:
+            print(f"{scaling}: {', '.join(scaling_arrays)}")
 
 
 def set_policy(

@@ -31,6 +31,7 @@ def summary(status: Status) -> dict[str, Any]:
     limited the speed of the last steps.
     """
     view = View(status)
+    privacy = view.privacy
     return {
         "job": status.job_id or None,
         "name": status.name or None,
@@ -49,7 +50,7 @@ def summary(status: Status) -> dict[str, Any]:
         "samples": status.samples,
         "validation": as_validation(status.validation).record() if status.HasField("validation") else None,
         "best": as_validation(status.best).record() if status.HasField("best") else None,
-        "privacy": asdict(private) if isinstance(private := view.privacy, Privacy) else private,
+        "privacy": asdict(privacy) if isinstance(privacy, Privacy) else privacy,
         "clock": list(status.clock),
         "workers": [
             _fields(worker, "activity", "work", "waits", "failure") | ({} if worker.activity else {"activity_s": None})
@@ -57,7 +58,7 @@ def summary(status: Status) -> dict[str, Any]:
         ],
         "bottleneck": view.bottleneck or None,
         "idle_workers": idle_workers(view) or None,
-        "left": [_left(worker) for worker in status.left],
+        "left": [_departed_worker(worker) for worker in status.left],
         "refusals": list(status.refusals),
         "fallbacks": list(status.fallbacks),
         "platforms": [*map(_fields, status.platforms)],
@@ -82,7 +83,8 @@ def _fields(message: Any, *optional: str) -> dict[str, Any]:
     """Return the fields of a message for JSON; None for those that are unset, or `optional` and empty."""
     fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
-        name, value = field.name, getattr(message, field.name)
+        name = field.name
+        value = getattr(message, field.name)
         if (field.has_presence and not message.HasField(name)) or (name in optional and not value):
             fields[name] = None
         elif name.startswith("bytes_"):
@@ -96,6 +98,6 @@ def _fields(message: Any, *optional: str) -> dict[str, Any]:
     return fields
 
 
-def _left(worker: WorkerStatus) -> dict[str, Any]:
+def _departed_worker(worker: WorkerStatus) -> dict[str, Any]:
     fields = _fields(worker, "work") | {"left_s": worker.activity_s}
     return {key: fields[key] for key in ("name", "state", "left_s", "work", "pushes", "rejected", "reasons")}

@@ -21,7 +21,8 @@ def describe_version() -> str:
     # hatch_build.py writes the file into a wheel. An editable install follows its clone.
     file = next((each for each in installed.files or () if each.name == "COMMIT"), None)
     commit = file.read_text(encoding="ascii") if file else _commit_of_clone(_PACKAGE.parents[1])
-    return f"paramserver {installed.version} ({f'commit {commit[:10]}, ' if commit else ''}code {_code_hash()[:10]})"
+    commit_text = f"commit {commit[:10]}, " if commit else ""
+    return f"paramserver {installed.version} ({commit_text}code {_code_hash()[:10]})"
 
 
 def _commit_of_clone(root: Path) -> str:

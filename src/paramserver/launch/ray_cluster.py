@@ -80,14 +80,17 @@ class RayCluster:
             self._ray = import_module("ray")
         except ImportError:
             raise RequestError("RayCluster needs Ray: pip install 'paramserver[ray]'") from None
-        self._count, self._base, self._server_per_machine = workers, base, server_per_machine
-        self._state, self._resources = state and Path(state).absolute(), {"num_cpus": cpus, "num_gpus": gpus}
+        self._worker_count = workers
+        self._base = base
+        self._server_per_machine = server_per_machine
+        self._state = Path(state).absolute() if state else None
+        self._resources = {"num_cpus": cpus, "num_gpus": gpus}
         #: The number of servers; set on entry. `train` uses it as `server.partitions`.
         self.servers = 1
         #: The only key that the server accepts; set on entry. Programs in other terminals need it as PARAMSERVER_KEY.
         self.key = ""
-        #: The address of the server while it runs, and else the reason why it does not.
-        self._address = _failed(RequestError("this RayCluster does not run: use it in a `with` statement"))
+        #: The address of the server while it runs; otherwise an error that says why it does not run.
+        self._address = _failed_future(RequestError("this RayCluster does not run: use it in a `with` statement"))
 
     def __call__(self) -> str:
         """Return the address of the server.
@@ -112,7 +115,9 @@ class RayCluster:
         ensure_signing_key()
         # Other programs on the cluster can read the arguments of actors, so the user's own key is not passed.
         self.key = derive_key(f"Ray with {self._state}") if self._state else new_key()
-        self._idle, self._address, self._is_closed = self._address, Future(), threading.Event()
+        self._not_running = self._address
+        self._address = Future()
+        self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ray-leader", daemon=True)
         self._thread.start()
         try:
@@ -125,26 +130,31 @@ class RayCluster:
     def __exit__(self, *_: object) -> None:
         self._is_closed.set()
         self._thread.join()
-        self._address = self._idle
+        self._address = self._not_running
 
     def _run(self) -> None:
         try:
             with ExitStack() as stack:
                 folder = self._state or stack.enter_context(TemporaryFolder())
-                _prepare(folder)
-                listen, base = join_address(any_host(), 0), Path(self._base).absolute()
-                self._lead(stack.enter_context(Leader(folder, self.key, listen, base, self._count)), folder, base)
+                _make_state_folder(folder)
+                listen = join_address(any_host(), 0)
+                base = Path(self._base).absolute()
+                self._lead(
+                    stack.enter_context(Leader(folder, self.key, listen, base, self._worker_count)), folder, base
+                )
         except Exception as error:
-            waiting, self._address = self._address, _failed(error)
+            waiting = self._address
+            self._address = _failed_future(error)
             if not waiting.done():
                 waiting.set_exception(error)
 
     def _lead(self, leader: Leader, folder: Path, base: Path) -> None:
         ray = self._ray
         options = {"scheduling_strategy": "SPREAD", "max_restarts": -1, "max_task_retries": -1, **self._resources}
-        kind, addresses = ray.remote(_Actor).options(**options), leader.listen_for_ranks()
-        actors = [kind.remote() for _ in range(self._count)]
-        setup = addresses, self.key, self._state, self._base, self._count
+        actor_class = ray.remote(_Actor).options(**options)
+        addresses = leader.listen_for_ranks()
+        actors = [actor_class.remote() for _ in range(self._worker_count)]
+        setup = addresses, self.key, self._state, self._base, self._worker_count
         calls = [actor.work.remote(rank, *setup) for rank, actor in enumerate(actors)]
 
         def stop() -> None:
@@ -187,15 +197,15 @@ class _Actor:
         # A dataset may open its files when it is read.
         os.chdir(base)
         with nullcontext(state) if state else TemporaryFolder() as folder:
-            _prepare(folder)
+            _make_state_folder(folder)
             node = import_module("ray").get_runtime_context().get_node_id()
             # Ray has reserved room for one process only.
             member = describe(rank, 1, folder).model_copy(update={"machine": node})
-            with Rank(member, lambda: (addresses, key), folder, Path.cwd(), ranks) as own:
-                wait_until(lambda: own.is_over, own.check)
+            with Rank(member, lambda: (addresses, key), folder, Path.cwd(), ranks) as this_rank:
+                wait_until(lambda: this_rank.is_over, this_rank.check)
 
 
-def _prepare(folder: Path) -> None:
+def _make_state_folder(folder: Path) -> None:
     try:
         make_private(folder)
         make_private(folder / "logs")
@@ -203,7 +213,7 @@ def _prepare(folder: Path) -> None:
         raise RequestError(f"state directory {folder}: {error.strerror}") from None
 
 
-def _failed(error: Exception) -> Future[str]:
+def _failed_future(error: Exception) -> Future[str]:
     future = Future[str]()
     future.set_exception(error)
     return future

@@ -19,23 +19,26 @@ from paramserver.system.processes import start_command
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError
 
-#: Has the `Trial` as JSON, for `torch.loop.checked_loop`.
+#: The environment variable that holds the `Trial` as JSON, for `torch.loop.checked_loop`.
 CHECK_VARIABLE = "PARAMSERVER_CHECK"
 
-#: The files of a trial with its first gradient, and with the warnings about the script.
-GRADIENT, WARNINGS = "gradient.npy", "warnings.txt"
+#: The file with the first gradient of a trial.
+GRADIENT = "gradient.npy"
+#: The file with a trial's warnings about the script.
+WARNINGS = "warnings.txt"
 
 #: A folder of the project with more files or bytes is linked instead of copied.
-_MOST_FILES, _MOST_BYTES = 2000, 1 << 28
+_MAX_FILES = 2000
+_MAX_BYTES = 1 << 28
 
 #: Gradients that are closer than this, relative to their length, differ only by rounding.
 _ROUNDING = 1e-4
 
-_PROCESSES = (
+_CAUSE_WITH_PROCESSES = (
     "Probably the inner loop changes something or keeps a value for the next part, or the training depends on "
     "run.is_main, on the clock, or on a random generator of its own"
 )
-_RESTART = (
+_CAUSE_WITH_RESTART = (
     "Probably the loop changes something that was not passed to join, such as a counter, a scheduler, a moving average "
     "or a random generator of its own"
 )
@@ -54,7 +57,7 @@ class Trial(NamedTuple):
     processes: int = 1
 
 
-def check_script(command: Sequence[str], shards: int, steps: int, say: Callable[[str], None]) -> bool:
+def check_script(command: Sequence[str], shards: int, steps: int, report: Callable[[str], None]) -> bool:
     """Return whether a script computes the same on one process, on several, and with a restart.
 
     Args:
@@ -68,34 +71,41 @@ def check_script(command: Sequence[str], shards: int, steps: int, say: Callable[
 
         def launch(name: str, title: str, processes: int, parts: int, count: int, kill_at: int = -1) -> list[Record]:
             project = root / "projects" / name / (Path.cwd().name or "project")
-            if (linked := _copy_project(project, root)) and name == "one":
-                say(f"Too large to copy, so the script uses the originals: {', '.join(linked)}")
-            say(title)
+            linked = _copy_project(project, root)
+            if linked and name == "one":
+                report(f"Too large to copy, so the script uses the originals: {', '.join(linked)}")
+            report(title)
             options = ["--shards", str(parts), *command]
             records = _launch(Trial(str(root / name), count, kill_at, processes), options, project)
             shutil.rmtree(project.parent)
             return records
 
         expected = dict(launch("one", f"1. All {shards} parts in one process", 1, shards, steps))
-        if (taken := max(expected, default=0)) < 2:
-            raise RequestError(f"the first loop of the script has taken {taken} steps with run.steps; 2 are needed")
-        say(f"   {taken} steps")
+        steps_run = max(expected, default=0)
+        if steps_run < 2:
+            raise RequestError(f"the first loop of the script has taken {steps_run} steps with run.steps; 2 are needed")
+        report(f"   {steps_run} steps")
         is_same = _compare(
-            expected, launch("each", "2. One process for each part", shards, shards, steps), _PROCESSES, say
+            expected,
+            launch("each", "2. One process for each part", shards, shards, steps),
+            _CAUSE_WITH_PROCESSES,
+            report,
         )
-        title = f"3. A kill before step {(kill_at := taken * 5 // 6)}, and a restart"
-        is_same &= _compare(expected, launch("kill", title, 1, shards, steps, kill_at), _RESTART, say)
+        kill_at = steps_run * 5 // 6
+        title = f"3. A kill before step {kill_at}, and a restart"
+        is_same &= _compare(expected, launch("kill", title, 1, shards, steps, kill_at), _CAUSE_WITH_RESTART, report)
         launch("whole", "4. The whole batch as one part", 1, 1, 1)
-        say(f"   {_distance(root / 'one' / GRADIENT, root / 'whole' / GRADIENT)}")
+        report(f"   {_describe_distance(root / 'one' / GRADIENT, root / 'whole' / GRADIENT)}")
         files = sorted(root.glob(f"*/{WARNINGS}"))
         warnings = dict.fromkeys(line for file in files for line in file.read_text(encoding="utf-8").splitlines())
     for line in warnings:
-        say(f"Warning: {line}")
+        report(f"Warning: {line}")
     return is_same and not warnings
 
 
 def _launch(trial: Trial, options: Sequence[str], project: Path) -> list[Record]:
-    (folder := Path(trial.folder)).mkdir()
+    folder = Path(trial.folder)
+    folder.mkdir()
     command = [sys.executable, "-m", "paramserver.cli", "launch", "--run", str(folder / "run")]
     command += "--processes", str(trial.processes), *options
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
@@ -112,22 +122,23 @@ def _launch(trial: Trial, options: Sequence[str], project: Path) -> list[Record]
 
 
 def _compare(
-    expected: dict[int, dict[str, str]], records: list[Record], cause: str, say: Callable[[str], None]
+    expected: dict[int, dict[str, str]], records: list[Record], cause: str, report: Callable[[str], None]
 ) -> bool:
     for step, digests in records:
-        theirs = expected.get(step, {"the number of steps": ""})
-        if names := [name for name in theirs | digests if theirs.get(name) != digests.get(name)]:
-            more = f", and so do {len(names) - 1} other values" * (len(names) > 2)
-            say(f"   {names[0]} differs before step {step}{more}.\n   {cause}.")
+        expected_digests = expected.get(step, {"the number of steps": ""})
+        if names := [name for name in expected_digests | digests if expected_digests.get(name) != digests.get(name)]:
+            more = f", and so do {len(names) - 1} other values" if len(names) > 2 else ""
+            report(f"   {names[0]} differs before step {step}{more}.\n   {cause}.")
             return False
-    say("   the same bits")
+    report("   the same bits")
     return True
 
 
-def _distance(of_parts: Path, of_whole: Path) -> str:
-    if not (of_parts.exists() and of_whole.exists()):
+def _describe_distance(parts_file: Path, whole_file: Path) -> str:
+    if not (parts_file.exists() and whole_file.exists()):
         return "the first step has no inner loop, so there is nothing to compare"
-    parts, whole = np.load(of_parts), np.load(of_whole)
+    parts = np.load(parts_file)
+    whole = np.load(whole_file)
     length = float(np.linalg.norm(whole)) or 1.0
     if (distance := float(np.linalg.norm(parts - whole)) / length) < _ROUNDING:
         return f"the parts give the same first gradient, apart from rounding ({distance:.0e})"
@@ -144,19 +155,20 @@ def _copy_project(target: Path, root: Path) -> list[str]:
     target.mkdir(parents=True)
     linked = []
     try:
-        for each in sorted(Path.cwd().iterdir()):
-            if not root.is_relative_to(each) and (each.is_file() or each.is_dir()) and _is_small(each):
-                copy = shutil.copytree if each.is_dir() else shutil.copy2
-                copy(each, target / each.name)
+        for entry in sorted(Path.cwd().iterdir()):
+            if not root.is_relative_to(entry) and (entry.is_file() or entry.is_dir()) and _is_small(entry):
+                copy = shutil.copytree if entry.is_dir() else shutil.copy2
+                copy(entry, target / entry.name)
             else:
-                (target / each.name).symlink_to(each)
-                linked += [each.name] * (not each.name.startswith("."))
+                (target / entry.name).symlink_to(entry)
+                if not entry.name.startswith("."):
+                    linked.append(entry.name)
     except OSError as error:
         raise RequestError(f"{Path.cwd()} cannot be copied for the check: {error}") from None
     # For paths such as ../data.
     with suppress(OSError):
-        for each in {*Path.cwd().parent.iterdir()} - {Path.cwd()}:
-            (target.parent / each.name).symlink_to(each)
+        for entry in {*Path.cwd().parent.iterdir()} - {Path.cwd()}:
+            (target.parent / entry.name).symlink_to(entry)
     return linked
 
 
@@ -164,7 +176,7 @@ def _is_small(path: Path) -> bool:
     walk = os.walk(path, followlinks=True)
     files = [
         path,
-        *islice((Path(folder, name) for folder, inner, names in walk for name in inner + names), _MOST_FILES),
+        *islice((Path(folder, name) for folder, inner, names in walk for name in inner + names), _MAX_FILES),
     ]
-    is_regular = len(files) <= _MOST_FILES and all(each.is_file() or each.is_dir() for each in files)
-    return is_regular and sum(each.stat().st_size for each in files) <= _MOST_BYTES
+    is_regular = len(files) <= _MAX_FILES and all(entry.is_file() or entry.is_dir() for entry in files)
+    return is_regular and sum(entry.stat().st_size for entry in files) <= _MAX_BYTES

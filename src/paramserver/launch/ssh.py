@@ -1,7 +1,7 @@
 """Runs a rank on each of several hosts, over the system's `ssh`. On a host, this module is the program.
 
-The leader writes one line to its standard input, with the key. The rank ends when that input is closed, so it cannot
-outlive the leader.
+The leader writes one line to the program's standard input, with the key. The rank ends when that input is closed, so it
+cannot outlive the leader.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 #: The host that is started without ssh.
 THIS_MACHINE = "localhost"
 
-#: A rank ends after this time without an answer. That is before ssh gives up, so that a host never has two.
+#: A rank ends after this time without an answer. ssh gives up later, so a host never runs two ranks.
 _SILENT_S = 30.0
 _OPTIONS = "BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=10", "ServerAliveCountMax=4"
 
@@ -46,11 +46,12 @@ _FIND_PYTHON = (
 )
 
 
-class Host(Supervised):
-    """The ssh process that runs one rank. `setup` is the line for `main`."""
+class SshProcess(Supervised):
+    """The ssh process that runs one rank. It sends `setup` to `main` on the host, as a line of JSON."""
 
     def __init__(self, name: str, log_file: Path, setup: dict[str, object]) -> None:
-        self._log, self._setup = log_file, setup
+        self._log = log_file
+        self._setup = setup
         super().__init__(name)
 
     def _start(self) -> subprocess.Popen[bytes]:
@@ -68,10 +69,10 @@ class Host(Supervised):
     def start_again(self) -> None:
         """Start a new process after the last one has ended."""
         if hasattr(self, "process"):
-            self.hang_up()
+            self.close_input()
         super().start_again()
 
-    def hang_up(self) -> None:
+    def close_input(self) -> None:
         """Tell the rank to end."""
         assert self.process.stdin is not None
         self.process.stdin.close()
@@ -82,12 +83,12 @@ class Host(Supervised):
 
     def exit_report(self) -> str:
         """Return why the host takes no part, and what to do."""
-        said = self._log.read_text(encoding="utf-8", errors="replace").strip()
+        error_output = self._log.read_text(encoding="utf-8", errors="replace").strip()
         if self.process.returncode == 127:
             return f"{self.name} does not have paramserver: install it there for {sys.executable}, or on ssh's PATH"
         if self.process.returncode == 255:
-            return f"cannot log in to {self.name}: {said}\n`ssh {self.name} true` must work without a question"
-        return f"{self.name}: {said or super().exit_reason()}"
+            return f"cannot log in to {self.name}: {error_output}\n`ssh {self.name} true` must work without a question"
+        return f"{self.name}: {error_output or super().exit_reason()}"
 
 
 def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, processes: int, restarts: int) -> None:
@@ -98,7 +99,7 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
     """
     if {*names} != {THIS_MACHINE} and shutil.which("ssh") is None:
         raise RequestError("--hosts needs the program ssh, which is not on the PATH: install OpenSSH")
-    hosts: list[Host] = []
+    hosts: list[SshProcess] = []
     supervisor = Supervisor(logs / "supervisor.log", restarts)
     setup: dict[str, object] = {
         "version": version("paramserver"),
@@ -109,7 +110,7 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
 
     def stop() -> None:
         for host in hosts:
-            host.hang_up()
+            host.close_input()
         wait_until(lambda: not any(host.alive for host in hosts), timeout_s=3 * GRACE_S)
 
     def check_start() -> None:
@@ -118,12 +119,13 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
                 raise RequestError(host.exit_report())
 
     def check() -> None:
-        if not sum(map(supervisor.keep_running, hosts)):
+        usable = [supervisor.keep_running(host) for host in hosts]
+        if not any(usable):
             raise JobFailed("\n".join(["no host is left:", *(host.exit_report() for host in hosts)]))
 
     leader.stack.callback(stop_processes, hosts)
     leader.stack.callback(stop)
-    hosts.extend(Host(name, logs / f"host-{rank}.log", setup | {"rank": rank}) for rank, name in enumerate(names))
+    hosts.extend(SshProcess(name, logs / f"host-{rank}.log", setup | {"rank": rank}) for rank, name in enumerate(names))
     wait_until(lambda: len(leader.roster.heard_at()) == len(hosts), check_start)
     leader.checks.append(check)
 
@@ -131,18 +133,20 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
 def main() -> None:
     """Run the rank of this host."""
     setup = json.loads(sys.stdin.buffer.readline())
-    if setup["version"] != (own := version("paramserver")):
-        raise RequestError(f"{sys.executable} has paramserver {own}; install version {setup['version']} there")
+    installed = version("paramserver")
+    if setup["version"] != installed:
+        raise RequestError(f"{sys.executable} has paramserver {installed}; install version {setup['version']} there")
     if not setup["key"]:
         use_no_key()
     listener = threading.Thread(target=os.read, args=(sys.stdin.fileno(), 1), daemon=True)
     listener.start()
     with TemporaryFolder() as folder:
         (folder / "logs").mkdir()
-        # Data that does not travel is found in the folder with the same path as the project's.
+        # Data that is not sent with the job must have the same path here as on the leader's machine.
         base = Path(setup["base"]) if os.path.isdir(setup["base"]) else folder / "logs"
         os.chdir(base)
-        member, leader = describe(setup["rank"], setup["processes"], folder), (setup["addresses"], setup["key"])
+        member = describe(setup["rank"], setup["processes"], folder)
+        leader = (setup["addresses"], setup["key"])
         with Rank(member, lambda: leader, folder, base, 1, setup["restarts"]) as rank:
             while not wait_until(lambda: not listener.is_alive(), rank.check, timeout_s=GRACE_S):
                 # sshd notices a broken connection only when it has something to send.

@@ -1,7 +1,7 @@
 """Notes the folder in which a script has started, and the versions of the modules and settings that it reads.
 
 A script may read its settings, or change its folder, before it imports this package. So this module
-runs first, and `paramserver.torch` takes its values. It uses only the standard library.
+runs first, and `paramserver.torch` reads its values. It uses only the standard library.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from typing import Any
 _SETTINGS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".txt", ".xml", ".properties")
 
 #: A script that reads more or larger configuration files is reading data, such as labels or a corpus.
-_MOST_FILES, _MOST_BYTES = 200, 10**7
+_MAX_FILES = 200
+_MAX_BYTES = 10**7
 
 _STANDARD_LIBRARY = os.path.dirname(hashlib.__file__) + os.sep
 
@@ -39,9 +40,14 @@ def version_of(name: str | os.PathLike[str]) -> str:
 
 
 def _note_event(event: str, details: tuple[Any, ...]) -> None:
-    if event == "exec" and (name := getattr(details[0], "co_filename", "")).endswith(".py"):
-        _note_file(os.path.abspath(name), "imported")
-    elif event in ("open", "os.rename") and isinstance(path := details[event != "open"], str | os.PathLike):
+    if event == "exec":
+        name = getattr(details[0], "co_filename", "")
+        if name.endswith(".py"):
+            _note_file(os.path.abspath(name), "imported")
+    elif event in ("open", "os.rename"):
+        path = details[0] if event == "open" else details[1]
+        if not isinstance(path, str | os.PathLike):
+            return
         is_written = event != "open" or details[2] & (os.O_WRONLY | os.O_RDWR)
         if str(path).endswith(_SETTINGS):
             _note_file(os.path.abspath(path), "written" if is_written else "read")
@@ -49,12 +55,12 @@ def _note_event(event: str, details: tuple[Any, ...]) -> None:
             _note_recent(str(path), bool(is_written))
 
 
-def _is_of_library(name: str) -> bool:
+def _is_library_file(name: str) -> bool:
     return "site-packages" in name or "dist-packages" in name or name.startswith(_STANDARD_LIBRARY)
 
 
 def _note_recent(name: str, is_emptied: bool) -> None:
-    if _is_of_library(name) or name.endswith((".py", ".pyc")):
+    if _is_library_file(name) or name.endswith((".py", ".pyc")):
         return
     # This package reads files that may change, such as the server's address.
     frame: Any = sys._getframe()
@@ -62,18 +68,19 @@ def _note_recent(name: str, is_emptied: bool) -> None:
         frame = frame.f_back
     if frame is None and os.path.isfile(name):
         recent[os.path.abspath(name)] = is_emptied
-        for oldest in [*recent][:-_MOST_FILES]:
+        for oldest in [*recent][:-_MAX_FILES]:
             recent.pop(oldest, None)
 
 
 def _note_file(name: str, use: str) -> None:
-    if _is_of_library(name):
+    if _is_library_file(name):
         return
-    is_new = name not in opened and (use == "imported" or _counts[use] < _MOST_FILES)
-    _counts[use] += is_new and (use == "written" or os.path.isfile(name))
+    is_new = name not in opened and (use == "imported" or _counts[use] < _MAX_FILES)
+    if is_new and (use == "written" or os.path.isfile(name)):
+        _counts[use] += 1
     if use == "written" and (is_new or name in opened):
         opened[name] = ""
-    elif is_new and os.path.isfile(name) and os.path.getsize(name) <= _MOST_BYTES:
+    elif is_new and os.path.isfile(name) and os.path.getsize(name) <= _MAX_BYTES:
         # This comes first, because `version_of` opens the file too.
         opened[name] = ""
         with suppress(OSError):

@@ -22,7 +22,7 @@ from paramserver.worker.options import TRANSPORTS, WorkerOptions
 MIXED = "mixed"
 
 #: Limit for the number of workers, and of servers.
-MOST_PROCESSES = 1024
+MAX_PROCESSES = 1024
 
 
 def check_transport(transport: str) -> None:
@@ -41,13 +41,13 @@ def check_counts(workers: int, servers: int = 1) -> None:
     """Check numbers of processes.
 
     Raises:
-        RequestError: if one is below 1 or above `MOST_PROCESSES`.
+        RequestError: if one is below 1 or above `MAX_PROCESSES`.
     """
     for name, count in (("workers", workers), ("servers", servers)):
         if count < 1:
             raise RequestError(f"{name} is {count}, allowed are 1 and more")
-        if count > MOST_PROCESSES:
-            raise RequestError(f"{name} is {count}, allowed are up to {MOST_PROCESSES} on one machine")
+        if count > MAX_PROCESSES:
+            raise RequestError(f"{name} is {count}, allowed are up to {MAX_PROCESSES} on one machine")
 
 
 class LocalCluster:
@@ -93,10 +93,14 @@ class LocalCluster:
     ) -> None:
         check_may_start("LocalCluster()")
         check_transport(transport)
-        self._transport, self._partitions, self._is_for_one_job = transport, servers, is_for_one_job
+        self._transport = transport
+        self._partitions = servers
+        self._is_for_one_job = is_for_one_job
         self._cleanup = ExitStack()
         self._logs = logs or self._cleanup.enter_context(TemporaryFolder())
-        self._count, self._base, self._state = workers, base or Path.cwd(), state
+        self._worker_count = workers
+        self._base = base or Path.cwd()
+        self._state = state
         self._supervisor = Supervisor(self._logs / "supervisor.log", restarts)
         self._servers = ServerGroup(self._logs, self._base, self._supervisor)
         self._workers: list[LocalProcess] = []
@@ -130,7 +134,7 @@ class LocalCluster:
             self._start_workers(",".join([self.address, *peers]))
 
     def _start_workers(self, servers: str) -> None:
-        for number in range(self._count):
+        for number in range(self._worker_count):
             transport = self._transport
             if transport == MIXED:
                 transport = "auto" if number % 2 == 0 else "stream"
@@ -188,12 +192,14 @@ class LocalCluster:
 
     def _start_server(self, partition: int, peers: Sequence[str] = ()) -> ServerProcess:
         """Start a server. The coordinator gets the addresses of its `peers`."""
-        name, state = "server", self._state
+        name = "server"
+        state = self._state
         if self._partitions > 1:
             name = f"server-{partition}"
             if state is not None:
                 state = state / name
-        key_file, place = key_beside(self._logs / f"{name}.address"), Place(partition, self._partitions)
+        key_file = key_beside(self._logs / f"{name}.address")
+        place = Place(partition, self._partitions)
         # Only other programs need the file. If the disk is full, the server says so.
         with suppress(OSError):
             write_key(key_file, self.key, replace=True)

@@ -41,7 +41,8 @@ def find_group(environment: Mapping[str, str]) -> Group | None:
     Raises:
         RequestError: if a variable is malformed.
     """
-    if (names := next((each for each in _LAUNCHERS if each[0] in environment), None)) is None:
+    names = next((variables for variables in _LAUNCHERS if variables[0] in environment), None)
+    if names is None:
         return None
     rank, size = (number_in(environment, name) for name in names)
     # A batch script of Slurm has a rank, but runs only once.
@@ -52,11 +53,12 @@ def find_group(environment: Mapping[str, str]) -> Group | None:
     host = environment.get("MASTER_ADDR")
     # With MASTER_ADDR alone, the ranks share a disk. Fixed ports would keep two runs from sharing a machine.
     if not host or not any(map(environment.get, ("MASTER_PORT", RUN_VARIABLE, KEY_VARIABLE, FILE_VARIABLE))):
-        return Group(rank, size, size == 1)
+        return Group(rank, size, is_on_one_machine=size == 1)
     port = number_in(environment, "MASTER_PORT") or DEFAULT_PORT
     # torchrun uses MASTER_PORT itself.
-    is_taken = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    server, rendezvous = join_address(host, port + is_taken), join_address(host, port + 2)
+    is_port_in_use = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    server = join_address(host, port + 1 if is_port_in_use else port)
+    rendezvous = join_address(host, port + 2)
     if fault := address_fault(rendezvous):
         raise RequestError(f"MASTER_ADDR and MASTER_PORT + 2 give the address {rendezvous!r}: {fault}")
     return Group(rank, size, False, server, rendezvous)

@@ -42,7 +42,7 @@ LINGER_S = 60.0
 _LATE_S = 5.0
 
 #: A message names at most this many ranks.
-_MOST_NAMED = 8
+_MAX_NAMED_RANKS = 8
 
 
 class Leader:
@@ -60,24 +60,30 @@ class Leader:
     def __init__(
         self, folder: Path, key: str, listen: str, base: Path | None, world_size: int = 0, restarts: int = MAX_RESTARTS
     ) -> None:
-        self._folder, self.key, self._listen = folder, key, listen
-        self._world_size, self.roster = world_size, Roster()
+        self._folder = folder
+        self.key = key
+        self._listen = listen
+        self._world_size = world_size
+        self.roster = Roster()
         self._servers = ServerGroup(folder / "logs", base, Supervisor(folder / "logs/supervisor.log", restarts))
-        #: Is closed after the server has stopped, which needs its followers for its last snapshot.
+        #: Cleanup that runs only after the server has stopped, because its last snapshot needs the followers.
         self.stack = ExitStack()
-        #: `check` calls these too.
+        #: Further checks that every call of `check` runs.
         self.checks: list[Callable[[], None]] = []
         #: What a rank needs in order to take part, for messages.
         self.remedy = ""
         #: The address at which this machine reaches the server; empty until `start`.
         self.address = ""
-        #: The number of servers, and whether all of them keep their state in the `state` of this run directory.
-        self.partitions, self.shares_disk = 1, True
+        #: The number of servers.
+        self.partitions = 1
+        #: Whether all servers keep their state in the folder `state` of this run directory.
+        self.shares_disk = True
         self._machine = self._disk = ""
-        self._has_state, self._is_for_one_job = True, True
+        self._has_state = True
+        self._is_for_one_job = True
         self._shards: int | None = None
         #: Ranks whose absence was logged.
-        self._missed: set[int] = set()
+        self._absent_ranks: set[int] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -96,10 +102,11 @@ class Leader:
         others = [os.environ.get("MASTER_ADDR", ""), *own_hosts()] if host != local_host(host) else []
         return [join_address(each, port) for each in (*others, local_host(host)) if each]
 
-    def divide(self, machine: str, patience_s: float) -> None:
-        """Wait for the ranks, and plan a server on each of their machines. `machine` is this one, see `Member`."""
-        self._wait_for_ranks(patience_s)
-        self._machine, self._disk = machine, disk_of(self._folder)
+    def divide(self, machine: str, timeout_s: float) -> None:
+        """Wait for the ranks, and plan a server on each of their machines. `machine` names the leader's."""
+        self._wait_for_ranks(timeout_s)
+        self._machine = machine
+        self._disk = disk_of(self._folder)
         followers = plan_followers(self.roster.members().values(), machine)
         self.partitions = 1 + len(followers)
         self.shares_disk = all(each.disk == self._disk for each in followers)
@@ -110,24 +117,26 @@ class Leader:
         Raises:
             JobFailed: if one does not start.
         """
-        self._has_state, self._is_for_one_job = has_state, is_for_one_job
+        self._has_state = has_state
+        self._is_for_one_job = is_for_one_job
         while True:
             with suppress(ServerLost):
                 return self._start()
 
     def _start(self) -> None:
-        self.roster.begin(self._check_others)
+        self.roster.begin(self._run_further_checks)
         members = self.roster.members().values()
         usable: list[Member] = [each for each in members if each.disk == self._disk or not self.shares_disk]
         followers = plan_followers(usable, self._machine, self.partitions - 1)
         if len(followers) < self.partitions - 1:
             raise JobFailed(f"no rank is left to run the {self.partitions} servers")
-        # The same disks in the same order find their state again. Any others start empty, and get the client's copy.
+        # Servers find their state again only on the same disks in the same order. Otherwise they start empty, and get
+        # the client's copy of the snapshot.
         disks = hashlib.sha256(repr([self._disk, *(each.disk for each in followers)]).encode()).hexdigest()[:16]
         root = Path("state") if self.shares_disk else Path(SERVERS, disks)
         coordinator_folder, *follower_folders = folders_of(root, self.partitions)
         follower_states = [str(folder) if self._has_state else "" for folder in follower_folders]
-        peers = self.roster.start_followers(followers, follower_states, self._check_others)
+        peers = self.roster.start_followers(followers, follower_states, self._run_further_checks)
         state = self._folder / coordinator_folder if self._has_state else None
         place = Place(0, self.partitions)
         server = self._servers.start("server", self.key, self._listen, state, place, peers, self._is_for_one_job)
@@ -150,31 +159,42 @@ class Leader:
 
         if not self._disk:
             self._wait_for_ranks(START_S, plain_workers)
-        self._shards = shards and max(shards - plain_workers(), 1)
-        self.roster.open(port := split_address(self.address)[1], self._shards)
+        self._shards = max(shards - plain_workers(), 1) if shards else shards
+        port = split_address(self.address)[1]
+        self.roster.open(port, self._shards)
         if not wait_until(lambda: not missing(), self.check, START_S) and (ranks := missing()):
             log.warning(
                 "training starts without the worker of %s, which has not joined within %g s. A firewall must let port "
                 "%d of this machine through",
-                *(_named(ranks), START_S, port),
+                _describe_ranks(ranks),
+                START_S,
+                port,
             )
 
     def count_processes(self) -> int:
-        """Return with how many processes the ranks begin a script. A late rank counts like the average one."""
+        """Return the number of processes that a script starts with. A late rank counts like the average one."""
         members = self.roster.members()
         plans = plan_workers(members.values(), None).values()
-        count = sum(script_processes(p.processes, bool(p.gpus)) if p.is_automatic else p.processes for p in plans)
-        return count + len(self._missed - members.keys()) * count // max(len(members), 1)
+        count = 0
+        for plan in plans:
+            count += script_processes(plan.processes, bool(plan.gpus)) if plan.is_automatic else plan.processes
+        return count + len(self._absent_ranks - members.keys()) * count // max(len(members), 1)
 
-    def _wait_for_ranks(self, patience_s: float, others: Callable[[], int] = lambda: 0) -> None:
+    def _wait_for_ranks(self, timeout_s: float, others: Callable[[], int] = lambda: 0) -> None:
         """Wait until all ranks have reported, and name those that do not in time."""
-        members, size = self.roster.members, self._world_size
-        wait_until(lambda: len(members()) + others() >= max(size, 1), self.check, patience_s)
+        members = self.roster.members
+        size = self._world_size
+        wait_until(lambda: len(members()) + others() >= max(size, 1), self.check, timeout_s)
         if (count := len(members()) + others()) < size:
-            self._missed.update(missing := [rank for rank in range(size) if rank not in members()])
+            missing = [rank for rank in range(size) if rank not in members()]
+            self._absent_ranks.update(missing)
             log.warning(
                 "only %d of %d ranks have reported within %g s; training starts without %s, which can still join. %s",
-                *(count, size, patience_s, _named(missing), self.remedy),
+                count,
+                size,
+                timeout_s,
+                _describe_ranks(missing),
+                self.remedy,
             )
 
     def check(self) -> None:
@@ -183,11 +203,11 @@ class Leader:
         Raises:
             JobFailed: if a process has died too often, or a server without a state directory is lost.
         """
-        self._check_others()
+        self._run_further_checks()
         alive = self.roster.members().keys()
-        if lost := sorted(self.roster.heard_at().keys() - alive - self._missed):
-            self._missed.update(lost)
-            log.warning("no report from %s for %g s; training continues without it", _named(lost), SILENT_S)
+        if lost := sorted(self.roster.heard_at().keys() - alive - self._absent_ranks):
+            self._absent_ranks.update(lost)
+            log.warning("no report from %s for %g s; training continues without it", _describe_ranks(lost), SILENT_S)
         if not self._servers.processes:
             return
         self._servers.check()
@@ -205,7 +225,7 @@ class Leader:
         self.start(self._has_state, self._is_for_one_job)
         self.roster.open(split_address(self.address)[1], self._shards)
 
-    def _check_others(self) -> None:
+    def _run_further_checks(self) -> None:
         for check in self.checks:
             check()
 
@@ -227,6 +247,7 @@ class Leader:
         """Stop the server, and tell the ranks that the run is over, and why if it has failed."""
         self.stop_server()
         self.roster.end(failure)
+        # These times make the wait for a rank that has never reported end after `_LATE_S`.
         late = dict.fromkeys(range(self._world_size), time.monotonic() + _LATE_S - LINGER_S)
 
         def last_heard_at() -> float:
@@ -235,6 +256,7 @@ class Leader:
         wait_until(lambda: not waits or time.monotonic() > last_heard_at() + LINGER_S)
 
 
-def _named(ranks: Sequence[int]) -> str:
-    more = f" and {len(ranks) - _MOST_NAMED} more" if len(ranks) > _MOST_NAMED else ""
-    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks[:_MOST_NAMED]))}{more}"
+def _describe_ranks(ranks: Sequence[int]) -> str:
+    more = f" and {len(ranks) - _MAX_NAMED_RANKS} more" if len(ranks) > _MAX_NAMED_RANKS else ""
+    noun = "ranks" if len(ranks) > 1 else "rank"
+    return f"{noun} {', '.join(map(str, ranks[:_MAX_NAMED_RANKS]))}{more}"

@@ -34,8 +34,10 @@ from paramserver.wire.transport.interfaces import any_host
 #: The folder for the state directories of servers, if the ranks do not share the run directory.
 SERVERS = "servers"
 
-#: Interval between reports: normally, and while the servers start.
-REPORT_S, _STARTING_S = 0.5, 0.1
+#: The usual interval between reports.
+REPORT_S = 0.5
+#: The interval between reports while the servers start.
+_STARTING_S = 0.1
 
 #: With more ranks than this, the pauses grow up to tenfold, so that the roster is not flooded.
 _MANY_RANKS = 50
@@ -76,7 +78,7 @@ class Rank:
     """A context manager that reports in a thread, so a slow start does not look like a lost rank. Call `check` often.
 
     Args:
-        member: what it reports.
+        member: the description of this rank, which it reports.
         locate: finds the leader.
         folder: the run directory, which has a folder `logs`.
         base: directory for relative paths of jobs.
@@ -87,13 +89,17 @@ class Rank:
     def __init__(
         self, member: Member, locate: Locate, folder: Path, base: Path, world_size: int, restarts: int = MAX_RESTARTS
     ) -> None:
-        self._member, self._report = member, Reporter(locate)
-        self._folder, self._logs, self._base = folder, folder / "logs", base
+        self._member = member
+        self._reporter = Reporter(locate)
+        self._folder = folder
+        self._logs = folder / "logs"
+        self._base = base
         self._slowdown = min(max(world_size / _MANY_RANKS, 1), 10)
         self._restarts = restarts
         self._supervisor = Supervisor(self._logs / f"supervisor-{member.rank}.log", restarts)
-        #: At most one, and what it was started with.
+        #: The worker of this rank; empty if it runs none.
         self._workers: list[LocalProcess] = []
+        #: The plan, the server addresses and the key with which the worker was started.
         self._started_with: object = None
         self._followers = ServerGroup(self._logs, base, self._supervisor)
         #: The last answer; None before the first.
@@ -132,17 +138,18 @@ class Rank:
     def _keep_reporting(self) -> None:
         try:
             while True:
-                answer = self._report(self._member)
+                answer = self._reporter(self._member)
                 self.is_alone = answer is None
                 if answer is not None:
-                    self.answer, self._answered_at = answer, time.monotonic()
+                    self.answer = answer
+                    self._answered_at = time.monotonic()
                 pause_s = _STARTING_S if answer is not None and not answer.role.port else REPORT_S
                 if self.is_over or self._is_closed.wait(pause_s * self._slowdown):
                     return
         except Exception as error:
             self._error = error
         finally:
-            self._report.close()
+            self._reporter.close()
 
     def check(self) -> None:
         """Start, stop and restart processes, as the last answer demands.
@@ -153,10 +160,10 @@ class Rank:
         if self._error is not None:
             raise self._error
         if (answer := self.answer) is not None and not answer.role.is_over:
-            self._keep_followers(answer)
-            self._keep_worker(answer)
+            self._update_followers(answer)
+            self._update_worker(answer)
 
-    def _keep_followers(self, answer: Answer) -> None:
+    def _update_followers(self, answer: Answer) -> None:
         role = answer.role
         # A rank that is cut off must release its state directories, which other ranks may get.
         wanted = role.followers if self.silent_s < SILENT_S else {}
@@ -167,12 +174,14 @@ class Rank:
         self._followers.check()
 
     def _start_follower(self, partition: int, state: str, answer: Answer) -> str:
-        name, place = f"server-{partition}", Place(partition, answer.role.partitions)
-        listen, folder = join_address(any_host(), 0), self._folder / state if state else None
+        name = f"server-{partition}"
+        place = Place(partition, answer.role.partitions)
+        listen = join_address(any_host(), 0)
+        folder = self._folder / state if state else None
         follower = self._followers.start(name, answer.key, listen, folder, place)
         return join_address(answer.host, split_address(follower.wait_for_address())[1])
 
-    def _keep_worker(self, answer: Answer) -> None:
+    def _update_worker(self, answer: Answer) -> None:
         role = answer.role
         servers = ",".join([join_address(answer.coordinator, role.port), *role.peers])
         if role.port and (role.worker, servers, answer.key) != self._started_with:
@@ -191,5 +200,7 @@ class Rank:
         options += "--base", str(self._base), "--unrestricted", "--accept-code"
         # The worker inherits the cores of this thread.
         bind_to_cores(plan.cores)
-        own = {"LOCAL_RANK": "0"} | ({"CUDA_VISIBLE_DEVICES": ",".join(plan.gpus)} if plan.gpus else {})
-        return LocalProcess(name, self._logs, "paramserver.worker", *options, key=key, environment=own)
+        environment = {"LOCAL_RANK": "0"}
+        if plan.gpus:
+            environment["CUDA_VISIBLE_DEVICES"] = ",".join(plan.gpus)
+        return LocalProcess(name, self._logs, "paramserver.worker", *options, key=key, environment=environment)

@@ -21,7 +21,8 @@ from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.grpc_channels import add_port, open_channel, port_options
 from paramserver.wire.transport.interfaces import host_towards
 
-_SERVICE, _METHOD = "paramserver.Rendezvous", "Report"
+_SERVICE = "paramserver.Rendezvous"
+_METHOD = "Report"
 
 #: How long a rank waits for the answer to a report.
 _ANSWER_S = 5.0
@@ -60,7 +61,7 @@ def serve(roster: Roster, listen: str, key: str) -> Iterator[int]:
         use_key_for(listen, key)
         stack.callback(use_key_for, listen, "")
         try:
-            bound = add_port(server, listen, key_of=listen)
+            bound_port = add_port(server, listen, key_of=listen)
         except RuntimeError:
             raise RequestError(
                 f"cannot listen for the other ranks on {listen}: the address is in use or not this machine's. Choose "
@@ -68,21 +69,23 @@ def serve(roster: Roster, listen: str, key: str) -> Iterator[int]:
             ) from None
         server.start()
         stack.callback(lambda: server.stop(_ANSWER_S).wait())
-        yield bound
+        yield bound_port
 
 
 class Reporter:
     """Sends the reports of one rank. It tries all addresses of the leader, and keeps the first one that works."""
 
     def __init__(self, locate: Locate) -> None:
-        self._locate, self._key = locate, ""
+        self._locate = locate
+        self._key = ""
         #: The address that answered the last report, and the channel to it.
-        self._found: tuple[str, grpc.Channel] | None = None
+        self._connection: tuple[str, grpc.Channel] | None = None
 
     def __call__(self, member: Member) -> Answer | None:
         """Report, and return the answer; None if there is none."""
-        channels: dict[str, Any] = dict([self._found]) if self._found else self._open_all()
-        self._found, request = None, member.model_dump_json().encode()
+        channels: dict[str, Any] = dict([self._connection]) if self._connection else self._open_all()
+        self._connection = None
+        request = member.model_dump_json().encode()
         method = f"/{_SERVICE}/{_METHOD}"
         calls: dict[str, Any] = {
             address: channel.unary_unary(method).future(request, _ANSWER_S) for address, channel in channels.items()
@@ -90,9 +93,10 @@ class Reporter:
         try:
             for address, call in calls.items():
                 with suppress(grpc.RpcError, OSError):
-                    role, (host, port) = Role.model_validate_json(call.result()), split_address(address)
+                    role = Role.model_validate_json(call.result())
+                    host, port = split_address(address)
                     answer = Answer(role, host, host_towards(host, port), self._key)
-                    self._found = address, channels.pop(address)
+                    self._connection = address, channels.pop(address)
                     return answer
             return None
         finally:
@@ -101,8 +105,8 @@ class Reporter:
 
     def close(self) -> None:
         """Close the connection to the leader."""
-        if self._found:
-            self._found[1].close()
+        if self._connection:
+            self._connection[1].close()
 
     def _open_all(self) -> dict[str, grpc.Channel]:
         names, self._key = self._locate()

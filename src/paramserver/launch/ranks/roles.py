@@ -19,15 +19,15 @@ class Member(BaseModel, frozen=True):
     cores: tuple[int, ...] = ()
     #: The entries of CUDA_VISIBLE_DEVICES; empty if it is not set.
     gpus: tuple[str, ...] = ()
-    #: The number of computing processes that it wants if it is the only rank of its machine.
+    #: The number of computing processes that the rank wants if it is the only rank of its machine.
     capacity: int = 1
-    #: The number of computing processes that it was told to run; 0 if that is left open.
+    #: The number of computing processes that the user has requested; 0 for automatic.
     processes: int = 0
     #: Equal for ranks that see the same run directory.
     disk: str = ""
-    #: The last `Role.attempt` that it has acted on.
+    #: The last `Role.attempt` that the rank has acted on.
     attempt: str = ""
-    #: The addresses of its servers, by partition.
+    #: The addresses of the rank's servers, by partition.
     followers: dict[int, str] = {}
 
 
@@ -44,10 +44,10 @@ class WorkerPlan(BaseModel, frozen=True):
 class Role(BaseModel, frozen=True):
     """What a rank has to run."""
 
-    #: Changes whenever the servers start again.
+    #: A random id that changes whenever the servers start again.
     attempt: str
     partitions: int = 1
-    #: The state directories of the servers that it runs, by partition, relative to the run directory.
+    #: The state directories of the rank's servers, by partition, relative to the run directory.
     followers: dict[int, str] = {}
     #: The port of the coordinator. Until it is known, a rank leaves its worker as it is.
     port: int = 0
@@ -82,18 +82,22 @@ def plan_workers(members: Iterable[Member], shards: int | None) -> dict[int, Wor
             gpus=tuple(dict.fromkeys(gpu for member in group for gpu in member.gpus)),
             is_automatic=shards is None and ranks[group[0].machine] == 1 and not group[0].processes,
         )
-        for group, processes in zip(groups.values(), _limited(wanted, shards or sum(wanted)), strict=True)
+        for group, processes in zip(groups.values(), _divide_processes(wanted, shards or sum(wanted)), strict=True)
     }
 
 
-def _limited(wanted: Sequence[int], total: int) -> list[int]:
-    """Deal out up to `total` evenly, at least one to each and no more than it wants."""
-    given, left = [1] * len(wanted), total - len(wanted)
-    while left > 0 and (short := [index for index, most in enumerate(wanted) if given[index] < most][:left]):
-        for index in short:
-            given[index] += 1
-        left -= len(short)
-    return given
+def _divide_processes(wanted: Sequence[int], total: int) -> list[int]:
+    """Divide up to `total` processes evenly among workers. Each gets at least one, and no more than it wants."""
+    counts = [1] * len(wanted)
+    remaining = total - len(wanted)
+    while remaining > 0:
+        growing = [index for index, maximum in enumerate(wanted) if counts[index] < maximum][:remaining]
+        if not growing:
+            break
+        for index in growing:
+            counts[index] += 1
+        remaining -= len(growing)
+    return counts
 
 
 def plan_followers(members: Iterable[Member], coordinator: str, count: int | None = None) -> list[Member]:

@@ -30,12 +30,12 @@ class Roster:
         self._lock = threading.Lock()
         #: The last report of each rank that is alive, and its time.
         self._reports: dict[int, tuple[Member, float]] = {}
-        #: The part of the roles that is the same for all.
-        self._common = Role(attempt=os.urandom(8).hex())
+        #: The part of the roles that is the same for all ranks.
+        self._common_role = Role(attempt=os.urandom(8).hex())
         #: The rank and the state directory of each follower, by partition.
         self._followers: dict[int, tuple[int, str]] = {}
         self._shards: int | None = None
-        #: None if it has to be computed again.
+        #: The planned workers by rank; None if the plan has to be computed again.
         self._workers: dict[int, WorkerPlan] | None = None
         #: When each rank last reported, or -∞ if it was told that the run is over.
         self._heard_at: dict[int, float] = {}
@@ -47,10 +47,10 @@ class Roster:
             self._reports[member.rank] = member, time.monotonic()
             if member != before:
                 self._workers = None
-            self._heard_at[member.rank] = -math.inf if self._common.is_over else time.monotonic()
+            self._heard_at[member.rank] = -math.inf if self._common_role.is_over else time.monotonic()
             followers = {number: state for number, (rank, state) in self._followers.items() if rank == member.rank}
-            worker = self._planned().get(member.rank) if self._common.port else None
-            return self._common.model_copy(update={"followers": followers, "worker": worker})
+            worker = self._planned().get(member.rank) if self._common_role.port else None
+            return self._common_role.model_copy(update={"followers": followers, "worker": worker})
 
     def members(self) -> dict[int, Member]:
         """Forget the ranks that are silent, and return the others, keyed by rank number."""
@@ -72,10 +72,11 @@ class Roster:
         return self._workers
 
     def begin(self, check: Callable[[], None]) -> None:
-        """Begin an attempt, and wait until the ranks have stopped their followers; `check` as for `wait_until`."""
+        """Begin an attempt, and wait until the ranks have stopped their followers. `check` may raise meanwhile."""
         with self._lock:
-            self._common, self._followers = Role(attempt=os.urandom(8).hex()), {}
-        wait_until(lambda: all(each.attempt == self._common.attempt for each in self.members().values()), check)
+            self._common_role = Role(attempt=os.urandom(8).hex())
+            self._followers = {}
+        wait_until(lambda: all(each.attempt == self._common_role.attempt for each in self.members().values()), check)
 
     def start_followers(self, ranks: Sequence[Member], states: Sequence[str], check: Callable[[], None]) -> list[str]:
         """Tell each of `ranks` to start a follower with its entry of `states`; return the addresses.
@@ -93,9 +94,10 @@ class Roster:
         return peers
 
     def open(self, port: int, shards: int | None = None) -> None:
-        """Tell the ranks to start workers for the coordinator at `port`; for `shards` see `plan_workers`."""
+        """Tell the ranks to start workers for the coordinator at `port`. `shards` limits their processes."""
         with self._lock:
-            self._shards, self._workers = shards, None
+            self._shards = shards
+            self._workers = None
             self._update(port=port)
 
     def check(self) -> None:
@@ -104,7 +106,9 @@ class Roster:
         Raises:
             ServerLost: if one is not.
         """
-        for (rank, _), now, before in zip(self._followers.values(), self._addresses(), self._common.peers, strict=True):
+        for (rank, _), now, before in zip(
+            self._followers.values(), self._addresses(), self._common_role.peers, strict=True
+        ):
             if now != before:
                 raise ServerLost(f"rank {rank}, which ran one of the servers, was restarted or cut off")
 
@@ -126,4 +130,4 @@ class Roster:
             return dict(self._heard_at)
 
     def _update(self, **fields: object) -> None:
-        self._common = self._common.model_copy(update=fields)
+        self._common_role = self._common_role.model_copy(update=fields)

@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Setting:
+class WorkerContext:
     """The options of a worker, and its means to read the output of its processes and to send it to the server."""
 
     options: WorkerOptions
