@@ -27,7 +27,6 @@ from paramserver.training.client import Client as Client
 from paramserver.training.results.result import Result as Result
 from paramserver.training.results.trained_model import TrainedModel as TrainedModel
 from paramserver.training.results.trained_model import load as load
-from paramserver.training.runs.resume import resume as resume
 from paramserver.wire.errors import DataError as DataError
 from paramserver.wire.errors import JobError as JobError
 from paramserver.wire.errors import JobFailed as JobFailed

@@ -223,6 +223,4 @@ def test_a_job_that_needs_whole_gradients_stays_on_one_server(tmp_path: Path) ->
     saved = files_in(run)
     with pytest.raises(JobError, match=r"refuse_norm = 1000 needs whole gradients.*or one server"):
         ps.train(job, steps=9, refuse_norm=1e3, servers=2, run=run)
-    with pytest.raises(JobError, match="needs whole gradients"):
-        ps.resume(run, workers=1, servers=2)
     assert files_in(run) == saved

@@ -72,4 +72,4 @@ def test_kills_change_neither_the_scores_nor_the_best_parameters(
     found = ps.train(job, workers=3, servers=servers, run=tmp_path / "run", progress=kill, on_start=clusters.append)
     assert not due
     assert outcome(found) == outcome(calm)
-    assert outcome(ps.resume(tmp_path / "run")) == outcome(calm)
+    assert outcome(ps.train(job, workers=3, servers=servers, run=tmp_path / "run")) == outcome(calm)

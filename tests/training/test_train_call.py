@@ -66,9 +66,9 @@ def test_worker_processes_match_in_process_training_bit_for_bit(tmp_path: Path) 
     assert [point.loss for point in there.history] == [point.loss for point in here.history]
     assert sum(there.gradient_counts.values()) == 40
     assert here.gradient_counts == {}
-    # The run can be continued without this program, and keeps no copy of the data once it is done.
+    # The run keeps no copy of the data.
     assert not list((tmp_path / "run" / "data").iterdir())
-    assert ps.resume(tmp_path / "run").theta_sha256 == here.theta_sha256
+    assert ps.train(Line(), (X, Y), workers=2, epochs=5, run=tmp_path / "run").theta_sha256 == here.theta_sha256
 
 
 @pytest.mark.long
@@ -90,7 +90,7 @@ def test_column_major_and_row_major_arrays_give_identical_parameters() -> None:
 
 
 @pytest.mark.long
-def test_an_interrupted_run_resumes_with_its_own_copy_of_model_and_data(tmp_path: Path) -> None:
+def test_an_interrupted_run_keeps_no_copy_of_the_data_and_continues_with_the_same_call(tmp_path: Path) -> None:
     def interrupt(update: ps.Update) -> None:
         if update.step:
             raise KeyboardInterrupt
@@ -98,7 +98,8 @@ def test_an_interrupted_run_resumes_with_its_own_copy_of_model_and_data(tmp_path
     given: dict[str, Any] = {"steps": 800, "batch_size": 10}
     with pytest.raises(KeyboardInterrupt):
         ps.train(Line(), (X, Y), workers=1, run=tmp_path / "run", progress=interrupt, **given)
-    result = ps.resume(tmp_path / "run")
+    assert not list((tmp_path / "run" / "data").iterdir())
+    result = ps.train(Line(), (X, Y), workers=1, run=tmp_path / "run", **given)
     assert (result.status, result.steps) == ("done", 800)
     assert result.theta_sha256 == ps.train(Line(), (X, Y), workers=0, **given).theta_sha256
 
@@ -305,13 +306,12 @@ def test_a_model_that_cannot_be_copied_is_an_error_with_a_remedy(tmp_path: Path)
 
 
 @pytest.mark.long
-def test_a_resumed_run_refuses_a_replaced_model(tmp_path: Path) -> None:
+def test_a_replaced_model_is_not_loaded(tmp_path: Path) -> None:
     ps.train(Line(), (X, Y), workers=1, epochs=1, run=tmp_path / "run")
     [file] = (tmp_path / "run").glob("*.pickle")
     file.write_bytes(b"something else")
-    for use in (ps.resume, ps.load):
-        with pytest.raises(ps.RequestError, match="does not match the hash in its name"):
-            use(tmp_path / "run")
+    with pytest.raises(ps.RequestError, match="does not match the hash in its name"):
+        ps.load(tmp_path / "run")
 
 
 def test_the_workers_of_a_server_get_the_name_of_a_class_in_a_file(tmp_path: Path) -> None:

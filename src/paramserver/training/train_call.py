@@ -95,7 +95,7 @@ def _train_in_process(
     """Train in this process. With `may_hand_over`, return None as soon as worker processes turn out to be faster."""
     job = with_versions(job, arguments.access)
     with (
-        # `load` and `resume` need the objects of this program.
+        # `load` reads the model from the run directory.
         _in_files(arguments, directory, 0) if directory and arguments.can_be_sent else nullcontext(job) as stored,
         TrainingAttempt(job, directory, arguments.access) as training,
         training.in_this_process(stored) as client,
@@ -111,19 +111,25 @@ def _train_in_process(
 
 @contextmanager
 def _in_files(arguments: Arguments, directory: RunDirectory | None, workers: int) -> Iterator[Job]:
-    """Write the objects of this program to the directory or a temporary one. Yield the job that names the files."""
+    """Write the objects of this program to the directory or a temporary one. Yield the job that names the files.
+
+    Without worker processes, only the model is written.
+    """
     if directory:
         directory.claim(arguments.base, workers)
     with ExitStack() as stack:
         try:
             folder = directory.path if directory else stack.enter_context(TemporaryFolder())
-            job = with_versions(arguments.in_files(folder), arguments.access)
+            job = arguments.in_files(folder) if workers else arguments.with_model_in_file(folder)
+            job = with_versions(job, arguments.access)
         except BaseException as error:
             if directory and directory.is_new:
                 directory.discard()
             if isinstance(error, OSError):
                 raise RequestError(f"the model and the data cannot be written: {error.strerror or error}") from None
             raise
+        if directory:
+            stack.callback(directory.delete_data)
         yield job
 
 

@@ -64,7 +64,7 @@ def test_a_file_that_failed_may_be_repaired_and_loaded_again(tmp_path):
 
 MODEL = "class Model: ...\n"
 START = """
-from paramserver import Client, Job, connect, resume, train
+from paramserver import Client, Job, connect, train
 from paramserver.cli import main
 from paramserver.launch.local.cluster import LocalCluster
 
@@ -84,7 +84,6 @@ def nothing_starts(monkeypatch):
     "call",
     [
         "train(job)",
-        "resume('run')",
         "LocalCluster(1, None, None)",
         "Client('127.0.0.1:1').status()",
         "connect('127.0.0.1:1', 'job', rank=0, timeout_s=0)",

@@ -257,7 +257,8 @@ def test_an_in_process_run_is_loaded_with_its_custom_model(tmp_path: Path) -> No
     np.savez(tmp_path / "rows.npz", x=np.eye(2), y=np.array([1.0, 2.0]))
     result = ps.train("own.py:Line", "rows.npz", workers=0, steps=20, shards=1, base=tmp_path, run=tmp_path / "run")
     assert (ps.load(tmp_path / "run").predict(np.eye(2)) == result.predict(np.eye(2))).all()
-    assert ps.resume(tmp_path / "run").theta_sha256 == result.theta_sha256
+    again = ps.train("own.py:Line", "rows.npz", workers=0, steps=20, shards=1, base=tmp_path, run=tmp_path / "run")
+    assert again.theta_sha256 == result.theta_sha256
 
 
 def test_rows_with_missing_values_are_dropped_from_scores_as_in_training(table: pd.DataFrame) -> None:

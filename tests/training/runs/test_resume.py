@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver import Job, JobFailed, RequestError, Update, resume, train
+from paramserver import Job, JobFailed, RequestError, Update, train
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
@@ -67,14 +67,20 @@ def test_an_interrupted_run_resumes_with_identical_parameters_and_the_whole_hist
         train(job, workers=2, base=tmp_path, run=tmp_path / "run", progress=after(40, fail))
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "failed"
     steps: list[int] = []
-    result = resume(tmp_path / "run", progress=lambda update: steps.extend(p.step for p in update.points))
+    result = train(
+        job,
+        workers=2,
+        base=tmp_path,
+        run=tmp_path / "run",
+        progress=lambda update: steps.extend(p.step for p in update.points),
+    )
     assert (result.status, result.steps) == ("done", STEPS)
     assert result.theta_sha256 == calm.theta_sha256
     assert [point.loss for point in result.history] == [point.loss for point in calm.history]
     lines = (tmp_path / "run" / "history.jsonl").read_text().splitlines()
     assert [json.loads(line)["step"] for line in lines] == steps == list(range(1, STEPS + 1))
     # A finished run returns its result again.
-    again = resume(tmp_path / "run", workers=1)
+    again = train(job, workers=1, base=tmp_path, run=tmp_path / "run")
     assert again.theta_sha256 == calm.theta_sha256
     assert again.history == result.history
 
@@ -163,16 +169,6 @@ def test_chaos_requires_a_job_that_can_recover(tmp_path: Path, job: Job) -> None
         run_chaos(job, 0, 0, tmp_path / "run")
 
 
-@pytest.mark.parametrize("missing", ["run", "job.json", "origin.json"])
-def test_a_directory_without_a_local_run_cannot_be_resumed(tmp_path: Path, job: Job, missing: str) -> None:
-    if missing != "run":
-        (tmp_path / "run").mkdir()
-    if missing == "origin.json":
-        (tmp_path / "run" / "job.json").write_text(job.to_json())
-    with pytest.raises(RequestError, match="does not contain a run that was started on this machine"):
-        resume(tmp_path / "run")
-
-
 def test_a_state_directory_with_another_job_is_refused_before_any_worker_starts(tmp_path: Path, job: Job) -> None:
     run = tmp_path / "run"
     train(job, steps=2, workers=1, run=run, base=tmp_path)
@@ -182,4 +178,4 @@ def test_a_state_directory_with_another_job_is_refused_before_any_worker_starts(
     state.begin(Snapshot("other", other))
     state.close()
     with pytest.raises(RequestError, match="has the state of another job"):
-        resume(run)
+        train(job, steps=2, workers=1, run=run, base=tmp_path)

@@ -128,7 +128,6 @@ def test_a_new_run_says_how_it_differs_from_the_unfinished_one(
     assert "a new run begins" not in caplog.text
     assert unfinished_run(ps.Job.from_toml("new.toml")) is None
     assert f"{run}: optimizer.learning_rate is 0.2, not 0.1. To continue that run instead" in caplog.text
-    assert f"ps.resume({str(run)!r})" in caplog.text
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.long)])
@@ -162,7 +161,6 @@ def test_the_run_of_a_script_is_not_taken_for_that_of_a_job_file(tmp_path: Path)
     run = tmp_path / "run"
     with RunDirectory(run) as directory:
         directory.begin(script_job(str(tmp_path / "train.py"), []), tmp_path, 1)
-    for use in (lambda: train(run=run), lambda: ps.resume(run)):
-        with pytest.raises(ps.RequestError, match="has the run of a script"):
-            use()
+    with pytest.raises(ps.RequestError, match="has the run of a script"):
+        train(run=run)
     assert numbered_run(run, make_job(), "") == tmp_path / "run-2"

@@ -150,12 +150,15 @@ def test_a_run_that_failed_before_training_can_be_corrected_in_the_same_director
 
 
 @pytest.mark.long
-def test_data_that_cannot_be_repeated_continue_with_resume(tmp_path: Path) -> None:
+def test_an_interrupted_run_continues_only_with_the_same_data(tmp_path: Path) -> None:
     with pytest.raises(Interrupted) as first:
         ps.train("mlp", (X, Y), steps=10**6, workers=0, run=tmp_path, progress=interrupt)
-    with pytest.raises(ps.RequestError, match=r"data has changed.* paramserver\.resume"):
+    with pytest.raises(ps.RequestError, match=r"data has changed.* use its settings and files again"):
         ps.train("mlp", (X[::-1], Y[::-1]), steps=10**6, workers=0, run=tmp_path)
-    resumed = ps.resume(tmp_path, progress=lambda update: update.step > first.value.args[0])
+    assert not (tmp_path / "data").exists()
+    resumed = ps.train(
+        "mlp", (X, Y), steps=10**6, workers=0, run=tmp_path, progress=lambda update: update.step > first.value.args[0]
+    )
     assert resumed.theta_sha256 == ps.train("mlp", (X, Y), steps=resumed.steps, workers=0).theta_sha256
 
 
@@ -197,7 +200,14 @@ def test_a_moved_run_uses_its_own_files_even_if_another_run_has_taken_its_place(
     with pytest.raises(Interrupted):
         ps.train(Counting(2.0), (X, ~Y), **given)
     assert ps.load(tmp_path / "moved").model.scale == 1.0
-    resumed = ps.resume(tmp_path / "moved", progress=lambda update: update.step > first.value.args[0])
+    resumed = ps.train(
+        Counting(),
+        (X, Y),
+        steps=10**6,
+        workers=0,
+        run=tmp_path / "moved",
+        progress=lambda update: update.step > first.value.args[0],
+    )
     assert resumed.theta_sha256 == ps.train(Counting(), (X, Y), steps=resumed.steps, workers=0).theta_sha256
 
 

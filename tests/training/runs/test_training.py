@@ -24,7 +24,6 @@ from paramserver import (
     RequestError,
     Unreachable,
     Update,
-    resume,
     train,
 )
 from paramserver.client.connection.updates import Point
@@ -422,8 +421,6 @@ def test_a_terminated_client_resumes_its_job(tmp_path: Path) -> None:
         train(changed(), server=cluster.address, run=False)
     # The result needs no server.
     assert train(wanted, server=cluster.address, run=run).theta_sha256 == result.theta_sha256
-    with pytest.raises(RequestError, match="trained by a running server"):
-        resume(run)
 
 
 def test_the_history_is_kept_if_the_server_never_returns(

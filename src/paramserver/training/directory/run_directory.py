@@ -251,7 +251,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             write_text(self.path / RESULT, json.dumps(result, indent=2) + "\n")
 
     def delete_data(self) -> None:
-        """Delete the copy of the training data that was in memory. Only an unfinished run still needs it."""
+        """Delete the copy of the training data that was written for worker processes. Each attempt writes its own."""
         shutil.rmtree(self.path / DATA_FOLDER / "source", ignore_errors=True)
         for file in (self.path / DATA_FOLDER).glob(f"source-*{SUFFIX}"):
             # Windows cannot delete a file that is still mapped.

@@ -17,7 +17,7 @@ from paramserver.wire.security.keys import ensure_signing_key, is_signed, sign
 ORIGIN = "origin.json"
 
 
-class Identity(NamedTuple):
+class RunIdentity(NamedTuple):
     """The values that a call must match to continue a run."""
 
     #: The job, with the versions of its files, as `Job.non_defaults` returns it.
@@ -38,14 +38,14 @@ class RunOrigin(NamedTuple):
     base: str = ""
     #: Number of worker processes on this machine; None if the job trains on a running server.
     workers: int | None = 0
-    identity: Identity = Identity({}, {}, {})
+    identity: RunIdentity = RunIdentity({}, {}, {})
     #: Where the directory was when this was written. The job names the files of objects by their absolute paths.
     folder: str = ""
     #: Made with the key of the user who started the run. Another user's job could run any code.
     signature: str = ""
 
 
-class Record(NamedTuple):
+class SignedRecord(NamedTuple):
     """The job of a run and how it was started. Each file is read only once, because others may be able to change it."""
 
     job: Job
@@ -75,8 +75,8 @@ def read_origin(run: Path) -> RunOrigin:
     """
     try:
         fields = json.loads((run / ORIGIN).read_text(encoding="utf-8"))
-        job, objects, length, name = Identity(**fields["identity"])
-        identity = Identity(dict(job), dict(objects), dict(length), str(name))
+        job, objects, length, name = RunIdentity(**fields["identity"])
+        identity = RunIdentity(dict(job), dict(objects), dict(length), str(name))
         # The length becomes part of the job even without a valid signature, and other keys could name code.
         if not all(key in LENGTH_KEYS and isinstance(n, int | float) for key, n in identity.first_length.items()):
             raise ValueError("first_length is not a number of epochs or steps")
@@ -85,27 +85,15 @@ def read_origin(run: Path) -> RunOrigin:
         raise ValueError(f"{type(error).__name__}: {error}") from None
 
 
-def signed_record(run: Path) -> Record | None:
-    """Return the job of a run and how it was started; None unless both were signed with this user's key.
-
-    Raises:
-        OSError, ValueError, JobError: if a file is missing or damaged.
-    """
-    job = (run / JOB).read_text(encoding="utf-8")
-    record = Record(Job.from_json(job), read_origin(run))
-    # Without a key, nothing is trusted.
-    with suppress(RequestError):
-        if is_signed(_signed_text(job, record.origin), str(record.origin.signature)):
-            return record._replace(job=_moved(job, record.origin.folder, run.resolve()))
+def signed_record(run: Path) -> SignedRecord | None:
+    """Return the job of a run and how it was started; None unless both can be read and have this user's signature."""
+    # Without a key, `is_signed` raises an error, and nothing is trusted.
+    with suppress(OSError, ValueError, TypeError, RequestError):
+        job = (run / JOB).read_text(encoding="utf-8")
+        origin = read_origin(run)
+        if is_signed(_signed_text(job, origin), str(origin.signature)):
+            return SignedRecord(_moved(job, origin.folder, run.resolve()), origin)
     return None
-
-
-def own_record(run: Path) -> Record | None:
-    """Return the result of `signed_record`, or None if the record cannot be read."""
-    try:
-        return signed_record(run)
-    except (OSError, ValueError, TypeError, RequestError):
-        return None
 
 
 def _moved(job: str, before: str, now: Path) -> Job:

@@ -43,7 +43,7 @@ from paramserver.tabular.sparse import hashed
 from paramserver.tabular.training_data import encoding_of, predicts_classes
 from paramserver.training.client import Client
 from paramserver.training.directory.files import job_text
-from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, own_record, write_origin
+from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, signed_record, write_origin
 from paramserver.training.directory.saved_run import latest_model
 from paramserver.training.results.evaluate import score
 from paramserver.wire.errors import DataError, ModelError, RequestError
@@ -451,7 +451,7 @@ def load(
     elif task.use in BUILT_IN:
         made = load_model(task.use, task.options)
     else:
-        record = own_record(folder)
+        record = signed_record(folder)
         if record is None:
             raise RequestError(
                 f"the model in {folder} has its own code ({task.use}) and was not saved with your key, so the code is "

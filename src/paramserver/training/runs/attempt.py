@@ -151,7 +151,7 @@ class TrainingAttempt:
             return None
         state = directory.state if self._job.server.durability != "none" else None
         if state is not None:
-            self.take_over(state)
+            self.adopt_state(state)
             resize(state, self._job.server.partitions, method_loader(self._access))
             self._say_continued(max((steps for _, steps in stored_jobs(state)), default=0))
         if state is None or not directory.has_snapshot:
@@ -159,7 +159,7 @@ class TrainingAttempt:
         self.begin(workers, stored)
         return state
 
-    def take_over(self, state: Path) -> None:
+    def adopt_state(self, state: Path) -> None:
         """Make a state directory name only the code of this call. That matters because workers are unrestricted."""
         if any(job_id != self.job_id for job_id, _ in stored_jobs(state)):
             raise RequestError(f"{state} has the state of another job: move it out of the run directory")
@@ -258,8 +258,6 @@ class TrainingAttempt:
                 f"the job is {status.state}, but its results cannot be written: {error}; free some space, then "
                 f"{CONTINUE}"
             ) from None
-        if self._directory and status.state == "done":
-            self._directory.delete_data()
         return result
 
     def _submit(self, client: Client | InProcessClient) -> None:

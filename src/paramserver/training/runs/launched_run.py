@@ -90,7 +90,7 @@ def _prepare(run: TrainingAttempt, path: Path) -> None:
             "lost with one: put it on a shared disk, or leave out --server-per-machine"
         )
     for state in (path / SERVERS).glob("*/"):
-        run.take_over(state)
+        run.adopt_state(state)
     run.begin(1)
 
 

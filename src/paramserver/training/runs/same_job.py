@@ -16,10 +16,9 @@ from typing import Any, Literal
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.training.directory.files import runs_of
 from paramserver.training.directory.run_directory import RunDirectory
-from paramserver.training.directory.run_origin import Identity, read_origin
+from paramserver.training.directory.run_origin import RunIdentity, read_origin
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
-from paramserver.training.runs.resume import resumable_record
 from paramserver.training.settings.arguments import Arguments
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import DIGEST, differences, identity_of
@@ -98,19 +97,15 @@ def _run_among(paths: Iterable[Path], job: Job, name: str, **settings: Any) -> P
             if not (differing := _differences(before, _identity(Arguments.of_job(job, **settings), name, before))):
                 return path
             others.append((path, "; ".join(differing)))
-    for path, changes in others[:1]:
-        way = "undo the change" + (f", or call ps.resume({str(path)!r}) in Python" if _can_be_resumed(path) else "")
+    if others:
+        path, changes = others[0]
         log.warning(
-            "a new run begins, because the job differs from the run in %s: %s. To continue that run instead, %s",
-            *(path, changes, way),
+            "a new run begins, because the job differs from the run in %s: %s. To continue that run instead, undo the "
+            "change",
+            path,
+            changes,
         )
     return None
-
-
-def _can_be_resumed(path: Path) -> bool:
-    with suppress(RequestError):
-        return bool(resumable_record(path)) and not RunDirectory.is_done(path)
-    return False
 
 
 def is_finished(path: Path, job: Job) -> bool:
@@ -121,16 +116,16 @@ def is_finished(path: Path, job: Job) -> bool:
     return False
 
 
-def _identity(arguments: Arguments, name: str, before: Identity | None = None) -> Identity:
+def _identity(arguments: Arguments, name: str, before: RunIdentity | None = None) -> RunIdentity:
     """Return the identity of a call. With `before`, the call gets the defaults for the first length of that run."""
     first_length = arguments.length if before is None else before.first_length
     arguments.use_defaults_for(first_length)
     objects = {key: [digest] for key, digest in arguments.digests().items()}
     job = with_versions(arguments.in_this_process(), arguments.access)
-    return Identity(job.non_defaults(), objects, first_length, name)
+    return RunIdentity(job.non_defaults(), objects, first_length, name)
 
 
-def _differences(before: Identity, now: Identity) -> list[str]:
+def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:
     """Describe each difference that keeps a call from continuing a run."""
     jobs = [Job.from_dict(dict(each.job), "the job of the run") for each in (before, now)]
     old, new = (identity_of(job) | {"the name": repr(each.name)} for job, each in zip(jobs, (before, now), strict=True))
@@ -147,11 +142,7 @@ def _differences(before: Identity, now: Identity) -> list[str]:
 
 
 def _explain(directory: RunDirectory, differing: list[str]) -> str:
-    assert directory.origin is not None
-    ways = "To continue that run, use its settings and files again"
-    if directory.origin.identity.objects and _can_be_resumed(directory.path):
-        ways += f", or call paramserver.resume({str(directory.path)!r}), which has its model and data"
     return (
-        f"{directory.path} has the run of another job: {'; '.join(differing)}. {ways}. To train the new job, give it "
-        "another directory; the run stays as it is"
+        f"{directory.path} has the run of another job: {'; '.join(differing)}. To continue that run, use its settings "
+        "and files again. To train the new job, give it another directory; the run stays as it is"
     )

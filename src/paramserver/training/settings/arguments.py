@@ -218,6 +218,17 @@ class Arguments:
             names[section, key] = f"{name}-{len(names)}" if name in names.values() else name
         return names
 
+    def with_model_in_file(self, folder: Path) -> Job:
+        """Write the model to a folder if it is an object. Return the job of `in_this_process`, but naming that file.
+
+        Raises:
+            ModelError: if the model cannot be written.
+        """
+        names = self._session_names()
+        if ("task", "use") in self._objects:
+            names["task", "use"] = _written(folder, "task", "use", self._objects["task", "use"])
+        return self._with_names(names)
+
     def in_files(self, folder: Path) -> Job:
         """Write the objects to a folder, replacing those of an earlier call. Return the job that names the files.
 
