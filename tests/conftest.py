@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-from paramserver.models.loading import stale_modules
-from paramserver.models.loading.import_path import ATTRIBUTE
+from paramserver.models.loading import import_path, stale_modules
 from paramserver.wire.logs import quiet_grpc
 from paramserver.wire.security.keys import KEY_VARIABLE, new_key
 
@@ -116,12 +115,16 @@ def new_interpreters(monkeypatch: pytest.MonkeyPatch) -> None:
 def _forgotten_modules() -> Iterator[None]:
     """Forget the modules that jobs have imported. The next test may have others of the same names."""
     yield
-    if stale_modules.claimed:
-        packages = {name.partition(".")[0] for name in stale_modules.claimed} - {"tests"}
-        stale_modules.claimed.clear()
+    if import_path.claimed:
+        packages = {name.partition(".")[0] for name in import_path.claimed} - {"tests"}
+        import_path.claimed.clear()
+        loaded = stale_modules.loaded_user_modules()
         for name, module in [*sys.modules.items()]:
-            if name.partition(".")[0] in packages and hasattr(module.__spec__, ATTRIBUTE):
+            # A package without `__init__.py` has no file.
+            if name.partition(".")[0] in packages and (name in loaded or not getattr(module, "__file__", None)):
                 del sys.modules[name]
+    sys.path[:] = import_path.program_path()
+    import_path.added_folders.clear()
 
 
 @pytest.fixture(autouse=True)

@@ -1,8 +1,7 @@
-"""Loaded code can import its sibling modules at any time, and does not change the imports of the program."""
+"""Loaded code can import its sibling modules at any time, and hides no module of a library or another project."""
 
 from __future__ import annotations
 
-import importlib.util
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -47,12 +46,11 @@ def load(name: str, base: Path) -> Any:
 
 
 @pytest.mark.parametrize("name", ["lazy.py:statement", "lazy:statement", "lazy.py:call"])
-def test_a_method_can_import_sibling_modules_later_but_the_program_cannot(tmp_path: Path, name: str) -> None:
+def test_a_method_can_import_sibling_modules_later(tmp_path: Path, name: str) -> None:
     write_project(tmp_path, 1)
     before = sys.path.copy()
     function = load(name, tmp_path)
-    assert sys.path == before
-    assert importlib.util.find_spec("constant") is None
+    assert sys.path == [*before, str(tmp_path)]
     assert function() == 1
 
 
@@ -63,6 +61,75 @@ def test_a_module_is_refused_if_code_from_another_folder_may_still_import_its_na
     with pytest.raises(ModelError, match=r"b.parts.layer\.py cannot be imported, .* uses .*a.parts.layer\.py as"):
         load("b/lazy.py:statement", tmp_path)
     assert first() == 1
+
+
+def write_files(folder: Path, **files: str) -> None:
+    folder.mkdir(exist_ok=True)
+    for name, text in files.items():
+        (folder / f"{name}.py").write_text(text)
+
+
+COMPUTED = "def value(name):\n    return __import__(name).VALUE\n"
+
+
+def test_refused_code_does_not_reach_the_path(tmp_path: Path) -> None:
+    write_project(tmp_path, 1)
+    before = sys.path.copy()
+    for name, trust in (("lazy:call", Trust.NO_CODE), ("lazy.py:missing", Trust.BASE), ("os:system", Trust.BASE)):
+        with pytest.raises(ModelError):
+            load_object(name, Access(tmp_path, trust), ModelError)
+    assert sys.path == before
+
+
+@pytest.mark.parametrize("name", ["colorsys", "winreg", "cloudpickle", "google"])
+def test_a_project_hides_no_library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    write_files(tmp_path, lazy=COMPUTED, **{name: "VALUE = 1"})
+    value = load("lazy.py:value", tmp_path)
+    monkeypatch.delitem(sys.modules, name, raising=False)
+    with pytest.raises((AttributeError, ModuleNotFoundError)):
+        value(name)
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_an_unused_namesake_in_another_project_is_not_imported(tmp_path: Path, order: str) -> None:
+    write_project(tmp_path / "a", 1)
+    write_files(tmp_path / "b", lazy="def statement(): ...", constant="VALUE = 2")
+    functions = {project: load("lazy.py:statement", tmp_path / project) for project in order}
+    assert functions["a"]() == 1
+
+
+def test_another_project_does_not_supply_a_missing_module(tmp_path: Path) -> None:
+    write_files(tmp_path / "a", lazy=COMPUTED, constant="VALUE = 1")
+    write_files(tmp_path / "b", lazy="def value():\n    import constant")
+    load("lazy.py:value", tmp_path / "a")
+    with pytest.raises(ModelError, match="belongs to another project"):
+        load("lazy.py:value", tmp_path / "b")
+
+
+def test_a_computed_name_that_two_projects_have_is_refused(tmp_path: Path) -> None:
+    for project in "ab":
+        write_files(tmp_path / project, lazy=COMPUTED, constant=f"VALUE = {project!r}")
+        value = load("lazy.py:value", tmp_path / project)
+    with pytest.raises(ImportError, match="are both named 'constant'"):
+        value("constant")
+
+
+def test_a_module_that_another_project_hides_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for project in "ab":
+        write_files(tmp_path / project, lazy=COMPUTED, constant=f"VALUE = {project!r}")
+        load("lazy.py:value", tmp_path / project)("constant")
+    assert f"gives {tmp_path / 'a/constant.py'}, and not {tmp_path / 'b/constant.py'}" in caplog.text
+
+
+def test_a_package_outside_the_base_does_not_run_in_place_of_its_namesake(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for folder in ("base", "program"):
+        (tmp_path / folder).mkdir()
+        write_files(tmp_path / folder / "my-parts", __init__="raise RuntimeError", net="def value(): ...")
+    monkeypatch.syspath_prepend(tmp_path / "program")
+    with pytest.raises(ModelError, match="may not import"):
+        load("my-parts.net:value", tmp_path / "base")
 
 
 SAVE = """
@@ -100,5 +167,6 @@ def test_a_saved_model_finds_its_modules_and_does_not_hide_those_of_the_program_
         (tmp_path / project / "config.py").write_text(f"PROJECT = {project!r}\n")
         (tmp_path / project / "main.py").write_text(script)
     (tmp_path / "a/neighbour.py").write_text("VALUE = 7.0\n")
+    (tmp_path / "b/neighbour.py").write_text("VALUE = 8.0\n")
     subprocess.run([sys.executable, "a/main.py"], cwd=tmp_path, check=True)
     assert subprocess.check_output([sys.executable, "b/main.py"], cwd=tmp_path, text=True).split() == ["b", "7.0"]

@@ -20,7 +20,7 @@ from typing import Any, TypeAlias
 from paramserver.lab.trials.runner import in_virtual_time
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.models.loading import session_objects
-from paramserver.models.loading.import_path import AsWritten
+from paramserver.models.loading.stale_modules import loaded_user_modules
 from paramserver.system.cores import usable_cores
 from paramserver.system.processes import OWN_SESSION
 from paramserver.system.supervisor import ONE_THREAD
@@ -79,9 +79,8 @@ def main(file: str, first: str, count: str) -> None:
     cases, _ = session_objects.read(Path(file))
     for number in range(int(first), len(cases), int(count)):
         # A model or a method may have state. So each trial gets new objects, and loads the files that it names again.
-        for name, module in [*sys.modules.items()]:
-            if isinstance(getattr(module, "__dict__", {}).get("__loader__"), AsWritten):
-                del sys.modules[name]
+        for name in loaded_user_modules():
+            del sys.modules[name]
         cases, target = session_objects.read(Path(file))
         method, arguments = cases[number]
         try:

@@ -23,7 +23,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Self
 
 from paramserver.models.loading import path_rules
-from paramserver.models.loading.import_path import beside, call_with, is_installed
+from paramserver.models.loading.import_path import find_beside, is_installed
 from paramserver.models.loading.imported_files import defined_names
 from paramserver.wire.errors import DataError, RequestError, did_you_mean
 from paramserver.wire.limits import MODULE_DEPTH
@@ -175,8 +175,13 @@ class Access:
                 f"installed packages or hidden folders there. {way}"
             )
 
-    def _check_module(self, module: str, error: type[RequestError]) -> None:
-        if not self._allows(module):
+    def check_import(self, module: str, error: type[RequestError]) -> None:
+        """Repeat `check_code` for a module once the base is on `sys.path`, where another folder may come first."""
+        if self.is_restricted:
+            self._check_module(module, error, is_on_path=True)
+
+    def _check_module(self, module: str, error: type[RequestError], is_on_path: bool = False) -> None:
+        if not self._allows(module, is_on_path):
             raise error(
                 f"this {self.process} may not import {module!r}: it runs only what is built in and files in "
                 f"{self.base.resolve()}. Copy the module there{self._or_allow(module)}"
@@ -216,7 +221,7 @@ class Access:
     def _is_listed(self, module: str) -> bool:
         return any(module == allowed or module.startswith(f"{allowed}.") for allowed in self.modules)
 
-    def _allows(self, module: str) -> bool:
+    def _allows(self, module: str, is_on_path: bool = False) -> bool:
         if self._is_listed(module):
             return True
         loaded = sys.modules.get(module)
@@ -227,7 +232,7 @@ class Access:
         if len(inner) > MODULE_DEPTH or not all(re.fullmatch(r"[\w-]+", part) for part in inner):
             return False
         try:
-            spec = call_with(beside(self.base.resolve()), importlib.util.find_spec, package)
+            spec = importlib.util.find_spec(package) if is_on_path else find_beside(package, self.base.resolve())
         except (ImportError, ValueError):
             return False
         if spec is None:

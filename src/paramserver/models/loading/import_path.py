@@ -1,30 +1,27 @@
-"""Lets the user's code import its neighbours without a change of `sys.path`.
+"""Puts the folders of the user's code on `sys.path`, so that this code can import its neighbours at any time.
 
-Each loaded module and each unpickled function carries its own `ImportPath`. A finder looks through the call stack for
-the innermost one. So an import inside a method finds its module whenever the method runs, and the imports of the
-calling program stay as they were.
+A folder is appended, so it hides neither an installed module nor one of the calling program. All projects in a process
+share `sys.path`, so `_ClashGuard` handles the names that several folders have.
 """
 
 from __future__ import annotations
 
 import hashlib
-import inspect
+import importlib.util
+import logging
 import os
 import sys
 import sysconfig
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from itertools import takewhile
 from pathlib import Path
-from types import CodeType
-from typing import Any, NamedTuple, TypeVar
+from types import CodeType, ModuleType
 
 from paramserver.models.loading.path_rules import PACKAGE_FOLDERS, folded
+from paramserver.wire.logs import warn_once
 
-T = TypeVar("T")
-
-#: The name of the path among the globals of a function, and among the attributes of a module's spec.
-ATTRIBUTE = "__paramserver_path__"
+log = logging.getLogger(__name__)
 
 #: The attribute of a module's spec with the `digest_of` its file when it was imported.
 DIGEST = "__paramserver_digest__"
@@ -44,58 +41,67 @@ _INSTALLED = frozenset(
     )
 )
 
+#: The entries that `add_folder` has appended to `sys.path`.
+added_folders: list[str] = []
 
-class ImportPath(NamedTuple):
-    """The folders that are searched before and after those of `sys.path`."""
+#: The file of each module that loaded code is known to import. A method may import it much later.
+claimed: dict[str, Path] = {}
 
-    before: tuple[str, ...] = ()
-    after: tuple[str, ...] = ()
 
-    def folders(self) -> list[str]:
-        """Return all folders in the order of the search. Those of the calling program come even later than `after`."""
-        last = _program_folders() if self.after else []
-        others = [folder for folder in sys.path if not last or os.path.realpath(folder) not in last]
-        return [*self.before, *others, *self.after, *last]
+def add_folder(folder: Path) -> None:
+    """Append a folder to `sys.path`. Call this only for a folder whose code is allowed to run."""
+    if _ClashGuard not in sys.meta_path:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _ClashGuard)
+    entry = os.path.realpath(folder)
+    if entry not in sys.path:
+        added_folders.append(entry)
+        sys.path.append(entry)
 
-    def find(self, name: str) -> ModuleSpec | None:
-        """Search the folders for a top-level module, whatever is in `sys.modules`."""
-        return PathFinder.find_spec(name, self.folders())
+
+def program_path() -> list[str]:
+    """Return `sys.path` without the added folders."""
+    return [folder for folder in sys.path if folder not in added_folders]
+
+
+def search_order(*folders: str | Path) -> list[str]:
+    """Return where the code in `folders` expects its modules: installed, in these folders, or beside the program."""
+    last = _program_folders()
+    first = [folder for folder in program_path() if os.path.realpath(folder) not in last]
+    return [*first, *map(str, folders), *last]
+
+
+def find_beside(name: str, folder: Path) -> ModuleSpec | None:
+    """Return the top-level module that the code in a folder means by a name. Nothing is imported."""
+    if name in sys.modules or name in sys.builtin_module_names:
+        return importlib.util.find_spec(name)
+    return PathFinder.find_spec(name, search_order(folder)) or importlib.util.find_spec(name)
+
+
+def find_for_program(name: str) -> ModuleSpec | None:
+    """Return the top-level module that Python would find without the added folders, ignoring `sys.modules`."""
+    if spec := PathFinder.find_spec(name, program_path()):
+        return spec
+    # An editable install may have a finder of its own.
+    for finder in sys.meta_path[sys.meta_path.index(PathFinder) + 1 :]:
+        if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, None)):
+            return spec
+    return None
+
+
+def files_named(name: str, folders: Iterable[str]) -> set[Path]:
+    """Return the user's files in these folders that could be imported under a name."""
+    specs = [PathFinder.find_spec(name, [folder]) for folder in folders]
+    files = {Path(spec.origin) for spec in specs if spec and spec.origin}
+    return {file for file in files if not is_installed(file)}
 
 
 def _program_folders() -> list[str]:
     """Return the folder of the running script or notebook, and those that it has put at the front of `sys.path`."""
-    given = {os.path.realpath(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder}
-    front = [*takewhile(lambda folder: not is_installed(Path(folder)), sys.path), *([""] if "" in sys.path else [])]
-    return [folder for folder in map(os.path.realpath, front) if folder not in given and os.path.isdir(folder)]
-
-
-def beside(folder: Path) -> ImportPath:
-    """Return the path for files in a folder. They never hide an installed module, or one on `PYTHONPATH`."""
-    return ImportPath(after=(str(folder),))
-
-
-def call_with(path: ImportPath, function: Callable[..., T], *arguments: Any) -> T:  # noqa: ARG001 (`_Finder` reads it)
-    """Call a function whose imports use `path`. The user's modules that it imports keep using this path."""
-    if _Finder not in sys.meta_path:
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder)
-    return function(*arguments)
-
-
-def path_of(namespace: Mapping[str, Any]) -> ImportPath | None:
-    """Return the path of the code with these globals; None if it uses only `sys.path`."""
-    path: ImportPath | None = namespace.get(ATTRIBUTE) or getattr(namespace.get("__spec__"), ATTRIBUTE, None)
-    return path
-
-
-def _path_of_caller() -> ImportPath | None:
-    """Return the path of the innermost code in the call stack that has one."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        path = frame.f_locals["path"] if frame.f_code is call_with.__code__ else path_of(frame.f_globals)
-        if path is not None:
-            return path
-        frame = frame.f_back
-    return None
+    pythonpath = {os.path.realpath(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder}
+    front = list(takewhile(lambda folder: not is_installed(Path(folder)), sys.path))
+    if "" in sys.path:
+        front.append("")
+    return [folder for folder in map(os.path.realpath, front) if folder not in pythonpath and os.path.isdir(folder)]
 
 
 def digest_of(source: bytes) -> str:
@@ -111,27 +117,47 @@ class AsWritten(SourceFileLoader):
         path = self.get_filename(fullname)
         return self.source_to_code(self.get_data(path), path)
 
+    def exec_module(self, module: ModuleType) -> None:
+        """Record the version of the file, and run it."""
+        setattr(module.__spec__, DIGEST, digest_of(self.get_data(self.path)))
+        super().exec_module(module)
 
-class _Finder:
-    """Finds modules for code that has an `ImportPath`, and leaves all other imports to Python."""
+
+class _ClashGuard:
+    """Keeps the order of `sys.path` from silently choosing among the user's modules of the same name."""
 
     @staticmethod
     def find_spec(name: str, package: Sequence[str] | None = None, _target: object = None) -> ModuleSpec | None:
-        if (path := _path_of_caller()) is None:
+        if name in claimed and claimed[name].is_file():
+            return _spec_of(name, claimed[name])
+        if package is None:
+            folders = added_folders
+        else:
+            folders = [folder for folder in package if folder.startswith(tuple(added_folders))]
+        files = files_named(name, folders)
+        if not files:
             return None
-        spec = path.find(name) if package is None else PathFinder.find_spec(name, package)
-        if spec is None:
-            return None
-        places = [spec.origin] if spec.origin else [*(spec.submodule_search_locations or ())]
-        if not all(is_installed(Path(place)) for place in places):
-            setattr(spec, ATTRIBUTE, path)
+        listed = " and ".join(sorted(map(str, files)))
+        if package is None and (spec := find_for_program(name)):
             if spec.origin is None:
-                # Python would search `sys.path` again for the folders of a namespace package.
-                spec.submodule_search_locations = places
-            elif spec.origin.endswith(".py"):
-                spec.loader = AsWritten(name, spec.origin)
-                setattr(spec, DIGEST, digest_of(Path(spec.origin).read_bytes()))
-        return spec
+                # Python would prefer any file to an installed namespace package, such as `google`.
+                if any(is_installed(Path(folder)) for folder in spec.submodule_search_locations or ()):
+                    return spec
+            else:
+                if not is_installed(Path(spec.origin)) and not all(file.samefile(spec.origin) for file in files):
+                    warn_once(log, f"`import {name}` gives {spec.origin}, and not {listed}")
+                return spec
+        if name in sys.stdlib_module_names:
+            # Libraries detect the system by trying to import modules such as `winreg`.
+            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+        if len(files) > 1:
+            raise ImportError(f"{listed} are both named {name!r}: rename one of them", name=name)
+        return _spec_of(name, files.pop())
+
+
+def _spec_of(name: str, file: Path) -> ModuleSpec | None:
+    loader = AsWritten(name, str(file)) if file.suffix == ".py" else None
+    return importlib.util.spec_from_file_location(name, file, loader=loader)
 
 
 def is_installed(path: Path) -> bool:

@@ -7,17 +7,18 @@ are not found. Installed packages are left out: only the user's own files change
 from __future__ import annotations
 
 import ast
+import dis
 import importlib
-import importlib.util
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
+from types import CodeType
 from typing import NamedTuple
 
-from paramserver.models.loading.import_path import ATTRIBUTE, beside, digest_of, is_installed
+from paramserver.models.loading.import_path import AsWritten, digest_of, find_for_program, is_installed, search_order
 
 
 class CodeFile(NamedTuple):
@@ -39,7 +40,7 @@ def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
 
     Args:
         origin: a module such as `models.net`, or a file such as `net.py`.
-        folder: the folder of the file; modules are searched as `beside(folder)` does.
+        folder: the folder of the file; modules are searched in its `search_order`.
 
     Returns:
         The files, keyed by names that are the same on every machine: `origin` for a file, `models/net.py` for a module.
@@ -47,59 +48,81 @@ def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
     Raises:
         OSError: if a file cannot be read.
     """
+    return scan_imports(origin, folder).sources
+
+
+def scan_imports(origin: str, folder: Path) -> ImportScan:
+    """Follow the imports of a module or a file. The arguments and errors are those of `sources_of`."""
     # New files would not be found otherwise.
     with _invalidating:
         importlib.invalidate_caches()
-    sources: dict[str, CodeFile] = {}
     if origin.endswith(".py"):
-        if (file := folder / origin).is_file():
-            _add(origin, file, "", file.parent, sources)
+        file = folder / origin
+        scan = ImportScan(lambda name: _top_level(name, file.parent))
+        if file.is_file():
+            scan.add_file(origin, file, "")
     else:
-        _import(origin, folder, sources)
-    return sources
+        scan = ImportScan(lambda name: _top_level(name, folder))
+        scan.add_module(origin)
+    return scan
 
 
-def _add(key: str, file: Path, package: str, folder: Path, sources: dict[str, CodeFile]) -> None:
-    """Add a file and what it imports; `package` is the one that its relative imports start from."""
-    if key not in sources:
+class ImportScan:
+    """Collects the user's files by following import statements.
+
+    Args:
+        locate: returns the file of a top-level module, and the folders of its submodules.
+    """
+
+    def __init__(self, locate: Callable[[str], tuple[Path | None, list[Path]]]) -> None:
+        self._locate = locate
+        #: The files, with keys as in `sources_of`.
+        self.sources: dict[str, CodeFile] = {}
+        #: The top-level modules that are imported but were not found.
+        self.missing: set[str] = set()
+
+    def add_file(self, key: str, file: Path, package: str) -> None:
+        """Add a file and the modules that it imports. Its relative imports start from `package`."""
+        if key in self.sources:
+            return
         content = file.read_bytes()
-        source = sources[key] = CodeFile(file, digest_of(content))
+        source = self.sources[key] = CodeFile(file, digest_of(content))
         if source.digest not in _parsed:
             _parsed[source.digest] = [*_imports(content)]
         for level, module in _parsed[source.digest]:
             parents = package.split(".")[: package.count(".") + 2 - level] if level else []
             if name := ".".join(filter(None, [*parents, module])):
-                _import(name, folder, sources)
+                self.add_module(name)
 
-
-def _import(name: str, folder: Path, sources: dict[str, CodeFile]) -> None:
-    """Add the user's files that run when a dotted name is imported."""
-    if name.partition(".")[0] in sys.stdlib_module_names or not all(map(str.isidentifier, name.split("."))):
-        return
-    parts, places = name.split("."), [folder]
-    for count, part in enumerate(parts, start=1):
-        file, places = _top_level(part, folder) if count == 1 else _inside(part, places)
-        if file is None:
-            continue
-        if file.suffix != ".py" or is_installed(file):
-            break
-        is_package = file.name == "__init__.py"
-        key = "/".join([*parts[:count], "__init__"] if is_package else parts[:count]) + ".py"
-        _add(key, file, ".".join(parts[: count if is_package else count - 1]), folder, sources)
+    def add_module(self, name: str) -> None:
+        """Add the user's files that run when a dotted name is imported."""
+        parts = name.split(".")
+        if parts[0] in sys.stdlib_module_names or not all(map(str.isidentifier, parts)):
+            return
+        file, places = self._locate(parts[0])
+        if file is None and not places:
+            self.missing.add(parts[0])
+        for count, part in enumerate(parts, start=1):
+            if count > 1:
+                file, places = locate_in(part, places)
+            if file is None:
+                continue
+            if file.suffix != ".py" or is_installed(file):
+                break
+            is_package = file.name == "__init__.py"
+            key = "/".join([*parts[:count], "__init__"] if is_package else parts[:count]) + ".py"
+            self.add_file(key, file, ".".join(parts[: count if is_package else count - 1]))
 
 
 def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
-    """Return the file of a module, and the folders of its submodules; the search is that of `beside(folder)`."""
-    file, places = _inside(name, [folder])
-    if file is not None and (spec := beside(folder).find(name)) and spec.origin == str(file):
+    """Return the file of a module that the code in a folder imports, and the folders of its submodules."""
+    file, places = locate_in(name, [folder])
+    if file is not None and (spec := PathFinder.find_spec(name, search_order(folder))) and spec.origin == str(file):
         return file, places
-    spec = None
-    with suppress(ImportError, ValueError, AttributeError):
-        # For a top-level module, this only looks for the file and imports nothing.
-        spec = importlib.util.find_spec(name)
-    if hasattr(spec, ATTRIBUTE):
-        # Other code may have loaded the module from its own folder.
-        spec = PathFinder.find_spec(name)
+    spec = getattr(sys.modules.get(name), "__spec__", None)
+    # Another project may have imported the module from its own folder.
+    if spec is None or spec.origin is None or isinstance(spec.loader, AsWritten):
+        spec = find_for_program(name)
     if spec is not None and spec.has_location and spec.origin:
         return Path(spec.origin), [*map(Path, spec.submodule_search_locations or ())]
     if file is None and spec is not None:
@@ -108,8 +131,8 @@ def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
     return file, places
 
 
-def _inside(name: str, places: list[Path]) -> tuple[Path | None, list[Path]]:
-    """Search `places` for a module, with results as in `_top_level`. The import itself reports a missing one."""
+def locate_in(name: str, places: Sequence[Path]) -> tuple[Path | None, list[Path]]:
+    """Search `places` for a module. Return its file, if it has one, and the folders of its submodules."""
     for place in places:
         if (package := place / name / "__init__.py").is_file():
             return package, [package.parent]
@@ -136,6 +159,15 @@ def _imports(content: bytes) -> Iterator[tuple[int, str]]:
                 # The name may be a module or an attribute.
                 name = [*([node.module] if node.module else []), *([alias.name] if alias.name != "*" else [])]
                 yield node.level, ".".join(name)
+
+
+def imported_by(code: CodeType) -> Iterator[str]:
+    """Yield the modules that the import statements of a function name. An unpickled function has no source."""
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "IMPORT_NAME":
+            yield instruction.argval
+        elif isinstance(instruction.argval, CodeType):
+            yield from imported_by(instruction.argval)
 
 
 def tree_of(source: bytes) -> ast.Module:

@@ -14,9 +14,12 @@ import mmap
 import os
 import pickle
 import sys
+from collections import namedtuple
+from contextlib import suppress
+from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 from weakref import WeakSet
 
@@ -24,7 +27,9 @@ import cloudpickle
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.models.loading.import_path import ATTRIBUTE, ImportPath, call_with, is_installed, path_of
+from paramserver.models.loading.import_path import add_folder, added_folders, is_installed, program_path, search_order
+from paramserver.models.loading.imported_files import ImportScan, imported_by, locate_in
+from paramserver.models.loading.stale_modules import claim_for_object
 from paramserver.system.memory import drop_pages
 from paramserver.wire.errors import ModelError
 
@@ -99,10 +104,9 @@ def pickled(value: Any, with_user_modules: bool = False) -> tuple[bytes, list[me
     for module in user_modules:
         cloudpickle.register_pickle_by_value(module)
     arrays: list[memoryview] = []
-    # Other processes need the same folders to find the modules.
-    paths: dict[ImportPath, None] = {}
+    code_files: set[str] = set()
     try:
-        code = _dumps(value, arrays, paths)
+        code = _dumps(value, arrays, code_files)
     except Exception as error:
         raise ModelError(
             f"{type(value).__name__} cannot be sent to worker processes: {type(error).__name__}: {error}. Open files, "
@@ -111,35 +115,43 @@ def pickled(value: Any, with_user_modules: bool = False) -> tuple[bytes, list[me
     finally:
         for module in user_modules:
             cloudpickle.unregister_pickle_by_value(module)
-    searched = ImportPath(after=tuple(folder for path in paths for folder in path.after)).folders()
-    searched += [folder for path in paths for folder in path.before]
-    folders = [*dict.fromkeys(str(Path(folder).resolve()) for folder in searched)]
+    folders = _module_folders(code_files)
     described = [(array.nbytes, _digest(array)) for array in arrays]
     return cloudpickle.dumps((folders, described) if arrays else folders) + code, arrays
 
 
-def _dumps(value: Any, arrays: list[memoryview], paths: dict[ImportPath, None]) -> bytes:
+def _module_folders(code_files: set[str]) -> list[str]:
+    """Return the folders in which another process must look for the modules that these files import, in order."""
+    parents = {str(parent) for file in code_files for parent in Path(file).parents}
+    project_folders = sorted(parents.intersection(added_folders), reverse=True)
+    searched = search_order(*project_folders) if project_folders else program_path()
+    return [*dict.fromkeys(str(Path(folder).resolve()) for folder in searched)]
+
+
+def _dumps(value: Any, arrays: list[memoryview], code_files: set[str]) -> bytes:
     """Pickle an object, but append its large arrays and tensors to `arrays` instead of including them.
 
-    The import paths of its code are added to `paths`.
+    The files that define its classes and functions are added to `code_files`.
     """
     torch = sys.modules.get("torch")
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-        def reducer_override(self, each: Any) -> Any:
-            if torch is not None and type(each) is torch.Tensor and _is_plain(each):
-                return torch.from_numpy, (each.numpy(),)
-            if each is os.environ:
+        def reducer_override(self, part: Any) -> Any:
+            if torch is not None and type(part) is torch.Tensor and _is_plain(part):
+                return torch.from_numpy, (part.numpy(),)
+            if part is os.environ:
                 # After `from os import environ`, all variables would be written, with the user's keys among them.
                 return getattr, (os, "environ")
-            if isinstance(each, ModuleType) and type(each) is not ModuleType and sys.modules.get(each.__name__) is each:
+            if isinstance(part, ModuleType) and type(part) is not ModuleType and sys.modules.get(part.__name__) is part:
                 # Such as `torch.classes`, which is pickled if a method uses torch and an attribute named `classes`.
-                return import_module, (each.__name__,)
-            if isinstance(each, type | FunctionType):
-                namespace = getattr(sys.modules.get(each.__module__), "__dict__", {})
-                if path := path_of(each.__globals__ if isinstance(each, FunctionType) else namespace):
-                    paths[path] = None
-            return super().reducer_override(each)
+                return import_module, (part.__name__,)
+            if isinstance(part, type | FunctionType):
+                namespace = getattr(sys.modules.get(part.__module__), "__dict__", {})
+                if isinstance(part, FunctionType):
+                    namespace = part.__globals__
+                if code_file := namespace.get("__file__"):
+                    code_files.add(str(code_file))
+            return super().reducer_override(part)
 
     def keep(buffer: pickle.PickleBuffer) -> bool:
         """Append a large buffer to `arrays`; return True for a small one, which stays in the pickle."""
@@ -199,18 +211,45 @@ def read(source: Path) -> Any:
             offset = _aligned(offset)
             arrays.append(memoryview(mapped)[offset : offset + size])
             offset += size
-    # With the same order of folders, each name finds the same module as in that program.
-    path = ImportPath(before=tuple(folders))
+    for folder in folders:
+        add_folder(Path(folder))
+    return _unpickle(file, arrays, [*map(Path, folders)])
+
+
+def _unpickle(file: io.BytesIO, arrays: list[memoryview], folders: list[Path]) -> Any:
+    """Load an object, and claim the modules that it imports. Each name then means the same file as for the writer."""
+
+    @cache
+    def claim(module: str) -> None:
+        scan = ImportScan(lambda name: locate_in(name, folders))
+        # The import will report an error.
+        with suppress(OSError):
+            scan.add_module(module)
+        claim_for_object(scan.sources)
+
+    def make_function(make: Any, code: CodeType, *arguments: Any) -> Any:
+        for module in imported_by(code):
+            claim(module)
+        return make(code, *arguments)
+
+    def claim_and_import(module: str) -> ModuleType:
+        claim(module)
+        return import_module(module)
 
     class Unpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
+            if (module, name) == (add_folder.__module__, "ImportPath"):
+                # Models that earlier versions have saved contain this tuple. Nothing reads it.
+                return namedtuple("ImportPath", "before after")
+            claim(module)
             loaded = super().find_class(module, name)
-            # cloudpickle creates each function from its code and its globals. The function may import modules later.
-            if name == "_make_function" and module.startswith("cloudpickle"):
-                return lambda code, namespace, *rest: loaded(code, _with_path(namespace, path), *rest)
+            if module.startswith("cloudpickle") and name == "_make_function":
+                return partial(make_function, loaded)
+            if module.startswith("cloudpickle") and name == "subimport":
+                return claim_and_import
             return loaded
 
-    return call_with(path, Unpickler(file, buffers=arrays).load)
+    return Unpickler(file, buffers=arrays).load()
 
 
 def _mapped(descriptor: int) -> _Mapping:
@@ -234,11 +273,6 @@ def on_disk(array: NDArray[Any]) -> NDArray[Any] | None:
             drop_pages(mapping.unchanged)
             return written.view(array.dtype).reshape(array.shape) if is_same else None
     return None
-
-
-def _with_path(namespace: dict[str, Any], path: ImportPath) -> dict[str, Any]:
-    namespace[ATTRIBUTE] = path
-    return namespace
 
 
 def _aligned(offset: int) -> int:

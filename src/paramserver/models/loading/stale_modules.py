@@ -8,31 +8,38 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
 
-from paramserver.models.loading.import_path import DIGEST
+from paramserver.models.loading.import_path import (
+    DIGEST,
+    AsWritten,
+    added_folders,
+    claimed,
+    files_named,
+    find_for_program,
+    is_installed,
+)
 from paramserver.models.loading.imported_files import CodeFile
 from paramserver.system.processes import started_at
 from paramserver.wire.errors import RequestError
+from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
 _RESTART = "restart Python (in a notebook, the kernel)"
 
-#: The file of each module that loaded code imports. A method may import it much later.
-claimed: dict[str, Path] = {}
-
 
 def check_modules(sources: Mapping[str, CodeFile], error: type[RequestError]) -> None:
     """Raise `error` unless importing each of the modules in `sources` gives the content of its file."""
-    wanted = {key.removesuffix(".py").removesuffix("/__init__").replace("/", "."): sources[key] for key in sources}
+    wanted = {_module_name(key): source for key, source in sources.items()}
     for name, source in wanted.items():
-        module, file = sys.modules.get(name), source.file.resolve()
-        other = Path(getattr(module, "__file__", None) or claimed.get(name, file)).resolve()
+        module = sys.modules.get(name)
+        file = source.file.resolve()
+        other = _file_in_use(name) or file
         if other != file:
             raise error(
                 f"{file} cannot be imported, because this program already uses {other} as {name!r}: rename one of "
@@ -40,14 +47,72 @@ def check_modules(sources: Mapping[str, CodeFile], error: type[RequestError]) ->
             )
         if module is not None and _is_edited(module, source):
             raise error(f"{file} was edited after this program had imported it: {_RESTART}")
-        if module is None and name not in claimed and (own := _found_by_program(name)) not in (None, file):
-            log.warning("once the job has imported %s, `import %s` gives that file, and not %s", file, name, own)
-    claimed.update({name: source.file for name, source in wanted.items()})
+    for name, source in wanted.items():
+        _claim(name, source.file)
 
 
-def _found_by_program(name: str) -> Path | None:
-    spec = None if "." in name else PathFinder.find_spec(name)
-    return Path(spec.origin).resolve() if spec and spec.origin else None
+def check_missing(names: Iterable[str], base: Path, error: type[RequestError]) -> None:
+    """Raise `error` if another project's folder would supply a module that the project in `base` lacks."""
+    other_folders = [folder for folder in added_folders if folder != str(base)]
+    for name in sorted(names):
+        spec = PathFinder.find_spec(name, other_folders)
+        if spec and not (spec.origin and is_installed(Path(spec.origin))):
+            place = spec.origin or f"a folder named {name}"
+            raise error(
+                f"`import {name}` would give {place}, which belongs to another project: put a module of this name "
+                f"beside the file that imports it, and {_RESTART}"
+            )
+
+
+def warn_of_hidden_modules(folder: Path) -> None:
+    """Warn of the files in a folder that another project's modules hide. An import by a computed name may mean them."""
+    for name in {*claimed, *loaded_user_modules()}:
+        if "." not in name:
+            for file in files_named(name, [str(folder)]):
+                _warn_if_hidden(name, file)
+
+
+def claim_for_object(sources: Mapping[str, CodeFile]) -> None:
+    """Claim the modules that an unpickled object imports. A clash is only logged: its project may have been copied."""
+    for key, source in sources.items():
+        name = _module_name(key)
+        if _file_in_use(name) is None:
+            _claim(name, source.file)
+        else:
+            _warn_if_hidden(name, source.file)
+
+
+def loaded_user_modules() -> list[str]:
+    """Return the names of the user's modules that were imported for jobs."""
+    return [
+        name
+        for name, module in [*sys.modules.items()]
+        if type(module) is ModuleType and isinstance(vars(module).get("__loader__"), AsWritten)
+    ]
+
+
+def _module_name(key: str) -> str:
+    return key.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+
+def _file_in_use(name: str) -> Path | None:
+    """Return the file of a module that is imported or claimed."""
+    file = getattr(sys.modules.get(name), "__file__", None) or claimed.get(name)
+    return Path(file).resolve() if file else None
+
+
+def _warn_if_hidden(name: str, file: Path) -> None:
+    other = _file_in_use(name)
+    if other is not None and other != file.resolve():
+        warn_once(log, f"`import {name}` gives {other}, and not {file}")
+
+
+def _claim(name: str, file: Path) -> None:
+    if "." not in name and _file_in_use(name) is None:
+        spec = find_for_program(name)
+        if spec and spec.origin and (hidden := Path(spec.origin).resolve()) != file.resolve():
+            log.warning("once the job has imported %s, `import %s` gives that file, and not %s", file, name, hidden)
+    claimed[name] = file
 
 
 def _is_edited(module: ModuleType, source: CodeFile) -> bool:

@@ -23,9 +23,9 @@ from typing import Any
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.error_text import describe_error
-from paramserver.models.loading.import_path import ATTRIBUTE, AsWritten, beside, call_with
-from paramserver.models.loading.imported_files import CodeFile, sources_of
-from paramserver.models.loading.stale_modules import check_modules
+from paramserver.models.loading.import_path import AsWritten, add_folder
+from paramserver.models.loading.imported_files import CodeFile, scan_imports
+from paramserver.models.loading.stale_modules import check_missing, check_modules, warn_of_hidden_modules
 from paramserver.wire.errors import DataError, RequestError, did_you_mean
 from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
 from paramserver.wire.job.section import is_custom
@@ -35,7 +35,7 @@ _GUARD = 'put code that starts something under `if __name__ == "__main__":`'
 #: While one of the user's files is being loaded: the calls that were refused since then.
 _refused: ContextVar[list[str]] = ContextVar("refused")
 #: Number of open `only_the_main_thread_starts` blocks.
-_ours = 0
+_main_thread_blocks = 0
 
 
 class _OnlyLoaded(SystemExit):
@@ -55,19 +55,19 @@ def check_may_start(call: str) -> None:
     if (refused := _refused.get(None)) is not None:
         refused.append(call)
         raise _OnlyLoaded(call)
-    if _ours and threading.current_thread() is not threading.main_thread():
+    if _main_thread_blocks and threading.current_thread() is not threading.main_thread():
         raise _StrayCall(f"{call} was called by a file that was loaded for its model or data: {_GUARD}")
 
 
 @contextmanager
 def only_the_main_thread_starts() -> Iterator[None]:
     """Refuse calls from non-main threads in this block: in a worker, such calls can only come from a loaded file."""
-    global _ours
-    _ours += 1
+    global _main_thread_blocks
+    _main_thread_blocks += 1
     try:
         yield
     finally:
-        _ours -= 1
+        _main_thread_blocks -= 1
 
 
 @contextmanager
@@ -108,13 +108,19 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
     sources: dict[str, CodeFile] = {}
     # The import will report an error.
     with suppress(OSError):
-        sources = sources_of(origin, folder)
+        scan = scan_imports(origin, folder)
+        check_missing(scan.missing, folder, error)
+        sources = scan.sources
     check_modules({key: source for key, source in sources.items() if key != origin}, error)
+    code_folder = (folder / origin).parent if origin.endswith(".py") else folder
+    warn_of_hidden_modules(code_folder)
     if origin.endswith(".py"):
         version = "".join(source.digest for source in sources.values())
         module = _load_file(name, folder / origin, version, attribute, access, error)
     else:
-        module = call_with(beside(folder), _load_module, name, origin, attribute, access, error)
+        add_folder(folder)
+        access.check_import(origin, error)
+        module = _load_module(name, origin, attribute, access, error)
     try:
         loaded = getattr(module, attribute)
     except AttributeError:
@@ -141,8 +147,9 @@ def _load_file(
         return sys.modules[module_name]
     spec = importlib.util.spec_from_file_location(module_name, path, loader=AsWritten(module_name, str(path)))
     assert spec is not None
-    setattr(spec, ATTRIBUTE, beside(path.parent))
-    return call_with(beside(path.parent), _execute, name, str(path), spec, attribute, access, error)
+    access.check_source(name, spec, attribute, error)
+    add_folder(path.parent)
+    return _execute(name, str(path), spec, attribute, error)
 
 
 def load_written(name: str, path: Path, error: type[RequestError]) -> Any:
@@ -171,15 +178,13 @@ def _load_module(name: str, module: str, attribute: str, access: Access, error: 
         raise error(f"{name!r}: importing {module} failed: {describe_error(cause)}") from cause
     if spec is None:
         raise error(f"{name!r}: no module {missing!r} on this worker's path")
-    return _execute(name, module, spec, attribute, access, error)
+    access.check_source(name, spec, attribute, error)
+    return _execute(name, module, spec, attribute, error)
 
 
-def _execute(
-    name: str, origin: str, spec: ModuleSpec, attribute: str, access: Access, error: type[RequestError]
-) -> ModuleType:
+def _execute(name: str, origin: str, spec: ModuleSpec, attribute: str, error: type[RequestError]) -> ModuleType:
     """Execute a module. It may end early, if it has defined `attribute` by then."""
     assert spec.loader is not None
-    access.check_source(name, spec, attribute, error)
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
     with _loading() as refused:
         try:
