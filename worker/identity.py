@@ -12,7 +12,7 @@ from paramserver.worker.arithmetic import describe_platform
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class WorkerIdentity:
     """The worker's name and abilities, as reported to the server."""
 
     name: str

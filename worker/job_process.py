@@ -23,7 +23,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import report_error
 from paramserver.wire.transport.address import addresses_of
 from paramserver.worker.compute import GradientComputation
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.options import WorkerOptions, set_up_process
 from paramserver.worker.processes.pool import ProcessRunner
 from paramserver.worker.project import close_project, open_project, why_missing
@@ -40,7 +40,7 @@ class _OneJob(WorkerSession):
 
     def __init__(self, options: WorkerOptions) -> None:
         runner = ProcessRunner(options.processes) if options.processes > 1 else Runner()
-        identity = Identity(options.name, tuple(options.shards), options.site)
+        identity = WorkerIdentity(options.name, tuple(options.shards), options.site)
         super().__init__(identity, options.access, on_end=self._note_end, transport=options.transport, runner=runner)
         self._options = options
         self._has_begun = False
@@ -88,8 +88,8 @@ class _OneJob(WorkerSession):
         if self._options.once:
             self._end(status_after(ended))
 
-    def _take_end(self, ended: pb.JobEnded) -> None:
-        super()._take_end(ended)
+    def _on_end(self, ended: pb.JobEnded) -> None:
+        super()._on_end(ended)
         # The successor of a process that has failed or was refused would meet the same job, unless that has ended.
         has_successor = self._options.is_supervised and not self._options.once
         if has_successor and self._has_begun and ended.status != pb.JOB_STATE_REFUSED:

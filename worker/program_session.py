@@ -25,7 +25,7 @@ from paramserver.worker.exchange.sent import SentPushes
 from paramserver.worker.exchange.server import WorkGivenUp
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.exchange.stream import Stream
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.runner import Heartbeats
 
 
@@ -113,7 +113,7 @@ class ProgramSession:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: WorkerIdentity,
         init: Mapping[str, Array] | None,
         program: Program,
         transport: str = "auto",
@@ -150,7 +150,7 @@ class ProgramSession:
             case "work":
                 await self._receive_work(message.work, payload)
             case "welcome":
-                self._servers.take_welcome(message.welcome)
+                self._servers.on_welcome(message.welcome)
                 self.joined = True
                 await self._servers.connect(self._transport)
             case "job":
@@ -179,7 +179,7 @@ class ProgramSession:
     async def _receive_work(self, work: pb.Work, payload: memoryview) -> None:
         exchange = self._exchange
         if exchange is not None:
-            self._servers.first.take(work, payload)
+            self._servers.first.on_work(work, payload)
         if not work.last:
             return
         if work.assignments[0].kind == pb.Assignment.KIND_INITIAL:

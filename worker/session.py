@@ -37,7 +37,7 @@ from paramserver.worker.exchange.sent import SentPushes
 from paramserver.worker.exchange.server import WorkGivenUp
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.exchange.stream import Stream
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.runner import Compute, Heartbeats, Runner
 from paramserver.worker.turn import Turn, send_warnings
 
@@ -52,8 +52,8 @@ class WorkerSession:
 
     One gradient takes this path:
 
-    1. `take_message` receives work: a version of θ, and assignments such as "shard 2, step 7".
-    2. `_take_work` lets the exchange pull that version from every server.
+    1. `on_message` receives work: a version of θ, and assignments such as "shard 2, step 7".
+    2. `_on_work` lets the exchange pull that version from every server.
     3. A `Turn` runs the model, and writes each gradient to a buffer. In plain `sync` it adds the gradients up.
     4. It pushes each server its range of the sum. The last push also asks for the next work.
 
@@ -87,7 +87,7 @@ class WorkerSession:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: WorkerIdentity,
         access: Access = NO_CODE,
         compute: Compute | None = None,
         on_end: Callable[[pb.JobEnded], None] = lambda _ended: None,
@@ -129,7 +129,7 @@ class WorkerSession:
             ProtocolError: if a server breaks the protocol.
         """
         self.joined, self.sent, self._exchange = False, SentPushes(), None
-        self.servers = Servers(streams, self.take_message)
+        self.servers = Servers(streams, self.on_message)
         await self.servers.join(self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s))
         self.runner.heartbeats = Heartbeats(streams[0], self.link.meter)
         heartbeats = asyncio.create_task(self.runner.heartbeats.run())
@@ -138,44 +138,44 @@ class WorkerSession:
         try:
             with withheld(self._access.is_restricted, self._access.shows_errors):
                 while (received := await self.servers.receive()) is not None:
-                    await self.take_message(*received)
+                    await self.on_message(*received)
         finally:
             heartbeats.cancel()
 
-    async def take_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
+    async def on_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
         """Act on a message of the first server."""
         match message.WhichOneof("kind"):
             case "work":
-                await self._take_work(message.work, payload)
+                await self._on_work(message.work, payload)
             case "welcome":
-                self.servers.take_welcome(message.welcome)
+                self.servers.on_welcome(message.welcome)
                 self.joined = True
                 await self.servers.connect(self._transport)
                 log.info("joined %s as %s", self.servers.first.stream.address, self._identity.name)
             case "job":
-                await self._take_job(message.job)
+                await self._on_job(message.job)
             case "stats":
                 with self._keeping_fault():
-                    await self._take_stats(message.stats, payload)
+                    await self._on_stats(message.stats, payload)
             case "layout":
-                await self._take_layout(message.layout)
+                await self._on_layout(message.layout)
             case "refusal":
-                await self._take_refusal(message.refusal)
+                await self._on_refusal(message.refusal)
             case "ended":
-                self._take_end(message.ended)
+                self._on_end(message.ended)
             case "rows" | "acknowledged":
                 # These rows belong to abandoned work, and nothing here waits for an acknowledgement.
                 pass
             case other:
                 raise ProtocolError(f"the server sent {other or 'an empty message'}, which this worker does not know")
 
-    async def _take_work(self, work: pb.Work, payload: memoryview) -> None:
+    async def _on_work(self, work: pb.Work, payload: memoryview) -> None:
         if self._fault is not None:
             if work.last:
                 await self._fail(self._fault)
             return
         if (exchange := self._exchange) is not None:
-            self.servers.first.take(work, payload)
+            self.servers.first.on_work(work, payload)
         elif payload.nbytes:
             raise ProtocolError("the server sent parameters without a layout")
         if not work.last:
@@ -271,7 +271,7 @@ class WorkerSession:
             del self._last_steps[shard]
             self._current.forget(shard)
 
-    async def _take_job(self, started: pb.JobStarted) -> None:
+    async def _on_job(self, started: pb.JobStarted) -> None:
         last_id, kept = self._job_id, self._computation
         self._job_id, self._reported_end = started.job_id, ""
         self._computation = self._exchange = self._fault = None
@@ -297,7 +297,7 @@ class WorkerSession:
     async def _begin_job(self, _job_id: str, job: Job) -> GradientComputation:
         return self.runner.begin_job(job, self._access)
 
-    async def _take_stats(self, stats: pb.DatasetStats, payload: memoryview) -> None:
+    async def _on_stats(self, stats: pb.DatasetStats, payload: memoryview) -> None:
         moments = Moments.from_flat(stats.rows, np.frombuffer(payload, dtype="<f8")) if payload.nbytes else None
         # Start collecting only now, because the server stores warnings with the dataset statistics.
         user_warnings.collect(is_shown=self.logs_failures)
@@ -308,7 +308,7 @@ class WorkerSession:
                     named = [f"site {self._identity.site}, {note}" for note in notes]
                     await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=named)))
 
-    async def _take_layout(self, layout: pb.Layout) -> None:
+    async def _on_layout(self, layout: pb.Layout) -> None:
         if self._transport == "shm" and not layout.theta:
             raise RequestError(
                 f"transport shm is impossible: the server at {self.servers.first.stream.address} cannot read this "
@@ -325,7 +325,7 @@ class WorkerSession:
         if self._exchange is not None:
             await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(platform=platform)))
 
-    async def _take_refusal(self, refusal: pb.Refusal) -> None:
+    async def _on_refusal(self, refusal: pb.Refusal) -> None:
         is_expected = refusal.code in (pb.Refusal.CODE_SUPERSEDED, pb.Refusal.CODE_STALE)
         level = logging.INFO if is_expected or not self.logs_failures else logging.WARNING
         log.log(level, "shard %d, step %d was refused: %s", refusal.shard, refusal.step, refusal.reason)
@@ -338,7 +338,7 @@ class WorkerSession:
             except ModelError as error:
                 await self._fail(error)
 
-    def _take_end(self, ended: pb.JobEnded) -> None:
+    def _on_end(self, ended: pb.JobEnded) -> None:
         log.info("job %s is %s: %s", ended.job_id, to_word(pb.JobState, ended.status), ended.reason)
         self._job_id, self._computation, self._exchange = "", None, None
         self.servers.start_job("")

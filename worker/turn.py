@@ -123,5 +123,5 @@ class Turn:
 
 async def send_warnings(servers: Servers) -> None:
     """Forward warnings from the user's code. Call this before sending anything that may end the job."""
-    if notes := user_warnings.take():
+    if notes := user_warnings.pop_new():
         await servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=notes)))

@@ -25,7 +25,7 @@ class _Collected:
 
     is_shown: bool
     kinds: set[str] = field(default_factory=set)
-    #: The first warning of each kind, until it is taken.
+    #: The first warning of each kind, until `pop_new` returns it.
     new: list[str] = field(default_factory=list)
 
     def add(self, text: str) -> None:
@@ -47,14 +47,14 @@ def collect(is_shown: bool) -> None:
         warnings.showwarning = partial(_show, warnings.showwarning)
 
 
-def take() -> list[str]:
+def pop_new() -> list[str]:
     """Return the warnings in this context since the last call, one of each kind."""
     collected = _collected.get()
     return [] if collected is None else [collected.new.pop(0) for _ in range(len(collected.new))]
 
 
 def add(texts: Iterable[str]) -> None:
-    """Collect warnings that `take` has returned in a computing process."""
+    """Collect warnings that `pop_new` has returned in a computing process."""
     if (collected := _collected.get()) is not None:
         for text in texts:
             collected.add(text)

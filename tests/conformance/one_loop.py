@@ -31,7 +31,7 @@ from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.grpc_channels import add_port, port_options
 from paramserver.worker.compute import Gradient, GradientComputation
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 from tests.support.processes.cluster import reserve_port
@@ -161,17 +161,17 @@ class OneLoop:
         assert self.jobs.controller is not None
         return self.jobs.controller.engine
 
-    async def train(self, job: Job, workers: list[Identity]) -> Outcome:
+    async def train(self, job: Job, workers: list[WorkerIdentity]) -> Outcome:
         """Run a job to its end."""
         return await self._run(lambda client: client.submit(job, "job"), workers)
 
-    async def _run(self, submit: Submit, workers: list[Identity]) -> Outcome:
+    async def _run(self, submit: Submit, workers: list[WorkerIdentity]) -> Outcome:
         with contextlib.ExitStack() as reserved:
             for server in self.servers:
                 server.port = reserved.enter_context(reserve_port()).getsockname()[1]
             return await self._train(submit, workers)
 
-    async def _train(self, submit: Submit, workers: list[Identity]) -> Outcome:
+    async def _train(self, submit: Submit, workers: list[WorkerIdentity]) -> Outcome:
         for server in reversed(self.servers):
             await server.start([peer.address for peer in self.servers[1:]] if server is self.servers[0] else [])
         try:
@@ -200,7 +200,7 @@ class OneLoop:
         staleness = tuple(sorted(status.staleness.items()))
         return Outcome(*numbers, staleness, theta_sha256(last), validations, (best_version, theta_sha256(best)))
 
-    def _start(self, identity: Identity) -> None:
+    def _start(self, identity: WorkerIdentity) -> None:
         worker_session = WorkerSession(identity, SITES.get(identity.site, ACCESS), transport=self._transport)
         worker_session._compute = partial(self._compute, worker_session)
         addresses = [server.address for server in self.servers]
@@ -208,10 +208,10 @@ class OneLoop:
         self._workers[identity.name] = worker
         worker.add_done_callback(partial(self._replace, identity))
 
-    def _replace(self, identity: Identity, worker: asyncio.Task[None]) -> None:
+    def _replace(self, identity: WorkerIdentity, worker: asyncio.Task[None]) -> None:
         if not worker.cancelled() and isinstance(worker.exception(), Killed):
             self.deaths += 1
-            self._start(Identity(identity.name, identity.accepts, identity.site))
+            self._start(WorkerIdentity(identity.name, identity.accepts, identity.site))
 
     async def _compute(
         self,

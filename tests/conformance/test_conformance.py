@@ -45,7 +45,7 @@ from paramserver.wire.tensors.partitions import divide
 from paramserver.worker import reconnect
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.exchange import servers
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
 from tests.conformance.one_loop import Killed, OneLoop, Outcome
 from tests.conformance.programs import ModelProgram, ProgramLoop, suits_a_program
@@ -102,9 +102,9 @@ class Turns:
         return self._order[self._taken % len(self._order)]
 
 
-def workers_of(feature: Feature) -> list[Identity]:
+def workers_of(feature: Feature) -> list[WorkerIdentity]:
     sites = cycle(SITES if make_job(feature, 1).data.sites else [""])
-    return [Identity(f"w{n}", (n,) if feature.turns else (), next(sites)) for n in range(feature.workers)]
+    return [WorkerIdentity(f"w{n}", (n,) if feature.turns else (), next(sites)) for n in range(feature.workers)]
 
 
 @functools.cache
@@ -123,7 +123,7 @@ def reference(number: int) -> Outcome:
 
     async def train_at_sites() -> None:
         # They join in another order than those of `workers_of`.
-        sessions = [WorkerSession(Identity(site, site=site), SITES[site], compute) for site in reversed(SITES)]
+        sessions = [WorkerSession(WorkerIdentity(site, site=site), SITES[site], compute) for site in reversed(SITES)]
         await training.wait([asyncio.create_task(each.follow(LocalStream(training))) for each in sessions])
 
     if training.controller.job.data.sites:
@@ -370,5 +370,5 @@ def assert_refused(loop: OneLoop, feature: Feature, partitions: int, message: st
     except JobError as error:
         reason = str(error)
     else:
-        reason = asyncio.run(loop.train(job, [Identity("w")])).reason
+        reason = asyncio.run(loop.train(job, [WorkerIdentity("w")])).reason
     assert re.search(message, reason), f"{feature.name} is not refused as expected; it ended with: {reason!r}"

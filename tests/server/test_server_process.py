@@ -20,7 +20,7 @@ from paramserver.client.connection import retry
 from paramserver.server.app import is_worth_logging
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.security.keys import INSECURE, KEY_VARIABLE
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.job_process import main
 from paramserver.worker.session import WorkerSession
 from tests.support.command_line import job_process_options, run_cli
@@ -124,7 +124,7 @@ def test_the_options_set_the_accepted_shards_and_the_name_of_the_site(
 ) -> None:
     (tmp_path / "clinic").mkdir()
     monkeypatch.chdir(tmp_path / "clinic")
-    told: list[Identity] = []
+    told: list[WorkerIdentity] = []
 
     async def note(_servers: Any, worker_session: WorkerSession, _timeout: float) -> None:
         told.append(worker_session._identity)

@@ -30,7 +30,7 @@ from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.wire.transport.shared_memory import SharedVectorWriter
 from paramserver.worker.compute import Gradient
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.program_session import ProgramSession
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
@@ -443,7 +443,7 @@ class World:
     def _worker_session(self, number: int, site_name: str) -> WorkerSession:
         name, site = self._names[number], self._site_of[number]
         worker_session = _AcknowledgedSession(
-            Identity(name, site=site_name, instance=number, acknowledge=True),
+            WorkerIdentity(name, site=site_name, instance=number, acknowledge=True),
             compute=self._compute_of(number),
             access=Access.unrestricted(objects={"site": site}),
         )
@@ -465,7 +465,9 @@ class World:
         computation = GradientComputation(job, Access.unrestricted(objects={"site": 0}))
         program = LedgerProgram(computation, self._compute_of(number), rank, self._rng, on_give_back, on_end)
         accepts, acknowledge = () if rank is None else (rank,), job.train.mode != "sync"
-        identity = Identity(self._names[number], accepts, acknowledge=acknowledge, program=job_id, instance=number)
+        identity = WorkerIdentity(
+            self._names[number], accepts, acknowledge=acknowledge, program=job_id, instance=number
+        )
         return ProgramSession(identity, program.init(), program)
 
     async def _poll(self, process: Process, job_id: str) -> None:
@@ -823,9 +825,9 @@ class World:
 class _AcknowledgedSession(WorkerSession):
     """Ignores acknowledgements. A simulated worker asks for them only to show the oracle what must be durable."""
 
-    async def take_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
+    async def on_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
         if not message.HasField("acknowledged"):
-            await super().take_message(message, payload)
+            await super().on_message(message, payload)
 
 
 class _ObservedStore(Store):

@@ -23,7 +23,7 @@ from paramserver.wire.transport.framing import (
     whole,
 )
 from paramserver.worker.compute import Gradient, GradientComputation
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
 
 
@@ -74,7 +74,7 @@ def followed(job: Job, *messages: pb.TrainResponse, step_s: float = math.inf) ->
     ) -> Gradient:
         return Gradient(1.0, {"w": np.ones(1)}, 1)
 
-    worker_session = WorkerSession(Identity("w"), Access.unrestricted(), compute)
+    worker_session = WorkerSession(WorkerIdentity("w"), Access.unrestricted(), compute)
     worker_session.runner.last_step_s = step_s
 
     async def follow() -> None:

@@ -14,7 +14,7 @@ from paramserver.models.loading.access import Access
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.features import PROTOCOL
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
 from tests.worker.script import Script
 
@@ -33,7 +33,7 @@ def failures(*messages: pb.TrainResponse, job_json: str = JOB.to_json(), base: P
         ]
     )
     ends: list[pb.JobEnded] = []
-    asyncio.run(WorkerSession(Identity("w"), Access.unrestricted(base), on_end=ends.append).follow(stream))
+    asyncio.run(WorkerSession(WorkerIdentity("w"), Access.unrestricted(base), on_end=ends.append).follow(stream))
     reasons = [message.failure.reason for message in stream.said if message.HasField("failure")]
     assert [end.reason for end in ends] == reasons
     return reasons

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
@@ -43,7 +43,7 @@ def test_a_worker_that_is_stopped_at_any_moment_leaves_and_does_not_die(cluster:
         wait = 0
         while control.status().version < 20:
             wait += 1
-            session = WorkerSession(Identity(f"w{wait}"), transport=transport)
+            session = WorkerSession(WorkerIdentity(f"w{wait}"), transport=transport)
             # A worker that knows the speed of its link joins at once.
             session.link.bytes_per_s = 1e9
             await asyncio.create_task(work_until(wait, control.address, session))

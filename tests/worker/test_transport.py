@@ -16,7 +16,7 @@ from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message, encode
 from paramserver.wire.transport.shared_memory import MemoryOffer
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
 
 pytestmark = pytest.mark.skipif(not sharing.AVAILABLE, reason="this system has no memory to share")
@@ -43,7 +43,7 @@ class Script:
 
 def follow(transport: str, *messages: pb.TrainResponse) -> None:
     stream: Any = Script(*messages)
-    asyncio.run(WorkerSession(Identity("w"), transport=transport).follow(stream))
+    asyncio.run(WorkerSession(WorkerIdentity("w"), transport=transport).follow(stream))
 
 
 def welcome(secret: bytes) -> pb.TrainResponse:

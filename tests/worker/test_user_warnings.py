@@ -20,7 +20,7 @@ def forwarded(*texts: str) -> list[str]:
         user_warnings.collect(is_shown=False)
         for text in texts:
             warnings.warn(text, stacklevel=1)
-        return user_warnings.take()
+        return user_warnings.pop_new()
 
     return copy_context().run(run)
 
@@ -38,7 +38,7 @@ def test_every_job_has_its_own_warnings_and_others_are_shown_as_before() -> None
     assert forwarded("once") == forwarded("once") != []
     with pytest.warns(UserWarning, match="not of a job"):
         warnings.warn("not of a job", stacklevel=1)
-    assert user_warnings.take() == []
+    assert user_warnings.pop_new() == []
 
 
 def test_a_restricted_worker_does_not_forward_the_text_of_a_warning() -> None:

@@ -51,7 +51,7 @@ class SendBuffers:
             self._last = {shard: buffer for shard, buffer in self._last.items() if buffer.pushed == shard}
         self._free = [buffer for buffer in reversed(self._all) if buffer.lent_for <= version]
 
-    def take(self, is_shared: bool) -> Buffer:
+    def acquire(self, is_shared: bool) -> Buffer:
         """Return a free buffer; a new one is in shared memory if `is_shared` is set."""
         if not self._free:
             self._all.append(Buffer(next(self._numbers), self._layout, is_shared))

@@ -78,7 +78,7 @@ class Exchange:
     def _place_theta(self, described: pb.Layout) -> Array:
         """Tell each server where its range of θ belongs, and return a read-only view of the whole vector."""
         first, codecs = self.servers.first, [pull_codecs(self._job, part) for part in self._parts]
-        first.take_layout(described)
+        first.on_layout(described)
         shared = first.map(self._parts[0]).values if first.shares_memory else None
         if shared is not None and not described.moves and codecs[0][0] is None and len(self._parts) == 1:
             flat = _read_only(shared)
@@ -144,7 +144,7 @@ class Exchange:
 
     def buffer(self) -> Buffer:
         """Return a buffer for the next gradient."""
-        return self._buffers.take(self._has_processes or any(self._shares))
+        return self._buffers.acquire(self._has_processes or any(self._shares))
 
     async def prepare(
         self, assignment: pb.Assignment, version: int, gradient: Gradient, buffer: Buffer, wanted: Mapping[str, Wanted]

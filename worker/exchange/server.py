@@ -45,7 +45,7 @@ class Server:
     """Keeps the worker's copy of one range of θ up to date, and sends the server its part of each gradient.
 
     Servers differ only in how they are asked. The first one answers a request for work, and its range comes with that
-    work. The others answer a `pull` for the version that the work names. Both answers go through `take`.
+    work. The others answer a `pull` for the version that the work names. Both answers go through `on_work`.
 
     Args:
         on_message: only for the first server: acts on its messages that arrive while rows are awaited.
@@ -61,7 +61,7 @@ class Server:
         self.stream = stream
         self.welcome = pb.Welcome()
         self._hands_out_work = on_message is not None
-        self._on_message = on_message or self._take_unrequested
+        self._on_message = on_message or self._on_unrequested
         #: The numbers of the last pull of θ and of rows. Answers repeat them.
         self._pulls = self._row_pulls = 0
         self.start_job("")
@@ -114,7 +114,7 @@ class Server:
             await asyncio.wait([self.stream.ended], timeout=pause_s)
         raise PeerGone(f"the server at {self.stream.address} accepts no more shared memory")
 
-    def take_layout(self, layout: pb.Layout) -> None:
+    def on_layout(self, layout: pb.Layout) -> None:
         """Note whether the server shares its range in memory."""
         self._memory = layout.theta or None
         self._mapped, self._has_layout = None, True
@@ -132,7 +132,7 @@ class Server:
             self._mapped = self.stream.memory.receive(self._memory, part.size, part.dtype)
         return self._mapped
 
-    def take(self, work: pb.Work, payload: memoryview) -> None:
+    def on_work(self, work: pb.Work, payload: memoryview) -> None:
         """Store one message of an answer. After the last one, the copy of the range is complete.
 
         Raises:
@@ -142,7 +142,7 @@ class Server:
         if payload.nbytes and self._memory is not None:
             raise ProtocolError(f"{self.stream.address} sent parameters to a worker that shares its memory")
         if work.is_change:
-            self._take_change(work, payload)
+            self._on_change(work, payload)
         elif payload.nbytes:
             is_finite = read_chunk(self._values, work.offset, payload, self._codec)
         if work.last:
@@ -159,7 +159,7 @@ class Server:
             name, element = self._part.whole.locate(first)
             self.fault = f"parameter {name!r} exceeds the range of wire.pull at element {element}; use 'full'"
 
-    def _take_change(self, work: pb.Work, payload: memoryview) -> None:
+    def _on_change(self, work: pb.Work, payload: memoryview) -> None:
         end, size = work.offset + payload.nbytes, self._change.size
         if self._changes is None or end > size or (work.last and end < size):
             raise ProtocolError(f"{payload.nbytes} bytes of a change of θ at offset {work.offset} do not fit")
@@ -196,7 +196,7 @@ class Server:
                 case "work" if self._is_outdated(message.work, version):
                     pass
                 case "work":
-                    self.take(message.work, payload)
+                    self.on_work(message.work, payload)
                     if message.work.last:
                         return
                 case "ended" if message.ended.job_id == self._job_id:
@@ -307,10 +307,10 @@ class Server:
                 await self.stream.send(pb.TrainRequest(push_rows=message), np.concatenate(payload))
         return sum(each.size for each in keys.values())
 
-    async def _take_unrequested(self, message: pb.TrainResponse, _payload: memoryview) -> None:
+    async def _on_unrequested(self, message: pb.TrainResponse, _payload: memoryview) -> None:
         match message.WhichOneof("kind"):
             case "layout":
-                self.take_layout(message.layout)
+                self.on_layout(message.layout)
             case "refusal":
                 address, refusal = self.stream.address, message.refusal
                 log.warning("%s refused shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason)

@@ -80,7 +80,7 @@ class Servers:
         if self._lost is not None and not self._lost.done():
             self._lost.set_result(None)
 
-    def take_welcome(self, welcome: pb.Welcome) -> None:
+    def on_welcome(self, welcome: pb.Welcome) -> None:
         """Take the first server's welcome, which completes `join`.
 
         Raises:

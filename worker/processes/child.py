@@ -49,9 +49,9 @@ class Callee:
                     self._setup, self._is_prepared = call.setup, False
                 assert self._setup is not None
                 stack.enter_context(withheld(self._setup.access.is_restricted, self._setup.access.shows_errors))
-                return Reply(self._run(call, self._setup), None, user_warnings.take())
+                return Reply(self._run(call, self._setup), None, user_warnings.pop_new())
             except (Exception, SystemExit) as error:
-                return Reply(None, _portable_error(exit_as_model_error(error)), user_warnings.take())
+                return Reply(None, _portable_error(exit_as_model_error(error)), user_warnings.pop_new())
 
     def _run(self, call: Call, setup: Setup) -> Any:
         if self._computation is None:

@@ -25,7 +25,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import MOST_ENTRIES
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.transport.address import Server
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.options import new_name
 
 
@@ -130,13 +130,13 @@ def _join_by_name(
     return job_id, job
 
 
-def _identity(job_id: str, job: Job, rank: int | None) -> Identity:
+def _identity(job_id: str, job: Job, rank: int | None) -> WorkerIdentity:
     # In rounds, the next step confirms a push, which saves a message.
     acknowledge = job.train.mode != "sync"
     if rank is None:
-        return Identity(new_name(), acknowledge=acknowledge, program=job_id)
+        return WorkerIdentity(new_name(), acknowledge=acknowledge, program=job_id)
     # The suffix keeps a second process with this rank from replacing the first on the followers, which go by name.
-    return Identity(f"rank-{rank}-{secrets.token_hex(3)}", (rank,), acknowledge=acknowledge, program=job_id)
+    return WorkerIdentity(f"rank-{rank}-{secrets.token_hex(3)}", (rank,), acknowledge=acknowledge, program=job_id)
 
 
 def _plain(value: Any) -> Any:

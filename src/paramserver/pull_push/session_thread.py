@@ -14,7 +14,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, RequestError
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.program_session import Event, ProgramSession, Request, Step
 from paramserver.worker.reconnect import work
 
@@ -28,7 +28,9 @@ _BLOCK_S = 0.01
 class SessionThread:
     """Joins the servers at once, and again whenever a connection breaks."""
 
-    def __init__(self, server: Server, identity: Identity, init: Mapping[str, Array] | None, timeout_s: float) -> None:
+    def __init__(
+        self, server: Server, identity: WorkerIdentity, init: Mapping[str, Array] | None, timeout_s: float
+    ) -> None:
         self._events: queue.SimpleQueue[Event | Exception] = queue.SimpleQueue()
         self._requests: queue.SimpleQueue[tuple[Step, Request]] = queue.SimpleQueue()
         #: Wakes the session if it waits for a request in its event loop; otherwise None.

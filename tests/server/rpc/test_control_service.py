@@ -27,7 +27,7 @@ from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_word
 from paramserver.worker.compute import Gradient, GradientComputation
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
 from tests.support.server.several_servers import LocalStream
 from tests.support.server.single_process import DEADLINE_S
@@ -73,7 +73,7 @@ async def serving(folder: Path, may_end: asyncio.Event | None = None) -> AsyncIt
 
     directory = StateDirectory(folder)
     jobs = JobManager(directory)
-    session = WorkerSession(Identity("w"), Access.unrestricted(), compute)
+    session = WorkerSession(WorkerIdentity("w"), Access.unrestricted(), compute)
     working = asyncio.create_task(session.follow(LocalStream(jobs, "in process", False)))
     try:
         yield jobs

@@ -28,7 +28,7 @@ from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.worker.compute import Gradient
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from tests.support.server.in_process import at_once
 from tests.support.server.single_process import DEADLINE_S, slower
 from tests.support.storage.wal import (
@@ -346,7 +346,9 @@ class Acknowledgements:
 
         monkeypatch.setattr(WriteAheadLog, "append", watched)
         monkeypatch.setattr(Session, "deliver", heard)
-        monkeypatch.setattr("paramserver.training.in_process.client.Identity", partial(Identity, acknowledge=True))
+        monkeypatch.setattr(
+            "paramserver.training.in_process.client.WorkerIdentity", partial(WorkerIdentity, acknowledge=True)
+        )
 
 
 @pytest.mark.exhaustive

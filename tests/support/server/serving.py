@@ -12,7 +12,7 @@ from paramserver.server.controller.controller import Controller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.job.schema import Job
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
 from tests.support.jobs import make_job
 from tests.support.server.several_servers import LocalStream
@@ -29,7 +29,7 @@ async def serving(state: Path | None) -> AsyncIterator[JobManager]:
     directory = None if state is None else StateDirectory(state)
     jobs = JobManager(directory)
     working = asyncio.create_task(
-        WorkerSession(Identity("w"), access=Access.unrestricted()).follow(LocalStream(jobs, "in process", False))
+        WorkerSession(WorkerIdentity("w"), access=Access.unrestricted()).follow(LocalStream(jobs, "in process", False))
     )
     yield jobs
     working.cancel()

@@ -36,7 +36,7 @@ from paramserver.wire.transport.framing import (
     frame,
     whole,
 )
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.runner import Compute
 from paramserver.worker.session import WorkerSession
 from tests.support.server.in_process import at_once
@@ -262,7 +262,10 @@ class Servers:
         """Run a worker that reconnects whenever a server disconnects it."""
         shares = self._shares and name not in self._remote_workers
         worker_session = WorkerSession(
-            Identity(name), compute=compute, transport="auto" if shares else "stream", access=Access.unrestricted()
+            WorkerIdentity(name),
+            compute=compute,
+            transport="auto" if shares else "stream",
+            access=Access.unrestricted(),
         )
         while True:
             pipes = [LocalStream(jobs, str(n), shares) for n, jobs in enumerate(self._jobs)]

@@ -21,7 +21,7 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire.tensors.layout import theta_sha256
 from paramserver.wire.transport.grpc_channels import add_port, port_options
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.reconnect import work
 from paramserver.worker.session import WorkerSession
 from tests.support.jobs import make_job
@@ -56,7 +56,7 @@ def address(tmp_path: Path) -> Iterator[str]:
         worker = asyncio.create_task(
             work(
                 lambda: started,
-                WorkerSession(Identity("w"), access=Access.unrestricted(tmp_path), transport="grpc"),
+                WorkerSession(WorkerIdentity("w"), access=Access.unrestricted(tmp_path), transport="grpc"),
                 10.0,
             )
         )

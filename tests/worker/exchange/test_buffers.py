@@ -14,36 +14,36 @@ LAYOUT = Layout.of({"w": np.zeros(5)}, "float64")
 
 def test_a_sent_gradient_is_found_until_its_buffer_is_used_again() -> None:
     buffers = SendBuffers(LAYOUT)
-    buffer = buffers.take(is_shared=False)
+    buffer = buffers.acquire(is_shared=False)
     buffers.note_push(buffer, shard=7, version=0, is_lent=False)
     assert (buffers.last(7), buffers.last(0)) == (buffer, None)
-    assert buffers.take(is_shared=False) is buffer
+    assert buffers.acquire(is_shared=False) is buffer
     assert buffers.last(7) is None
 
 
 def test_a_lent_buffer_is_free_only_at_a_later_version() -> None:
     """A worker that takes over a shard within a round gets work again before its first gradient is applied."""
     buffers = SendBuffers(LAYOUT)
-    lent = buffers.take(is_shared=True)
+    lent = buffers.acquire(is_shared=True)
     buffers.note_push(lent, shard=0, version=3, is_lent=True)
     buffers.begin(version=3)
-    assert buffers.take(is_shared=True) is not lent
+    assert buffers.acquire(is_shared=True) is not lent
     buffers.begin(version=4)
-    assert buffers.take(is_shared=True) is lent
+    assert buffers.acquire(is_shared=True) is lent
 
 
 def test_buffers_of_abandoned_work_are_free_again() -> None:
     buffers = SendBuffers(LAYOUT)
-    taken = [buffers.take(is_shared=False) for _ in range(3)]
+    taken = [buffers.acquire(is_shared=False) for _ in range(3)]
     buffers.begin(version=0)
-    assert [buffers.take(is_shared=False) for _ in range(3)] == taken
+    assert [buffers.acquire(is_shared=False) for _ in range(3)] == taken
 
 
 def test_a_buffer_that_is_no_longer_needed_is_freed() -> None:
     buffers = SendBuffers(LAYOUT)
-    first, second = buffers.take(is_shared=False), ref(buffers.take(is_shared=False))
+    first, second = buffers.acquire(is_shared=False), ref(buffers.acquire(is_shared=False))
     for version in range(IDLE_TURNS + 1):
         assert second() is not None
         buffers.begin(version)
-        assert buffers.take(is_shared=False) is first
+        assert buffers.acquire(is_shared=False) is first
     assert second() is None

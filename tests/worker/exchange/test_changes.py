@@ -43,11 +43,11 @@ def test_a_change_is_applied_once_and_only_to_the_version_before_it() -> None:
     (server := Server(Mock())).hold(layout, own, None, changes)
     server.version = 5
     for _ in range(2):
-        server.take(pb.Work(version=6, is_change=True), coded[:1000].data)
-        server.take(pb.Work(version=6, is_change=True, offset=1000, last=True), coded[1000:].data)
+        server.on_work(pb.Work(version=6, is_change=True), coded[:1000].data)
+        server.on_work(pb.Work(version=6, is_change=True, offset=1000, last=True), coded[1000:].data)
         assert own.tobytes() == theta.tobytes()
     with pytest.raises(ProtocolError, match="the change to version 8, but θ has version 6"):
-        server.take(pb.Work(version=8, is_change=True, last=True), coded.data)
+        server.on_work(pb.Work(version=8, is_change=True, last=True), coded.data)
 
 
 @pytest.mark.exhaustive

@@ -48,7 +48,7 @@ from paramserver.wire.transport.framing import (
     whole,
 )
 from paramserver.worker.blas_threads import single_threaded_blas
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.runner import Compute, Runner
 from paramserver.worker.session import WorkerSession
 
@@ -113,7 +113,9 @@ class Training:
         Cancelling the task ends the worker without telling the server.
         """
         own: Any = stream or LocalStream(self)
-        session = WorkerSession(Identity(name, accepts=shards), self._access, compute, runner=Runner(self._executor))
+        session = WorkerSession(
+            WorkerIdentity(name, accepts=shards), self._access, compute, runner=Runner(self._executor)
+        )
         session.runner.clock = self.controller.clock
         session.logs_failures = False
         task = asyncio.create_task(session.follow(own))

@@ -77,7 +77,7 @@ class DirectSteps:
         except (Exception, SystemExit):
             self._controller.send_work(session, grant)
         else:
-            self._controller.add_warnings(user_warnings.take())
+            self._controller.add_warnings(user_warnings.pop_new())
             with guard:
                 self._controller.count(session.name, received, pull=True)
 

@@ -30,7 +30,7 @@ from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
 from paramserver.worker.all_reduce.participant import RoundAssigned, RoundClosed
 from paramserver.worker.all_reduce.vectors import LocalSum, VectorEncoding
 from paramserver.worker.arithmetic import describe_platform
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.options import new_name
 
 log = logging.getLogger(__name__)
@@ -65,9 +65,9 @@ def find_server(argument: Server | None) -> Server:
 
 
 @cache
-def _identity() -> Identity:
+def _identity() -> WorkerIdentity:
     """Return the name that the worker has given this process. It stays the same in all loops."""
-    return Identity(os.environ[process.NAME_VARIABLE])
+    return WorkerIdentity(os.environ[process.NAME_VARIABLE])
 
 
 @contextmanager
@@ -99,7 +99,7 @@ class Replica:
         self._server = server
         self._loop = loop
         self._platform = describe_platform(sample)
-        self._identity = _identity() if job is None else Identity(new_name())
+        self._identity = _identity() if job is None else WorkerIdentity(new_name())
         self._session = ReplicaSession(self._identity, loop, self._platform)
         self._submitted_job = (
             None if job is None else SelfSubmittedJob(server, job, self._identity.name, self._interrupt)

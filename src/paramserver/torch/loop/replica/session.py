@@ -21,7 +21,7 @@ from paramserver.worker.all_reduce.network import Network
 from paramserver.worker.all_reduce.participant import Participant, RoundAssigned, RoundClosed
 from paramserver.worker.all_reduce.vectors import Vector
 from paramserver.worker.exchange.stream import Stream
-from paramserver.worker.identity import Identity
+from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.reconnect import work
 
 #: An event that the session passes to the loop. An error is the last event.
@@ -45,7 +45,7 @@ class ReplicaSession:
 
     leave = pb.Leave(reason="it was stopped")
 
-    def __init__(self, identity: Identity, loop: pb.Loop, platform: pb.Platform) -> None:
+    def __init__(self, identity: WorkerIdentity, loop: pb.Loop, platform: pb.Platform) -> None:
         self._identity = identity
         self._loop = loop
         self._platform = platform
