@@ -51,7 +51,16 @@ class Privacy:
         return f"ε = {math.ceil(100 * self.epsilon) / 100:.2f}, δ = {self.delta:g}"
 
     def __str__(self) -> str:
-        return f"{self.bound} for {self.steps} steps\nneighbours: {self.neighbours}\nnot covered: {self.not_covered}"
+        return "\n".join(statements_of(self))
+
+
+def statements_of(privacy: Privacy) -> list[str]:
+    """Describe a guarantee: its bound, its neighbouring data sets, and what it does not cover."""
+    return [
+        f"{privacy.bound} for {privacy.steps} steps",
+        f"neighbours: {privacy.neighbours}",
+        f"not covered: {privacy.not_covered}",
+    ]
 
 
 def privacy_of(job: Job, rows: int) -> Privacy | None:

@@ -23,7 +23,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost, ParamserverError, ProtocolError, RequestError, ScriptFailed
 from paramserver.wire.job.identity import identity_of
 from paramserver.wire.job.schema import MAX_STEPS, Job
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import NEVER_JOINED, to_word
 from paramserver.wire.security.keys import own_key
 from paramserver.wire.security.printable import printable, printable_output
 
@@ -119,7 +119,7 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
         raise ScriptFailed(reason, reply.exit_status)
     if state != "done":
         raise JobFailed(f"the job was stopped: {reason}" if state == "stopped" else reason)
-    if "join" in reason:
+    if reason == NEVER_JOINED:
         where = f". Its files stay on the workers, and `paramserver logs {reply.job.name}` says where"
         log.warning("%s%s", reason, where if job.project else "")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from paramserver.client.progress.view import View
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import address_for_clients
 
 #: After this time without a worker for a shard, the user is told to start one.
@@ -21,10 +22,10 @@ def start_command(view: View) -> str:
     return f"paramserver work --server {server}{site}"
 
 
-def missing_sites(view: View) -> list[str]:
-    """Return a sentence on each site that has had no worker for ten seconds, or on those that have not joined."""
+def missing_sites(view: View) -> list[pb.Wait]:
+    """Return the wait for each site that has had no worker for ten seconds, or for those that have not joined."""
     waits = view.status.waiting_for if view.sites else ()
-    return [wait.reason for wait in waits if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
+    return [wait for wait in waits if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
 
 
 def missing_workers(view: View) -> str:

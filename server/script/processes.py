@@ -196,7 +196,7 @@ class Processes:
             return None
         usable = [process.name for process in self if not process.exit_status]
         if usable and not self._has_had_main and (self._takeovers or not self.is_restored):
-            return Outcome(True, "the script has not called paramserver.torch.join, so each process ran on its own")
+            return Outcome(True, NEVER_JOINED)
         if usable and self._takeovers < MAX_TAKEOVERS:
             # Only a new start can run the code that this process has skipped.
             self._takeovers += 1

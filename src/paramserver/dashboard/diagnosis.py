@@ -92,7 +92,9 @@ def _disk(view: Overview) -> Iterator[Finding]:
     if not (error := view.status.disk_error):
         return
     effect = "A crash would lose all steps since the last snapshot."
-    if any("disk" in wait.reason and not wait.worker for wait in view.status.waiting_for):
+    # A wait without a worker is either for the disk, or for a shard that nobody holds.
+    unassigned = {shard.shard for shard in view.status.shards if not shard.worker}
+    if any(not wait.worker and wait.shard not in unassigned for wait in view.status.waiting_for):
         effect = "Training waits for the disk."
     if "No space left" in error or "quota exceeded" in error:
         headline, remedy = "The server's disk is full", "Free some space on the disk of the server's state directory."

@@ -467,7 +467,7 @@ def _one_part() -> Iterator[None]:
     """Hide the warning that the loss is still falling. After one call of `partial_fit`, that is expected."""
 
     def is_shown(record: logging.LogRecord) -> bool:
-        return not record.getMessage().startswith(STILL_FALLING)
+        return getattr(record, "topic", "") != STILL_FALLING
 
     attempt.log.addFilter(is_shown)
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -162,7 +162,7 @@ class TableReader:
                     f"{origin}: column {column.name!r} holds numbers as text, so each one is a category. Convert it "
                     f"first, in pandas: df[{column.name!r}] = pandas.to_numeric(df[{column.name!r}], errors='coerce')"
                 )
-            elif column.kind == "category" and rows >= _FEW_ROWS and len(column.categories) > _MOSTLY * rows:
+            elif column.kind == "category" and are_unique_texts(column.categories, rows):
                 yield (
                     f"{origin}: column {column.name!r} has a different text in almost every row, so nothing can be "
                     f"learnt from it: leave it out, with ignore = [{column.name!r}], or make features of it first"
@@ -172,6 +172,12 @@ class TableReader:
                     f"{origin}: column {column.name!r} is used as a number, but its name looks like that of an id. If "
                     f"it only names the rows, leave it out: ignore = [{column.name!r}]"
                 )
+
+
+def are_unique_texts(categories: Collection[str], rows: int) -> bool:
+    """Return whether almost every row of a column has a different text, which is neither a date nor a number."""
+    are_unique = rows >= _FEW_ROWS and len(categories) > _MOSTLY * rows
+    return are_unique and not _are_dates(categories) and not _are_measured(categories)
 
 
 def _are_measured(categories: Iterable[str]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from paramserver.tabular.columns.reader import are_unique_texts
 from paramserver.tabular.encoding import categories_in
 from paramserver.tabular.shards.feature_moments import LARGE_SCALE, large_feature, moments
 from paramserver.tabular.shards.label_statistics import add_label_moments, class_sizes
@@ -125,11 +126,12 @@ def _identifies_rows(job: Job, source: Source, column: int) -> bool:
 def _withheld(job: Job, source: Source, rows: SelectedRows) -> list[str]:
     """Return a note on each column whose values stay at this site, unless the source already has one."""
     columns = [column for column in sorted(source.categories) if _identifies_rows(job, source, column)]
+    if source.notes:
+        columns = [column for column in columns if not are_unique_texts(source.categories[column], source.rows)]
     return [
         f"column {name!r} has a different text in most rows of a site, so its texts stay there and get no features. If "
         f"they are names or ids, set ignore = [{name!r}]. If they may leave the site, set categories = [{name!r}]"
         for name in (source.columns[column] for column in columns if rows.x.is_dense)
-        if not any(f"ignore = [{name!r}]" in note for note in source.notes)
     ]
 
 

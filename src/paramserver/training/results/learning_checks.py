@@ -36,8 +36,8 @@ SAMPLE = 1000
 #: Training data with more values are not read again.
 SMALL_VALUES = 1 << 21
 
-#: The words by which the warning of `still_falling` is recognised.
-STILL_FALLING = "the loss is still falling"
+#: The topic of the warning of `still_falling`, by which a log filter can recognise it.
+STILL_FALLING = "still_falling"
 #: A loss below this share of an untrained model's loss leaves little to gain.
 LOW_LOSS = 0.05
 #: Minimum fall in the last quarter of a run, as a share of an untrained model's loss: (linear models, others).
@@ -78,7 +78,7 @@ def still_falling(job: Job, status: Status, history: Sequence[Point], best: Vali
     allows_lbfgs = all(attrgetter(key)(job) == value for key, value in NEEDED_BY_SEARCH.items() if "batch" not in key)
     if is_linear and allows_lbfgs and not job.task.start:
         advice += ', or use the optimizer "lbfgs", without batch_size, epochs, steps and other optimizer settings'
-    return f"{STILL_FALLING} after {end.step} steps (most recently from {before:.4g} to {last:.4g}): {advice}"
+    return f"the loss is still falling after {end.step} steps (most recently from {before:.4g} to {last:.4g}): {advice}"
 
 
 def _last_losses(history: Sequence[Point], is_linear: bool) -> tuple[float, float, float]:
@@ -161,19 +161,21 @@ def after_training(
     model: Model,
     theta: Mapping[str, NDArray[Any]],
     access: Access,
-) -> list[str]:
-    """Return all warnings about a training that has ended."""
+) -> dict[str, str]:
+    """Return all warnings about a training that has ended, by topic."""
     # Each key of an embedding table is a feature.
     keys = sum(values.size for name, values in theta.items() if name.endswith(".keys"))
     features = keys or encoding_of(job, status).features
-    slow = loss_has_risen(job, status.stats, history) or still_falling(job, status, history, best, features)
-    found = [*filter(None, [not_converged(job, status), slow])]
+    warnings = {"not_converged": not_converged(job, status), "has_risen": loss_has_risen(job, status.stats, history)}
+    if not warnings["has_risen"]:
+        warnings[STILL_FALLING] = still_falling(job, status, history, best, features)
     # These warnings would also explain poor predictions.
-    if not found:
+    if not any(warnings.values()):
         # The data may exist only on other machines, or be read differently there.
         with suppress(ParamserverError, OSError):
-            found.append(same_prediction(*_sample(job, status, model, theta, access)))
-    return [*filter(None, [*found, rows_removed(job, status)])]
+            warnings["same_prediction"] = same_prediction(*_sample(job, status, model, theta, access))
+    warnings["rows_removed"] = rows_removed(job, status)
+    return {topic: text for topic, text in warnings.items() if text}
 
 
 def _sample(

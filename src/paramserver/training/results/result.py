@@ -13,7 +13,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from paramserver.client.connection.updates import Point, Validation
-from paramserver.client.privacy import Privacy, privacy_of
+from paramserver.client.privacy import Privacy, privacy_of, statements_of
 from paramserver.client.progress.words import scores_text, short_seconds
 from paramserver.models.model import Model
 from paramserver.tabular.linear_units import is_converted
@@ -268,7 +268,7 @@ def _html(result: Result) -> str:
     if result.loss is not None:
         rows["training loss"] = f"{result.loss:.6g}"
     if result.privacy is not None:
-        rows["privacy"] = str(result.privacy).replace("\n", ". ")
+        rows["privacy"] = ". ".join(statements_of(result.privacy))
     if result.best is not None:
         rows["best validation"] = f"{scores_text(result.best.scores)}, after epoch {result.best.epoch:.4g}"
     rows |= {name: f"{value:.6g}" for name, value in result.metrics.items()}

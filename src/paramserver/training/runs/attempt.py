@@ -278,10 +278,12 @@ class TrainingAttempt:
             history, best = self._result.history, self._result.best
             notes = learning_checks.after_training(job, status, history, best, model, scaled, self._access)
             if job.data.sites and job.data.test and not metrics:
-                notes.append("there are no test scores, because the job was stopped before the sites had computed them")
-            self._update(data=replace(data, notes=(*data.notes, *notes)))
-            for note in notes:
-                warn_once(log, note)
+                notes["no_test_scores"] = (
+                    "there are no test scores, because the job was stopped before the sites had computed them"
+                )
+            self._update(data=replace(data, notes=(*data.notes, *notes.values())))
+            for topic, note in notes.items():
+                warn_once(log, note, topic)
         if reads_examples(model):
             theta = model.whole_theta(theta, self._result.steps)
         trained = TrainedModel(self._model, job, encoding, theta)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-import re
-from collections.abc import Generator
+from collections.abc import Generator, Hashable
 from contextlib import suppress
 
+from paramserver.client.connection.client import ENDED
 from paramserver.client.connection.status import Status
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_sites
@@ -34,7 +34,6 @@ from paramserver.wire.errors import (
 )
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
-from paramserver.wire.statistics.notes import warning_pattern
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +58,8 @@ class ServerAttempt(TrainingAttempt):
         self._is_submitted = directory is not None and directory.was_submitted
         #: Whether to log idle workers, which happens once, and missing sites. The progress view shows both itself.
         self._reports_idle = self._logs_waits = False
+        #: The situations in which a missing site was logged.
+        self._logged_waits: set[Hashable] = set()
         #: The state of the job in the last update.
         self._state = ""
 
@@ -173,23 +174,42 @@ class ServerAttempt(TrainingAttempt):
                 yield update
 
     def _watch(self) -> Generator[Update]:
-        place, missing = None, set[str]()
+        reason: str | None = None
+        place: tuple[str, ...] | None = None
         for update in self._client.watch():
             self._state = update.state
-            if update.state == "waiting":
-                # Without the step of the running job, which changes all the time.
-                before, place = place, re.sub(r"at step [\d of]+", "", update.status.reason)
-                if place != before:
-                    log.warning("job %s waits for its turn: %s", update.status.name, update.status.reason)
-                continue
-            if self._reports_idle and (advice := idle_workers(View(update.status))):
-                self._reports_idle = False
-                log.warning("%s", advice)
-            for reason in missing_sites(View(update.status)) if self._logs_waits else ():
-                if warning_pattern(reason) not in missing:
-                    missing.add(warning_pattern(reason))
-                    log.warning("%s", reason)
-            yield update
+            if update.state != "waiting":
+                self._log_advice(View(update.status))
+                yield update
+            elif update.status.reason != reason:
+                reason = update.status.reason
+                previous_place = place
+                # The reason names the step of the running job, so it changes much more often than the queue.
+                place = self._jobs_ahead() or (reason,)
+                if place != previous_place:
+                    log.warning("job %s waits for its turn: %s", update.status.name, reason)
+
+    def _jobs_ahead(self) -> tuple[str, ...]:
+        """Return the ids of the unfinished jobs before this one in the queue."""
+        # `watch` handles a server that does not answer, or that no longer has the job.
+        with suppress(ParamserverError, ValueError):
+            queue = [job.job_id for job in self._client.jobs() if job.state not in ENDED]
+            return tuple(queue[: queue.index(self.job_id)])
+        return ()
+
+    def _log_advice(self, view: View) -> None:
+        """Log idle workers once, and a missing site whenever its situation changes."""
+        if self._reports_idle and (advice := idle_workers(view)):
+            self._reports_idle = False
+            log.warning("%s", advice)
+        if not self._logs_waits:
+            return
+        for wait in missing_sites(view):
+            present_sites = frozenset((worker.site, worker.failure) for worker in view.status.workers)
+            situation = wait.shard, wait.then, present_sites
+            if situation not in self._logged_waits:
+                self._logged_waits.add(situation)
+                log.warning("%s", wait.reason)
 
     def _withdraw(self, error: BaseException) -> str:
         """Stop the job if the server still runs it. Return what happened to it, for the user."""
@@ -210,4 +230,5 @@ def _why_stopped(error: BaseException) -> str:
     """Return the reason why a client stops its job, as shown in the server's status."""
     if isinstance(error, KeyboardInterrupt):
         return f"stopped by {user_and_host()} with Ctrl-C"
-    return f"the client of {user_and_host()} failed: {type(error).__name__}: {error}".rstrip(": ")
+    reason = f"the client of {user_and_host()} failed: {type(error).__name__}"
+    return f"{reason}: {error}" if str(error) else reason
