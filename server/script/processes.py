@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from paramserver.wire.job.states import NEVER_JOINED
+
 #: The main process is replaced if its worker is silent for this long while other workers report.
 SILENT_S = 10.0
 
