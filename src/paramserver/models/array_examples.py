@@ -18,11 +18,13 @@ class ArrayExamples(Examples):
     Args:
         x: the inputs, a tree of arrays.
         y: the targets, a tree of arrays; None for new data.
-        names: see `Examples.names`.
+        names: the names of the classes, if text targets were replaced with class numbers.
     """
 
     def __init__(self, x: Any, y: Any = None, names: Sequence[str] = ()) -> None:
-        self._x, self._y, self.names = x, y, names
+        self._x = x
+        self._y = y
+        self.names = names
 
     def __len__(self) -> int:
         return rows_in(self._x)
@@ -105,7 +107,8 @@ def class_numbers_of(y: NDArray[Any], names: Sequence[str]) -> NDArray[np.int64]
     """
     known = np.asarray(names)
     places = np.minimum(np.searchsorted(known, y), len(known) - 1)
-    if (unseen := known[places] != y).any():
+    unseen = known[places] != y
+    if unseen.any():
         raise DataError(
             f"training has the classes {', '.join(map(repr, names[:10]))}, but {unseen.sum()} rows have others, such "
             f"as {str(y[unseen][0])!r}: leave out these rows, or add such rows to the training data"

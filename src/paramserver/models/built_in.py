@@ -1,4 +1,4 @@
-"""What the packages above the core offer to a job, as `module:Name`. The core names them nowhere else.
+"""The models and readers that higher layers offer to a job, as `module:Name`. The core names them nowhere else.
 
 Each is imported when a job needs it, so a job with its own model and examples imports none of them.
 """

@@ -13,8 +13,8 @@ from paramserver.wire.errors import ModelError, RequestError
 from paramserver.wire.tensors.embeddings import Keys, Table, check_tables, initial_rows, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array
 
-#: See `with_tables_apart`.
-_EMPTY = "without_tables"
+#: The name of the placeholder tensor of a model that has only embedding tables.
+_PLACEHOLDER = "without_tables"
 
 
 def declared_tables(model: Model, learns: bool = False) -> dict[str, Table]:
@@ -38,7 +38,9 @@ def declared_tables(model: Model, learns: bool = False) -> dict[str, Table]:
         check_tables(tables, ())
     except RequestError as error:
         raise ModelError(str(error)) from None
-    return tables if learns else {name: Table(t.dim - t.memory, t.scale) for name, t in tables.items()}
+    if learns:
+        return tables
+    return {name: Table(table.dim - table.memory, table.scale) for name, table in tables.items()}
 
 
 def keys_of(model: Model, tables: Mapping[str, Table], batch: Batch) -> dict[str, Keys]:
@@ -62,7 +64,7 @@ def with_tables_apart(tables: Mapping[str, Table], initial: Params) -> Params:
     dense = {name: values for name, values in initial.items() if name not in tables}
     if not dense:
         # There must be a tensor besides the tables. This one has no gradient.
-        dense[_EMPTY] = np.zeros(1)
+        dense[_PLACEHOLDER] = np.zeros(1)
     for name, rows in initial.items():
         if name in tables:
             dense |= dict(zip(tensor_names(name), (np.arange(len(rows)), rows), strict=True))
@@ -78,13 +80,15 @@ def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int)
         return model.whole_tables(theta)
     tables = declared_tables(model)
     params = dict(theta)
-    for name, keys in (keys_of(model, tables, batch) if tables else {}).items():
-        held, rows = (params.pop(tensor) for tensor in tensor_names(name))
+    if not tables:
+        return params
+    for name, keys in keys_of(model, tables, batch).items():
+        stored_keys, rows = (params.pop(tensor) for tensor in tensor_names(name))
         params.pop(versions_name(name), None)
         flat = keys.ravel()
-        places = np.searchsorted(held, flat)
-        places[places == held.size] = 0
-        known = held[places] == flat if held.size else np.zeros(flat.size, bool)
+        places = np.searchsorted(stored_keys, flat)
+        places[places == stored_keys.size] = 0
+        known = stored_keys[places] == flat if stored_keys.size else np.zeros(flat.size, bool)
         values = initial_rows(seed, name, tables[name], flat, rows.dtype)
         # Leave out the `memory` columns, if any.
         values[known] = rows[places[known], : tables[name].dim]

@@ -186,8 +186,8 @@ def loss_and_gradient(model: Model, params: Params, batch: Batch, out: Params | 
     if not has_loss(model):
         raise ModelError(f"{type(model).__name__} has no method 'loss' or 'loss_and_grad'")
     if hasattr(model, "loss_and_grad"):
-        given = (params, batch) if out is None else (params, batch, out)
-        result = call(model, "loss_and_grad", *given)
+        arguments = (params, batch) if out is None else (params, batch, out)
+        result = call(model, "loss_and_grad", *arguments)
     else:
         try:
             result = autodiff.loss_and_grad(model, params, batch)
@@ -197,7 +197,8 @@ def loss_and_gradient(model: Model, params: Params, batch: Batch, out: Params | 
             raise _failure(model, "loss", error) from error
     if not isinstance(result, tuple) or len(result) != 2:
         raise ModelError(f"loss_and_grad returned {describe(result)}; a pair (loss, gradient) is expected")
-    gradient, loss = _checked_arrays(params, result[1]), checked_loss(result[0])
+    gradient = _checked_arrays(params, result[1])
+    loss = checked_loss(result[0])
     _check_weights(batch)
     return loss, gradient
 
@@ -349,8 +350,8 @@ def metrics(model: Model, params: Params, batch: Batch) -> Scores:
             raise ModelError(f"predict returned shape {predicted.shape}; {batch.y.shape} is expected")
         # Whole-number labels may be classes or values. The dtype of the predictions decides.
         if predicted.dtype.kind not in "biu" or not (batch.classes or classifies(model, batch)):
-            of_values = getattr(model, "score_values", regression)(predicted, batch)
-            return of_values if isinstance(of_values, Scores) else Scores(of_values)
+            value_scores = getattr(model, "score_values", regression)(predicted, batch)
+            return value_scores if isinstance(value_scores, Scores) else Scores(value_scores)
         scores = accuracy(predicted, batch)
         if hasattr(model, "predict_proba"):
             probabilities = np.asarray(call(model, "predict_proba", params, batch))

@@ -37,7 +37,7 @@ class Scores(dict[str, float]):
         for part in self._parts:
             sums.MergeFrom(part())
         # Without any target that counts, the loss is NaN.
-        sums.loss = sums.denominator and loss * sums.denominator
+        sums.loss = loss * sums.denominator if sums.denominator else 0.0
         return sums
 
 
@@ -62,12 +62,13 @@ def accuracy(predicted: NDArray[Any], batch: Batch) -> Scores:
 def probabilistic(probabilities: NDArray[Any], batch: Batch) -> Scores:
     """Return the log loss of class probabilities, shape (n, classes), and for two classes the area under the ROC curve
     (auc): how often an example of class 1 is ranked above one of class 0."""
-    numbers, weights = batch.whole_labels, _weights(batch)
+    numbers = batch.whole_labels
+    weights = _weights(batch)
     is_known = (numbers >= 0) & (numbers < probabilities.shape[1])
     chosen = probabilities[np.arange(len(numbers)), np.where(is_known, numbers, 0)]
-    of_label = np.where(is_known, chosen, 0).astype(np.float64)
+    label_probability = np.where(is_known, chosen, 0).astype(np.float64)
     # A label that training never saw has probability 0, and its infinite loss would swamp all others.
-    scores = _mean("log_loss", -np.log(np.maximum(of_label, np.finfo(np.float32).tiny)), weights)
+    scores = _mean("log_loss", -np.log(np.maximum(label_probability, np.finfo(np.float32).tiny)), weights)
     if probabilities.shape[1] != 2:
         return scores
     is_one = numbers == 1
@@ -87,7 +88,8 @@ def probabilistic(probabilities: NDArray[Any], batch: Batch) -> Scores:
 def regression(predicted: NDArray[Any], batch: Batch) -> Scores:
     """Return rmse, the root of the mean squared error, and r2 unless all labels are equal. Several labels per
     example are scored together."""
-    y, weights = batch.y.astype(np.float64), _weights(batch)
+    y = batch.y.astype(np.float64)
+    weights = _weights(batch)
     squared = float(np.mean(np.average(np.square(predicted - y), axis=0, weights=weights)))
     # Relative to the first label, so that equal labels have a variance of exactly 0.
     offset = np.average(y - y[0], axis=0, weights=weights)
@@ -95,7 +97,8 @@ def regression(predicted: NDArray[Any], batch: Batch) -> Scores:
     scores = {"rmse": squared**0.5} | ({"r2": 1 - squared / float(np.mean(variances))} if variances.any() else {})
 
     def sums() -> pb.ScoreSums:
-        total, means = weights.sum(), np.ravel(y[0] + offset)
+        total = weights.sum()
+        means = np.ravel(y[0] + offset)
         return pb.ScoreSums(totals={"squared_error": total * squared}, label_means=means, label_m2=total * variances)
 
     return Scores(scores, sums)
@@ -103,7 +106,8 @@ def regression(predicted: NDArray[Any], batch: Batch) -> Scores:
 
 def poisson_deviance(predicted: NDArray[Any], batch: Batch) -> Scores:
     """Return the mean Poisson deviance of predictions above 0."""
-    y, means = batch.y.astype(np.float64), np.maximum(predicted.astype(np.float64), np.finfo(np.float32).tiny)
+    y = batch.y.astype(np.float64)
+    means = np.maximum(predicted.astype(np.float64), np.finfo(np.float32).tiny)
     return _mean("poisson_deviance", 2 * (y * np.log(np.where(y > 0, y, 1) / means) - y + means), _weights(batch))
 
 

@@ -169,8 +169,10 @@ def check_model(job: Job, access: Access) -> None:
     """Load the model and the methods, and look for the test data, to find errors before anything starts."""
     resolve(job, method_loader(access))
     test = "" if job.data.sites else job.data.file_of("test")
-    if test and not is_custom(test) and not (path := access.data_path(test)).exists():
-        raise DataError(f"{path}: no such data file")
+    if test and not is_custom(test):
+        path = access.data_path(test)
+        if not path.exists():
+            raise DataError(f"{path}: no such data file")
     if tables := declared_tables(load_model(job.task.use, job.task.options, access)):
         check_job(job, tables)
 

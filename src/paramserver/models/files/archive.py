@@ -35,8 +35,10 @@ _CODE_NAMES = re.compile(
     r"pipfile|(pipfile|uv|poetry)\.lock|(origin|server)\.json"
 )
 
-#: Bytes of a path and of each of its parts, and the number of parts. A temporary name adds 18 bytes to the last part.
-_LONGEST_PATH, _LONGEST_PART, _MOST_PARTS = 768, 237, 32
+_MAX_PATH_BYTES = 768
+#: Maximum length of one part of a path. A temporary name adds 18 bytes to the last part.
+_MAX_PART_BYTES = 237
+_MAX_PARTS = 32
 
 #: The output of the command that submits a job is often written to such a file in the project.
 _LOGS = (".log", ".out")
@@ -73,7 +75,8 @@ class Archive(NamedTuple):
                 would have the same name. Nothing is written then.
             OSError: if a file cannot be written.
         """
-        paths, real = [folder / name for name in self.files], folder.resolve()
+        paths = [folder / name for name in self.files]
+        real = folder.resolve()
         for path in paths:
             if not is_user_code(path.parent.resolve() / path.name, real):
                 raise RequestError(f"{path} leads out of {folder}, or into a hidden folder, so no file was written")
@@ -89,10 +92,10 @@ class Archive(NamedTuple):
 
 def can_travel(name: str) -> bool:
     """Return whether a name is a plain relative path that is not hidden and not among installed packages."""
-    if not name.isprintable() or "\\" in name or re.match("[A-Za-z]:", name) or len(name.encode()) > _LONGEST_PATH:
+    if not name.isprintable() or "\\" in name or re.match("[A-Za-z]:", name) or len(name.encode()) > _MAX_PATH_BYTES:
         return False
     parts = name.encode().split(b"/")
-    is_plain = len(parts) <= _MOST_PARTS and all(0 < len(part) <= _LONGEST_PART and part[:1] != b"." for part in parts)
+    is_plain = len(parts) <= _MAX_PARTS and all(0 < len(part) <= _MAX_PART_BYTES and part[:1] != b"." for part in parts)
     return is_plain and is_user_code(PurePosixPath("/", name), PurePosixPath("/"))
 
 
@@ -105,7 +108,8 @@ def can_return(name: str) -> bool:
 
 def _check_names(names: Iterable[str]) -> None:
     """Raise `RequestError` unless all these files can exist together, even on a disk that ignores case."""
-    files, folders = dict[tuple[str, ...], str](), set[tuple[str, ...]]()
+    files = dict[tuple[str, ...], str]()
+    folders = set[tuple[str, ...]]()
     for name in names:
         if not can_travel(name):
             raise RequestError(f"{name!r:.200} is not a plain file below the folder")
@@ -140,7 +144,7 @@ def pack(folder: Path, names: Collection[str], stayed: Mapping[str, str] | None 
 
 
 def unpack(data: bytes) -> Archive:
-    """Return the content of an archive from anybody.
+    """Return the content of an untrusted archive.
 
     Raises:
         ProtocolError: if it is damaged or too large, or has an entry that is not a plain file below its folder.
@@ -150,21 +154,25 @@ def unpack(data: bytes) -> Archive:
         if data.count(b"PK\1\2") > 20 * MOST_FILES:
             raise ValueError(f"it lists more than {MOST_FILES} files")
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
-            entries, files = archive.infolist(), {}
+            entries = archive.infolist()
+            files = {}
             if len(entries) > MOST_FILES or sum(entry.file_size for entry in entries) > MOST_BYTES:
                 raise ValueError(f"it expands to more than {MOST_FILES} files or {MOST_BYTES // 10**6} MB")
             if sum(entry.compress_size for entry in entries) > len(data):
                 raise ValueError("its files overlap")
             _check_names(entry.orig_filename for entry in entries)
             for entry in entries:
-                name, mode, size = entry.orig_filename, entry.external_attr >> 16, entry.file_size
+                name = entry.orig_filename
+                mode = entry.external_attr >> 16
+                size = entry.file_size
                 # Python does not limit the output of other methods of compression.
                 if stat.S_IFMT(mode) not in (0, stat.S_IFREG) or entry.compress_type > zipfile.ZIP_DEFLATED:
                     raise ValueError(f"{name!r} is not a plain file below the folder")
                 # Otherwise `zipfile` would silently cut off a file that is longer than it claims.
                 entry.file_size += 1
                 with archive.open(entry) as file:
-                    if len(content := file.read(size + 1)) != size:
+                    content = file.read(size + 1)
+                    if len(content) != size:
                         raise ValueError(f"{name!r} does not have the {size} bytes that it claims")
                 files[name] = content, bool(mode & stat.S_IXUSR)
             stayed, project = json.loads(archive.comment or '[{}, ""]')

@@ -1,4 +1,4 @@
-"""Keeps what is made from a data file in the user's cache directory, which other users cannot read."""
+"""Keeps converted and downloaded data files in the user's cache directory, which other users cannot read."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
         OSError: if the cache cannot be written, or belongs to another user.
     """
     home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    cache, file = Path(home) / "paramserver" / "tables", _digest(name)
+    cache = Path(home) / "paramserver" / "tables"
+    file = _digest(name)
     cache.mkdir(parents=True, exist_ok=True)
     # This fails if the cache belongs to another user.
     cache.chmod(0o700)
@@ -59,11 +60,13 @@ def _remove_old(file: str, folder: Path) -> None:
     """
     # Another process may remove the same entries.
     with suppress(FileNotFoundError):
-        used = {each: each.stat().st_mtime for each in folder.iterdir()}
-        of_file = sorted((each for each in used if each.name.startswith(file)), key=used.__getitem__, reverse=True)
-        for each in used:
-            if time.time() - used[each] > MAX_AGE_S or each in of_file[ENTRIES_OF_FILE - 1 :]:
-                shutil.rmtree(each, ignore_errors=True)
+        last_used = {path: path.stat().st_mtime for path in folder.iterdir()}
+        file_entries = sorted(
+            (path for path in last_used if path.name.startswith(file)), key=last_used.__getitem__, reverse=True
+        )
+        for path in last_used:
+            if time.time() - last_used[path] > MAX_AGE_S or path in file_entries[ENTRIES_OF_FILE - 1 :]:
+                shutil.rmtree(path, ignore_errors=True)
 
 
 def _digest(text: str) -> str:

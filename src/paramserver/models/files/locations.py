@@ -80,11 +80,11 @@ def downloaded(url: str, access: Access) -> Path:
     system, path = file_system(url)
 
     def copy(folder: Path) -> None:
-        for each in files:
-            if Path(each.base_name).name != each.base_name:
+        for file in files:
+            if Path(file.base_name).name != file.base_name:
                 # On Windows, the copy of `..\x` would be outside the folder.
-                raise DataError(f"{url}: {each.base_name!r} cannot be the name of a file on this system: rename it")
-            fs.copy_files(each.path, str(folder / each.base_name), source_filesystem=system)
+                raise DataError(f"{url}: {file.base_name!r} cannot be the name of a file on this system: rename it")
+            fs.copy_files(file.path, str(folder / file.base_name), source_filesystem=system)
 
     try:
         files = _files(system, path)

@@ -254,7 +254,8 @@ class Access:
         """Say whether a path is below the base, but not in a folder of Python or of installed packages there."""
         if path is None or not self._is_below(path):
             return False
-        real, base = Path(path).resolve(), self.base.resolve()
+        real = Path(path).resolve()
+        base = self.base.resolve()
         # On Windows, the standard library is in `Lib`. Only its content tells it from a user's folder of this name.
         folders = (each for each in real.parents if each.name.lower() == "lib" and each.parent.is_relative_to(base))
         is_python = any((folder / "os.py").is_file() for folder in folders)
@@ -276,7 +277,8 @@ class Access:
 
 def _folder_of(path: Path) -> str:
     """Return the folder that the worker's owner must allow. A link's target is named only in the worker's log."""
-    plain, real = Path(os.path.abspath(path)), path.resolve()
+    plain = Path(os.path.abspath(path))
+    real = path.resolve()
     if plain == real:
         return str(real.parent)
     log.warning("the next message is about %r, which is in the folder %r", str(path), str(real.parent))

@@ -28,7 +28,8 @@ _shows_code_errors = ContextVar("shows_code_errors", default=False)
 @contextmanager
 def withheld(is_on: bool = True, shows_code_errors: bool = False) -> Iterator[None]:
     """Keep the content of files out of the messages that are made in this block, and in tasks that it starts."""
-    token, code_token = _is_withheld.set(is_on), _shows_code_errors.set(shows_code_errors)
+    token = _is_withheld.set(is_on)
+    code_token = _shows_code_errors.set(shows_code_errors)
     try:
         yield
     finally:
@@ -69,15 +70,17 @@ def line_of(error: BaseException) -> str:
     for frame in reversed(frames):
         if frame.filename == _SENT_CODE:
             return f" ({frame.name}, line {frame.lineno})"
+        file = Path(frame.filename)
         # Compiled libraries name their sources by relative paths, such as pyarrow/_csv.pyx.
-        if ((file := Path(frame.filename)).is_absolute() or file.suffix == ".py") and not is_installed(file):
+        if (file.is_absolute() or file.suffix == ".py") and not is_installed(file):
             return f" ({file.name}, line {frame.lineno})"
     return ""
 
 
 def describe_error(error: BaseException) -> str:
     """Return type, text and line of an error in user code."""
-    name, line = type(error).__name__, line_of(error)
+    name = type(error).__name__
+    line = line_of(error)
     if not is_withheld() or _shows_code_errors.get():
         return f"{name}: {error}{line}"
     log.warning("the next message is about this error: %s: %s%s", name, error, line)

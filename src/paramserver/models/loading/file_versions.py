@@ -44,9 +44,10 @@ def with_versions(job: Job, access: Access) -> Job:
     for name in (job.task.use, *custom_methods(job).values(), *names):
         versions |= {key: source.digest for key, source in _sources(name, access).items()}
     # With `data.sites`, each site has different data, so the data gets no version.
-    for name in [] if job.data.sites else names:
-        if version := data_version(name, access):
-            versions[name] = version
+    if not job.data.sites:
+        for name in names:
+            if version := data_version(name, access):
+                versions[name] = version
     return job.model_copy(update={"versions": versions})
 
 
@@ -149,8 +150,9 @@ def data_version(name: str, access: Access) -> str:
         return ""
 
     def find() -> Path:
+        path = access.data_path(name)
         # A pattern may match links that lead out of the allowed folders.
-        for file in _files_at(path := access.data_path(name)):
+        for file in _files_at(path):
             access.data_path(str(file.absolute()))
         return path
 

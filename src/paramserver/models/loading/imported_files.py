@@ -134,9 +134,11 @@ def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
 def locate_in(name: str, places: Sequence[Path]) -> tuple[Path | None, list[Path]]:
     """Search `places` for a module. Return its file, if it has one, and the folders of its submodules."""
     for place in places:
-        if (package := place / name / "__init__.py").is_file():
+        package = place / name / "__init__.py"
+        if package.is_file():
             return package, [package.parent]
-        if (file := place / f"{name}.py").is_file():
+        file = place / f"{name}.py"
+        if file.is_file():
             return file, []
     return None, [place / name for place in places if (place / name).is_dir()]
 
@@ -151,9 +153,9 @@ def _imports(content: bytes) -> Iterator[tuple[int, str]]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from ((0, alias.name) for alias in node.names)
-        elif isinstance(node, ast.Call) and node.args and isinstance(text := node.args[0], ast.Constant):
+        elif isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant):
             if getattr(node.func, "attr", getattr(node.func, "id", "")) in ("import_module", "__import__"):
-                yield 0, str(text.value)
+                yield 0, str(node.args[0].value)
         elif isinstance(node, ast.ImportFrom):
             for alias in node.names:
                 # The name may be a module or an attribute.

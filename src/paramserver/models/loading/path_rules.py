@@ -28,8 +28,8 @@ _SHORT_NAME = re.compile(r"[^.]{0,6}~\d+(\.[^.]{1,3})?")
 
 def path_in_job(base: P, name: str) -> P:
     """Return the path of a name in a job. Windows would take `m:load`, a function, for a file on the drive M."""
-    given = type(base)(name)
-    return base / (f"./{name}" if given.drive and not given.root else name)
+    path = type(base)(name)
+    return base / (f"./{name}" if path.drive and not path.root else name)
 
 
 def folded(path: PurePath) -> tuple[str, ...]:

@@ -153,15 +153,16 @@ def _dumps(value: Any, arrays: list[memoryview], code_files: set[str]) -> bytes:
                     code_files.add(str(code_file))
             return super().reducer_override(part)
 
-    def keep(buffer: pickle.PickleBuffer) -> bool:
+    def stays_in_pickle(buffer: pickle.PickleBuffer) -> bool:
         """Append a large buffer to `arrays`; return True for a small one, which stays in the pickle."""
-        if (raw := buffer.raw()).nbytes < _LARGE_BYTES:
+        raw = buffer.raw()
+        if raw.nbytes < _LARGE_BYTES:
             return True
         arrays.append(raw)
         return False
 
     file = io.BytesIO()
-    Pickler(file, protocol=5, buffer_callback=keep).dump(value)
+    Pickler(file, protocol=5, buffer_callback=stays_in_pickle).dump(value)
     return file.getvalue()
 
 
@@ -264,7 +265,9 @@ def on_disk(array: NDArray[Any]) -> NDArray[Any] | None:
 
     The result is None if the array is not in such a file, or has changed since it was read.
     """
-    for mapping in _mappings if array.flags.c_contiguous else ():
+    if not array.flags.c_contiguous:
+        return None
+    for mapping in _mappings:
         start = array.ctypes.data - np.frombuffer(mapping, np.uint8).ctypes.data
         if 0 <= start <= len(mapping) - array.nbytes:
             now, written = (np.frombuffer(each, np.uint8, array.nbytes, start) for each in (mapping, mapping.unchanged))
@@ -277,7 +280,7 @@ def on_disk(array: NDArray[Any]) -> NDArray[Any] | None:
 
 def _aligned(offset: int) -> int:
     """Return the next offset in a file at which an array may begin."""
-    return -(-offset // _ALIGNMENT) * _ALIGNMENT
+    return (offset + _ALIGNMENT - 1) // _ALIGNMENT * _ALIGNMENT
 
 
 def _digest(content: bytes | memoryview) -> str:

@@ -173,7 +173,8 @@ def _load_module(name: str, module: str, attribute: str, access: Access, error: 
             return sys.modules[module]
         spec = importlib.util.find_spec(module)
     except ModuleNotFoundError as cause:
-        spec, missing = None, cause.name or module
+        spec = None
+        missing = cause.name or module
     except Exception as cause:
         raise error(f"{name!r}: importing {module} failed: {describe_error(cause)}") from cause
     if spec is None:

@@ -94,7 +94,7 @@ def new_run(job: Job) -> Iterator[Path]:
     name = f"{time.strftime('%Y%m%d-%H%M%S')}-{_model_name(job)}"
     for suffix in ("", *(f"-{n}" for n in range(2, 1000))):
         path = RUNS / f"{name}{suffix}"
-        made = missing_folders(path)
+        created_folders = missing_folders(path)
         # Another process may have started in the same second.
         with writing(path), suppress(FileExistsError):
             path.mkdir(mode=0o700, parents=True)
@@ -104,7 +104,7 @@ def new_run(job: Job) -> Iterator[Path]:
     try:
         yield path
     finally:
-        remove_empty(made)
+        remove_empty(created_folders)
 
 
 def read_text(file: Path) -> str:

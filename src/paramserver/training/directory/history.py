@@ -33,7 +33,7 @@ class HistoryFile:
         self.unwritten = ""
 
     def create(self) -> None:
-        """Make sure that the file exists. It says that a server has the job, see `RunDirectory.was_submitted`."""
+        """Create the file. Its existence shows that a server has the job, see `RunDirectory.was_submitted`."""
         with suppress(OSError):
             self._file.touch()
 
@@ -72,7 +72,8 @@ def read_history(run: Path) -> tuple[list[Point], list[Validation]]:
     Raises:
         OSError, ValueError, KeyError, TypeError, RecursionError: if the file is missing or damaged.
     """
-    points, validations = [], []
+    points = []
+    validations = []
     for entry in map(json.loads, (run / HISTORY).read_text(encoding="utf-8").splitlines()):
         if "validation" in entry:
             validations.append(as_validation(entry))

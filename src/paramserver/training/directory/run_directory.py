@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 #: How long to wait for the lock. The children of a killed program hold it until they notice that it has died.
 LOCK_WAIT_S = 8.0
 
-#: What a run writes. Everything else in its directory belongs to the user.
+#: The files that a run writes. Everything else in its directory belongs to the user.
 _FILES = frozenset((JOB, ORIGIN, DATA, SCALING, THETA, "theta.npz", HISTORY, TRACE, RESULT))
 _CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
 _LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|failure\.txt")
@@ -85,8 +85,8 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         with writing(self.path):
             check_usable(self.path)
             _refuse_links(self.path)
-            self._made = missing_folders(self.logs)
-            self._others = frozenset(self.logs.iterdir()) if self.logs.exists() else frozenset()
+            self._created_folders = missing_folders(self.logs)
+            self._earlier_logs = frozenset(self.logs.iterdir()) if self.logs.exists() else frozenset()
             make_private(self.path)
             self._lock = _lock(self.path, LOCK_WAIT_S)
         try:
@@ -114,10 +114,10 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             self._lock.close()
         else:
             if self._was_discarded:
-                # The server was still running then, and may have written to `state/` since.
+                # The server was still running during `discard`, and may have written to `state/` since.
                 self.delete_state()
             disk.delete_locked(self.path / LOCK, self._lock)
-            remove_empty(self._made)
+            remove_empty(self._created_folders)
 
     @staticmethod
     def is_done(path: Path) -> bool:
@@ -168,7 +168,9 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     def start_over(self) -> None:
         """Replace the run with a new one."""
         self.discard()
-        self.origin, self.is_new, self.job_id = None, True, new_job_id()
+        self.origin = None
+        self.is_new = True
+        self.job_id = new_job_id()
 
     def claim(self, base: Path, workers: int | None) -> None:
         """Mark a new directory as a run, before anything else is written to it."""
@@ -264,9 +266,9 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         for name in (DATA_FOLDER, STATE):
             shutil.rmtree(self.path / name, ignore_errors=True)
         logs = self.logs.iterdir() if self.logs.exists() else ()
-        own = [file for file in logs if file not in self._others and _LOG_FILES.fullmatch(file.name)]
+        run_logs = [file for file in logs if file not in self._earlier_logs and _LOG_FILES.fullmatch(file.name)]
         self._remove_files(_CODE_FILES)
-        for file in (*own, *(self.path / name for name in _FILES - {ORIGIN}), self.path / ORIGIN):
+        for file in (*run_logs, *(self.path / name for name in _FILES - {ORIGIN}), self.path / ORIGIN):
             # A network disk may refuse to delete a log that another process is still writing.
             with suppress(OSError):
                 file.unlink(missing_ok=True)
@@ -294,8 +296,8 @@ def check_usable(path: Path) -> None:
 
 def _refuse_links(run: Path) -> None:
     """Refuse a link or a pipe among a run's own files. It could lead anywhere, or show each process other content."""
-    own = (run / name for name in (*_FILES, LOCK, LOGS, STATE, DATA_FOLDER))
-    for path in chain(own, (run / LOGS).rglob("*"), (run / STATE).rglob("*")):
+    run_files = (run / name for name in (*_FILES, LOCK, LOGS, STATE, DATA_FOLDER))
+    for path in chain(run_files, (run / LOGS).rglob("*"), (run / STATE).rglob("*")):
         if path.is_symlink() or path.is_fifo():
             raise RequestError(
                 f"{path} is a link or a pipe, which a run never has: remove it. To keep a run on another disk, move "
@@ -319,7 +321,8 @@ def _origin(path: Path) -> RunOrigin | None:
 
 def _lock(path: Path, wait_s: float) -> BinaryIO:
     """Lock a run directory until the returned file is closed, or this process ends."""
-    file, deadline = (path / LOCK).open("ab"), time.monotonic() + wait_s
+    file = (path / LOCK).open("ab")
+    deadline = time.monotonic() + wait_s
     while True:
         try:
             disk.lock(file.fileno())

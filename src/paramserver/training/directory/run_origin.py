@@ -57,7 +57,8 @@ def write_origin(run: Path, origin: RunOrigin, job: str = "") -> None:
 
     The text must come from this process, never from the directory, in which somebody else may have replaced it.
     """
-    origin, signature = origin._replace(folder=run.resolve().as_posix()), ""
+    origin = origin._replace(folder=run.resolve().as_posix())
+    signature = ""
     if job:
         # Training in this process needs no key, so there may be none yet.
         ensure_signing_key()

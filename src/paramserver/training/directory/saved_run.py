@@ -37,9 +37,11 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
         if (folder / THETA).exists() or not (folder / LOGS).exists():
             return read_saved(folder), None
         raise RequestError(f"the run in {folder} is not finished, and has no snapshot with parameters yet")
-    first, job = snapshots[0], Job.from_json((folder / JOB).read_text(encoding="utf-8"))
+    first = snapshots[0]
+    job = Job.from_json((folder / JOB).read_text(encoding="utf-8"))
     assert first.engine is not None
-    steps, total = first.engine.finished_steps, first.engine.total_steps
+    steps = first.engine.finished_steps
+    total = first.engine.total_steps
     log.warning("the run in %s is not finished: this is its model after step %d of %d", folder, steps, total)
     theta = {name: np.array(values) for name, values in whole_theta(snapshots, job.returns_best).items()}
     encoding = _encoding(job, first)

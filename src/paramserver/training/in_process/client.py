@@ -112,15 +112,15 @@ class Training:
 
         Cancelling the task ends the worker without telling the server.
         """
-        own: Any = stream or LocalStream(self)
+        worker_stream: Any = stream or LocalStream(self)
         session = WorkerSession(
             WorkerIdentity(name, accepts=shards), self._access, compute, runner=Runner(self._executor)
         )
         session.runner.clock = self.controller.clock
         session.logs_failures = False
-        task = asyncio.create_task(session.follow(own))
+        task = asyncio.create_task(session.follow(worker_stream))
         # The stream is in a reference cycle, so its socket would wait for the garbage collector.
-        task.add_done_callback(lambda _: setattr(own, "memory", None))
+        task.add_done_callback(lambda _: setattr(worker_stream, "memory", None))
         return task
 
     def join(self, join: pb.Join) -> Session:
@@ -180,8 +180,8 @@ class Training:
 
 def likely_steps(job: Job, total: int, parameters: int) -> int:
     """Return how many steps a job will probably take, at most `total`."""
-    least, most = USUAL_STEPS
-    return min(total, max(least, min(most, parameters))) if job.optimizer.uses_line_search else total
+    min_steps, max_steps = USUAL_STEPS
+    return min(total, max(min_steps, min(max_steps, parameters))) if job.optimizer.uses_line_search else total
 
 
 class InProcessClient(AbstractContextManager["InProcessClient"]):
@@ -215,12 +215,16 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
     def _begin(self, training: Training, work: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop) -> None:
         """Prepare the event loop, and schedule the training coroutine `work` in it."""
         self._training = training
-        self._has_news = asyncio.Event()
-        training.on_message, training.is_awaited = self._on_message, self._has_news.is_set
-        self._next_update, self._is_trial = 0.0, False
+        self._update_due = asyncio.Event()
+        training.on_message = self._on_message
+        training.is_awaited = self._update_due.is_set
+        self._next_update = 0.0
+        self._is_trial = False
         self._created = time.monotonic()
-        #: The number of steps finished before this process started, and the time at which it began to train.
-        self._begun = min(training.controller.engine.clocks), math.inf
+        #: The number of steps that were finished before this process started.
+        self._start_step = min(training.controller.engine.clocks)
+        #: When this process began to train.
+        self._started_at = math.inf
         #: Number and time of the first step that all shards have finished in this process.
         self._first_step = 0, 0.0
         self._loop = loop
@@ -255,30 +259,37 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         `watch` continues from there.
         """
         self._is_trial = True
-        self._train_until_news()
+        self._train_until_update()
         self._is_trial = False
-        controller, now = self._training.controller, time.monotonic()
-        engine, store, steps = controller.engine, controller.store, min(controller.engine.clocks, default=0)
+        controller = self._training.controller
+        now = time.monotonic()
+        engine = controller.engine
+        store = controller.store
+        steps = min(controller.engine.clocks, default=0)
         if self._task.done() or not self._first_step[0] or store is None:
             return -math.inf
         last = likely_steps(controller.job, engine.total_steps, store.layout.size)
         # The first step may have compiled something.
-        first_step, since = self._first_step if self._first_step[0] < steps else self._begun
-        step_s, left = (now - since) / (steps - first_step), max(0, last - steps)
+        first_step, since = self._first_step if self._first_step[0] < steps else (self._start_step, self._started_at)
+        step_s = (now - since) / (steps - first_step)
+        left = max(0, last - steps)
         # Worker processes would have to read the data again.
-        begun_s = self._begun[1] - self._created
-        return seconds_saved(left, step_s, controller.job.data.shards, workers) - begun_s
+        startup_s = self._started_at - self._created
+        return seconds_saved(left, step_s, controller.job.data.shards, workers) - startup_s
 
     def watch(self, **_: object) -> Iterator[Update]:
         """Train, and yield an update every `UPDATE_EVERY_S` seconds."""
-        step, validated, is_over = 0, 0, False
+        step = 0
+        validated = 0
+        is_over = False
         history = self._training.controller.history
         while not is_over:
             # The job may be over before the first update, see `forecast`.
-            self._train_until_news()
+            self._train_until_update()
             is_over = self._task.done()
             while True:
-                points, validations = history.after(step), history.validations_after(validated)
+                points = history.after(step)
+                validations = history.validations_after(validated)
                 if not points and not validations:
                     break
                 update = as_update(self._status(), points, validations)
@@ -313,34 +324,36 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         """Return nothing: the only worker never waits or dies."""
         return [], []
 
-    def _train_until_news(self) -> None:
-        _run(self._loop, self._news(), self._training.guard)
+    def _train_until_update(self) -> None:
+        _run(self._loop, self._wait_for_update(), self._training.guard)
         if self._state is not None:
             self._state.save_if_due(self._training.controller)
 
-    async def _news(self) -> None:
+    async def _wait_for_update(self) -> None:
         """Train until the next update is due, or to the end."""
-        news = asyncio.create_task(self._has_news.wait())
-        await asyncio.wait([news, self._task], return_when=asyncio.FIRST_COMPLETED)
-        news.cancel()
-        self._has_news.clear()
+        due = asyncio.create_task(self._update_due.wait())
+        await asyncio.wait([due, self._task], return_when=asyncio.FIRST_COMPLETED)
+        due.cancel()
+        self._update_due.clear()
 
     def _on_message(self, training: Training) -> None:
-        engine, limit_s, now = training.controller.engine, training.controller.job.stop.max_seconds, time.monotonic()
-        if engine.phase == "train" and now < self._begun[1]:
-            self._begun = self._begun[0], now
-        if not self._first_step[0] and (steps := min(engine.clocks)) > self._begun[0]:
+        engine = training.controller.engine
+        limit_s = training.controller.job.stop.max_seconds
+        now = time.monotonic()
+        if engine.phase == "train" and now < self._started_at:
+            self._started_at = now
+        if not self._first_step[0] and (steps := min(engine.clocks)) > self._start_step:
             self._first_step = steps, now
         # Other deadlines do not apply: a debugger may stop the only worker for hours.
         if limit_s and training.controller.clock() >= engine.train_started + limit_s:
             training.tick()
         trial_s = SEARCH_TRIAL_S if training.controller.job.optimizer.uses_line_search else TRIAL_S
         # The trial of a continued job must not end while the worker reads its data.
-        if self._is_trial and self._begun[0] and not self._first_step[0]:
+        if self._is_trial and self._start_step and not self._first_step[0]:
             return
-        if now >= (self._begun[1] + trial_s if self._is_trial else self._next_update):
+        if now >= (self._started_at + trial_s if self._is_trial else self._next_update):
             self._next_update = now + UPDATE_EVERY_S
-            self._has_news.set()
+            self._update_due.set()
 
     def _status(self) -> Status:
         status = describe_job(self._training.controller)

@@ -64,7 +64,8 @@ class InProcessState:
             return
         try:
             self._directory.save(controller.snapshot(is_brief=True))
-            self._saved, self._error = (engine.version, engine.phase), ""
+            self._saved = (engine.version, engine.phase)
+            self._error = ""
         except (StateError, MemoryError) as error:
             if (reason := why_no_snapshot(error)) != self._error:
                 log.warning("%s; an interruption would lose the steps since the last snapshot", reason)

@@ -16,11 +16,11 @@ from paramserver.client.progress.view import View
 from paramserver.client.progress.words import short_seconds
 from paramserver.wire.errors import RequestError
 
-#: What `train` takes. True: show the progress. None: show it in a notebook only. False: show nothing.
+#: The argument of `train`. True: show the progress. None: show it in a notebook only. False: show nothing.
 ProgressArgument: TypeAlias = Progress | Sequence[Progress] | bool | None
 
 #: A notebook shows the progress only after this time.
-_FIRST_S = 0.5
+_DELAY_S = 0.5
 
 
 def progress_function(progress: ProgressArgument) -> Progress | None:
@@ -59,21 +59,21 @@ def notebook_progress() -> Callable[[Update], None] | None:
     shell = None if ipython is None else ipython.get_ipython()
     if not hasattr(shell, "kernel"):
         return None
-    shown: Any = ipython.display
+    display: Any = ipython.display
     handles: list[Any] = []
     view = View()
 
     def show(update: Update) -> None:
         nonlocal view
         view = view.after(update.status)
-        if update.seconds < _FIRST_S:
+        if update.seconds < _DELAY_S:
             return
         bar = "" if update.state in ENDED else f'<progress value="{view.share_done or 0:.3f}"></progress> '
         text = " · ".join([update.state, short_seconds(update.seconds), f"epoch {update.epoch:.3g}", *phrases(view)])
-        content = shown.HTML(f"<div>{bar}{escape(text)}</div>")
+        content = display.HTML(f"<div>{bar}{escape(text)}</div>")
         if handles:
             handles[0].update(content)
         else:
-            handles.append(shown.display(content, display_id=True))
+            handles.append(display.display(content, display_id=True))
 
     return show

@@ -40,13 +40,14 @@ SMALL_VALUES = 1 << 21
 STILL_FALLING = "still_falling"
 #: A loss below this share of an untrained model's loss leaves little to gain.
 LOW_LOSS = 0.05
-#: Minimum fall in the last quarter of a run, as a share of an untrained model's loss: (linear models, others).
-CLEAR_FALL = 0.005, 0.01
+#: Minimum fall in the last quarter of a run, as a share of an untrained model's loss.
+CLEAR_FALL = {"linear": 0.005, "other": 0.01}
 #: With fewer steps than this, a network's loss is compared between the two halves of the run.
 FEW_STEPS = 50
 #: A model also lowers its loss by memorising noise. That explains a fall of features / rows every `MEMORY_EPOCHS`,
-#: at most `MEMORY` times: (linear models, others). The numbers were chosen on public tables of many sizes.
-MEMORY_EPOCHS, MEMORY = 30, (0.25, 3.0)
+#: at most `MEMORY` times. The numbers were chosen on public tables of many sizes.
+MEMORY_EPOCHS = 30
+MEMORY = {"linear": 0.25, "other": 3.0}
 
 
 def not_converged(job: Job, status: Status) -> str:
@@ -64,14 +65,16 @@ def still_falling(job: Job, status: Status, history: Sequence[Point], best: Vali
     """Warn if the steps ran out while the loss was falling by more than noise and memorising explain."""
     if status.cause != "steps" or job.optimizer.uses_line_search or job.privacy is not None or len(history) < 2:
         return ""
-    end, is_linear = history[-1], job.task.use in LINEAR_MODELS
+    end = history[-1]
+    is_linear = job.task.use in LINEAR_MODELS
     if best is not None and best.step < 0.75 * end.step:
         # More training has not improved the validation score.
         return ""
     untrained = _untrained_loss(job, status.stats) or abs(history[0].loss)
     before, last, noise = _last_losses(history, is_linear)
-    memorised = features / status.stats.rows * min(end.epoch / MEMORY_EPOCHS, MEMORY[not is_linear])
-    clear = max(2 * noise, (CLEAR_FALL[not is_linear] + memorised) * untrained)
+    kind = "linear" if is_linear else "other"
+    memorised = features / status.stats.rows * min(end.epoch / MEMORY_EPOCHS, MEMORY[kind])
+    clear = max(2 * noise, (CLEAR_FALL[kind] + memorised) * untrained)
     if not (before - last > clear and abs(last) > LOW_LOSS * untrained):
         return ""
     advice = f"set {_longer(job, end.epoch)}"
@@ -83,7 +86,8 @@ def still_falling(job: Job, status: Status, history: Sequence[Point], best: Vali
 
 def _last_losses(history: Sequence[Point], is_linear: bool) -> tuple[float, float, float]:
     """Return the mean losses of the last two quarters of a run, and the standard error of their difference."""
-    losses, epochs = np.array([point.loss for point in history]), int(history[-1].epoch + 1e-6)
+    losses = np.array([point.loss for point in history])
+    epochs = int(history[-1].epoch + 1e-6)
     if epochs >= 3:
         # All whole epochs have the same rows, so their mean losses are free of the noise of batches.
         whole = losses[: round(len(losses) * epochs / history[-1].epoch)]
@@ -118,11 +122,12 @@ def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -
     count = min(LAST, len(history) // 2)
     # A model begins at the mean label of its first batch, so the loss of a tiny first batch is too low.
     is_tiny = 0 < job.data.batch_size < LAST
-    first, last = max(point.loss for point in history[: count if is_tiny else 1]), history[-count:]
+    first = max(point.loss for point in history[: count if is_tiny else 1])
+    last = history[-count:]
     # After a warm start, the first loss is already low, and other batches may have slightly higher losses. After only
     # a few steps, a small difference is noise.
-    is_vague = job.task.start or len(history) < 2 * LAST
-    if min(point.loss for point in last) <= first + abs(first) * bool(is_vague):
+    margin = abs(first) if job.task.start or len(history) < 2 * LAST else 0.0
+    if min(point.loss for point in last) <= first + margin:
         return ""
     scaling = "" if job.data.standardize or not stats.features else f", or set {how_to_set('data.standardize', True)}"
     return (
@@ -182,7 +187,8 @@ def _sample(
     job: Job, status: Status, model: Model, theta: Mapping[str, NDArray[Any]], access: Access
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return predictions for evenly spaced training rows, and all labels; both empty if reading would be slow."""
-    name, stats = job.data.source, status.stats
+    name = job.data.source
+    stats = status.stats
     is_here = name.startswith((PREFIX, "builtin:")) or (access.base / name).expanduser().exists()
     is_small = 0 < stats.rows * stats.features <= SMALL_VALUES
     if job.task.use not in BUILT_IN or job.data.sites or not is_here or not is_small:

@@ -26,17 +26,17 @@ _MARKED: dict[str, Any] = {"marker": "o", "markersize": 3.5}
 #: The axis is logarithmic if the largest loss is more than this many times the smallest.
 _LOGARITHMIC_FROM = 5.0
 #: Losses are clipped here, because the ends of the axis must be finite.
-_FURTHEST = 1e100
+_MAX_LOSS = 1e100
 #: Curves with fewer points are not smoothed.
-_FEW = 30
+_MIN_SMOOTHED_POINTS = 30
 #: Width of the moving average, as a share of all points.
 _SMOOTHED_OVER = 0.04
 #: Maximum number of points drawn for a curve.
-_MOST = 2000
+_MAX_POINTS = 2000
 
 
 class Losses(Protocol):
-    """What is drawn of a `Result`."""
+    """The parts of a `Result` that are drawn."""
 
     @property
     def job(self) -> Job: ...
@@ -59,7 +59,8 @@ def losses_png(named: Mapping[str, Losses]) -> bytes | None:
         from matplotlib.figure import Figure
     except ImportError:
         return None
-    figure, file = Figure(figsize=(7, 3), layout="constrained"), io.BytesIO()
+    figure = Figure(figsize=(7, 3), layout="constrained")
+    file = io.BytesIO()
     draw_losses(figure.subplots(), named)
     figure.savefig(file, format="png", dpi=100)
     return file.getvalue()
@@ -78,7 +79,7 @@ def draw_losses(axes: Axes, named: Mapping[str, Losses], columns: int = 5) -> No
     for number, (name, (training, validation)) in enumerate(zip(named, curves, strict=True)):
         style: dict[str, Any] = {"color": colours[name], "linestyle": DASHES[number % len(DASHES)], "linewidth": 1.5}
         seconds, line = training
-        if len(line) >= _FEW:
+        if len(line) >= _MIN_SMOOTHED_POINTS:
             axes.plot(_thinned(seconds), _thinned(line), color=colours[name], linewidth=0.8, alpha=0.25)
             line = np.exp(smoothed(np.log(line))) if is_log else smoothed(line)
         label = name if have_same_optimizer else f"{name} ({named[name].optimizer})"
@@ -110,7 +111,7 @@ def use_log_scale_if_wide(axes: Axes, losses: Sequence[float]) -> bool:
 def _curve(points: Sequence[Point | Validation]) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return seconds and losses."""
     points = [point for point in points if not math.isnan(point.loss)]
-    losses = np.clip([point.loss for point in points], -_FURTHEST, _FURTHEST)
+    losses = np.clip([point.loss for point in points], -_MAX_LOSS, _MAX_LOSS)
     return np.array([point.seconds for point in points]), losses
 
 
@@ -124,7 +125,7 @@ def _log_ticks(low: float, high: float) -> list[float]:
 
 def _thinned(values: NDArray[Any]) -> NDArray[Any]:
     """Subsample the values to as many as a picture can show. The last value is always kept."""
-    every = -(-len(values) // _MOST) or 1
+    every = max(1, math.ceil(len(values) / _MAX_POINTS))
     return values[::-every][::-1]
 
 

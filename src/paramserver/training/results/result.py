@@ -186,11 +186,12 @@ class Result:
 
     def __repr__(self) -> str:
         count = len(self.gradient_counts)
-        where = f"{count} worker{'s' * (count != 1)}" if count else "this process"
-        found = {} if self.loss is None else {"loss": self.loss}
+        workers = "1 worker" if count == 1 else f"{count} workers"
+        where = workers if count else "this process"
+        values = {} if self.loss is None else {"loss": self.loss}
         if self.best is not None:
-            found |= {f"validation_{name}": value for name, value in self.best.scores.items()}
-        scores = "".join(f", {name} {value:.6g}" for name, value in (found | self.metrics).items())
+            values |= {f"validation_{name}": value for name, value in self.best.scores.items()}
+        scores = "".join(f", {name} {value:.6g}" for name, value in (values | self.metrics).items())
         scores += "" if self.privacy is None else f", {self.privacy.bound}"
         steps = f"{self.steps} steps of {self.optimizer} in {short_seconds(self.seconds)}"
         return f"Result({self.status}: {steps} in {where}{scores})"
@@ -244,14 +245,14 @@ def _recorded(run: Path, job: Job) -> Result:
     history, validations = read_history(run)
     timeline, deaths = read_trace((run / TRACE).read_text(encoding="utf-8")) if (run / TRACE).exists() else ([], [])
     plain = "status", "cause", "reason", "metrics", "steps", "seconds", "theta_sha256"
-    of_workers = "gradient_counts", "bytes_exchanged", "platforms", "unrepeatable"
+    worker_fields = "gradient_counts", "bytes_exchanged", "platforms", "unrepeatable"
     return Result(
-        **{name: summary[name] for name in (*plain, *of_workers)},
+        **{name: summary[name] for name in (*plain, *worker_fields)},
         job=job,
         run=run,
         history=history,
         validations=validations,
-        best=summary["best"] and as_validation(summary["best"]),
+        best=as_validation(summary["best"]) if summary["best"] else None,
         staleness={int(updates): count for updates, count in summary["staleness"].items()},
         modes={int(step): mode for step, mode in summary["modes"].items()},
         timeline=timeline or (),

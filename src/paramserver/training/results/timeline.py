@@ -14,10 +14,10 @@ from paramserver.wire.job.timing import Death, Span
 
 def steps_by_worker(timeline: Sequence[Span], deaths: Sequence[Death] = ()) -> dict[str, list[Span]]:
     """Return the steps of each worker that computed or died, in the order of the names, with `w2` before `w10`."""
-    found: defaultdict[str, list[Span]] = defaultdict(list, {death.worker: [] for death in deaths})
+    steps: defaultdict[str, list[Span]] = defaultdict(list, {death.worker: [] for death in deaths})
     for span in timeline:
-        found[span.worker].append(span)
-    return {name: found[name] for name in sorted(found, key=natural_order)}
+        steps[span.worker].append(span)
+    return {name: steps[name] for name in sorted(steps, key=natural_order)}
 
 
 def begin(timeline: Sequence[Span]) -> float:
@@ -29,7 +29,8 @@ def busy_shares(timeline: Sequence[Span], window: tuple[float, float] = (0.0, ma
     """Return the share of time that each worker spent computing, from 0 to 1. Only time within `window` counts."""
     if not timeline:
         return {}
-    start, end = max(window[0], begin(timeline)), min(window[1], max(span.end for span in timeline))
+    start = max(window[0], begin(timeline))
+    end = min(window[1], max(span.end for span in timeline))
     if end <= start:
         return dict.fromkeys(steps_by_worker(timeline), 0.0)
     return {
@@ -38,10 +39,10 @@ def busy_shares(timeline: Sequence[Span], window: tuple[float, float] = (0.0, ma
     }
 
 
-def readable_seconds(timeline: Sequence[Span], most_steps: int) -> float:
-    """Return how many seconds from the start of a timeline pass until a worker has computed `most_steps`."""
+def readable_seconds(timeline: Sequence[Span], max_steps: int) -> float:
+    """Return how many seconds from the start of a timeline pass until a worker has computed `max_steps`."""
     ends = [span.end for span in timeline]
-    crowded = [spans[most_steps - 1].end for spans in steps_by_worker(timeline).values() if len(spans) >= most_steps]
+    crowded = [spans[max_steps - 1].end for spans in steps_by_worker(timeline).values() if len(spans) >= max_steps]
     return min([max(ends), *crowded]) - begin(timeline)
 
 
@@ -58,22 +59,26 @@ def chrome_trace(timeline: Sequence[Span], deaths: Sequence[Death] = ()) -> str:
 def read_trace(trace: str) -> tuple[list[Span], list[Death]]:
     """Return the timeline and the deaths that `chrome_trace` has written, to the nanosecond."""
     events = json.loads(trace)["traceEvents"]
-    workers = {each["tid"]: each["args"]["name"] for each in events if each["name"] == "thread_name"}
+    workers = {event["tid"]: event["args"]["name"] for event in events if event["name"] == "thread_name"}
     spans = [
         Span(
-            workers[e["tid"]],
-            **e["args"],
-            start=e["ts"] / 1e6,
-            end=(e["ts"] + e["dur"]) / 1e6,
-            lost=e["name"] != "step",
+            workers[event["tid"]],
+            **event["args"],
+            start=event["ts"] / 1e6,
+            end=(event["ts"] + event["dur"]) / 1e6,
+            lost=event["name"] != "step",
         )
-        for e in events
-        if e["ph"] == "X" and e["name"] != "dead"
+        for event in events
+        if event["ph"] == "X" and event["name"] != "dead"
     ]
     deaths = [
-        Death(workers[e["tid"]], e["ts"] / 1e6, (e["ts"] + e["dur"]) / 1e6 if e["args"]["returned"] else math.inf)
-        for e in events
-        if e["name"] == "dead"
+        Death(
+            workers[event["tid"]],
+            event["ts"] / 1e6,
+            (event["ts"] + event["dur"]) / 1e6 if event["args"]["returned"] else math.inf,
+        )
+        for event in events
+        if event["name"] == "dead"
     ]
     return sorted(spans, key=lambda span: span.end), sorted(deaths, key=lambda death: death.start)
 
@@ -96,7 +101,8 @@ def _events(timeline: Sequence[Span], deaths: Sequence[Death]) -> Iterator[dict[
 
 def _bar(name: str, row: int, start_s: float, end_s: float, **details: object) -> dict[str, Any]:
     # Whole nanoseconds, because viewers drop steps that overlap by a rounding error.
-    start, end = round(start_s * 1e9), round(end_s * 1e9)
+    start = round(start_s * 1e9)
+    end = round(end_s * 1e9)
     # The format counts in microseconds.
     return {
         "ph": "X",

@@ -59,7 +59,7 @@ log = logging.getLogger(__name__)
 
 #: Number of rows that are predicted at once. This limits the memory for their features.
 BLOCK_ROWS = 1 << 14
-#: See `TrainedModel.recommend`.
+#: `recommend` ranks an item as if it had this many more ratings at the mean.
 USUAL_RATINGS = 20
 #: The guarantee of a private model, for readers without paramserver.
 PRIVACY = "privacy.json"
@@ -78,7 +78,7 @@ _SECRETS = (
     re.compile(rb"://[\w.%@-]*:(?!\d{2,5}/)[!-9;-~]+@"),
     re.compile(rb"[?&]([\w-]{1,30}[_-])?(?i:sig|signature|token|key|password)=[\w%]{4}"),
 )
-#: So many bytes of a model's file are searched for secrets. Its large arrays come last.
+#: Number of bytes of a model's file that are searched for secrets. Its large arrays come last.
 _SEARCHED_BYTES = 1 << 26
 
 
@@ -162,18 +162,18 @@ class TrainedModel:
             DataError: if the data do not fit the model.
             ModelError: if the model has no method `predict`, or it fails.
         """
-        found = np.concatenate([*self._call("predict", x)])
-        if self._encoding.stats.label_is_column and found.ndim == 1:
+        predicted = np.concatenate([*self._call("predict", x)])
+        if self._encoding.stats.label_is_column and predicted.ndim == 1:
             # Otherwise, `y - predicted` would compare every label with every prediction.
-            found = found[:, None]
+            predicted = predicted[:, None]
         classes = self.classes
-        if not len(classes) or found.dtype.kind not in "biu":
-            return found
-        if found.size and not 0 <= found.min() <= found.max() < len(classes):
-            wrong = found.min() if found.min() < 0 else found.max()
+        if not len(classes) or predicted.dtype.kind not in "biu":
+            return predicted
+        if predicted.size and not 0 <= predicted.min() <= predicted.max() < len(classes):
+            wrong = predicted.min() if predicted.min() < 0 else predicted.max()
             last = len(classes) - 1
             raise ModelError(f"predict returned class {wrong}; the training data have the classes 0 to {last}")
-        return classes[found.astype(np.int64)]
+        return classes[predicted.astype(np.int64)]
 
     def predict_proba(self, x: Any) -> NDArray[Any]:
         """Return the probability of each class for each row, shape (n, classes).
@@ -214,15 +214,17 @@ class TrainedModel:
         if not users.many and _name(user) not in users.values:
             raise DataError(f"{columns[0]!r} has no {user!r} in the training data, so the model knows nothing about it")
         left_out = {*map(_name, [exclude] if isinstance(exclude, str) else exclude)}
-        found = np.array([item for item in items.values if item not in left_out])
-        values = self.predict(dict(zip(columns, ([_name(user)] * len(found), found.tolist()), strict=True))).ravel()
-        keys = hashed(columns[1], found.tolist(), np.arange(len(found)))
+        candidates = np.array([item for item in items.values if item not in left_out])
+        values = self.predict(
+            dict(zip(columns, ([_name(user)] * len(candidates), candidates.tolist()), strict=True))
+        ).ravel()
+        keys = hashed(columns[1], candidates.tolist(), np.arange(len(candidates)))
         known = self.theta["factors.keys"]
         places = np.minimum(np.searchsorted(known, keys), len(known) - 1)
         learnt = self.model.evidence(self.theta["factors.rows"][places])  # type: ignore[attr-defined]
         ratings = stats.rows * learnt / learnt.sum()
         values = (values - self.theta["mean"]) * ratings / (ratings + USUAL_RATINGS)
-        best = found[np.argsort(-values, kind="stable")[:n]]
+        best = candidates[np.argsort(-values, kind="stable")[:n]]
         return best.astype(np.int64) if items.whole else best
 
     @property
@@ -237,7 +239,8 @@ class TrainedModel:
             ModelError: if the model is not linear.
         """
         weights, intercepts = self.linear()
-        stats, classes = self._encoding.stats, self.classes.tolist()
+        stats = self._encoding.stats
+        classes = self.classes.tolist()
         are_named = len(stats.columns) == stats.features
         columns = stats.columns if are_named else [f"x{number}" for number in range(stats.features)]
         names = [*self._encoding.feature_names(columns), "intercept"]
@@ -246,8 +249,8 @@ class TrainedModel:
         try:
             import pandas as pd
         except ImportError:
-            found = [dict(zip(names, output.tolist(), strict=True)) for output in outputs]
-            return found[0] if len(found) == 1 else dict(zip(classes, found, strict=True))
+            by_output = [dict(zip(names, output.tolist(), strict=True)) for output in outputs]
+            return by_output[0] if len(by_output) == 1 else dict(zip(classes, by_output, strict=True))
         if len(outputs) == 1:
             return pd.Series(outputs[0], names, name=name)
         return pd.DataFrame(dict(zip(classes, outputs, strict=True)), names)
@@ -328,7 +331,8 @@ class TrainedModel:
         """Yield what a method of the model returns for the rows, block by block."""
         if not hasattr(self.model, method):
             raise ModelError(f"{type(self.model).__name__} has no method {method!r}")
-        stats, data = self._encoding.stats, self.job.data
+        stats = self._encoding.stats
+        data = self.job.data
         if are_read_by_model(stats) and reads_examples(self.model):
             examples = self.model.examples(x, has_targets=False)
             batch = batch_of(examples, np.arange(len(examples)), self.job)
@@ -344,10 +348,10 @@ class TrainedModel:
                 raise EmptyCell(error.cell, f"The model has learnt nothing about such cells: fill it, {ways}") from None
             unknown += self._encoding.unknown(rows, source.categories)
             batch = batch_without_labels(rows, source, self._encoding, self.job, "the new data")
-            found = self._call_on(batch, method)
-            if found.shape[:1] != (batch.n,):
-                raise ModelError(f"{method} returned shape {found.shape} for {batch.n} rows")
-            yield found
+            output = self._call_on(batch, method)
+            if output.shape[:1] != (batch.n,):
+                raise ModelError(f"{method} returned shape {output.shape} for {batch.n} rows")
+            yield output
         log_unknown(unknown)
 
     @property
@@ -447,9 +451,9 @@ def load(
     saved, steps = latest_model(folder)
     task = saved.job.task
     if model is not None:
-        made = model(**task.options) if isinstance(model, type) else model
+        instance = model(**task.options) if isinstance(model, type) else model
     elif task.use in BUILT_IN:
-        made = load_model(task.use, task.options)
+        instance = load_model(task.use, task.options)
     else:
         record = signed_record(folder)
         if record is None:
@@ -462,7 +466,7 @@ def load(
         task = record.job.task
         if record.origin.base:
             access = Access.unrestricted(Path(record.origin.base))
-            made = load_model(task.use, task.options, access)
+            instance = load_model(task.use, task.options, access)
             try:
                 check_code(record.job, task.use, access)
             except ModelError:
@@ -474,9 +478,9 @@ def load(
                 )
         else:
             # A saved model can be moved, so it has no base. A file in its folder holds the object, with its options.
-            made = load_model(task.use, {}, Access.unrestricted(folder))
-    theta = made.whole_theta(saved.theta, steps) if steps is not None and reads_examples(made) else saved.theta
-    return TrainedModel(made, saved.job, saved.encoding, theta)
+            instance = load_model(task.use, {}, Access.unrestricted(folder))
+    theta = instance.whole_theta(saved.theta, steps) if steps is not None and reads_examples(instance) else saved.theta
+    return TrainedModel(instance, saved.job, saved.encoding, theta)
 
 
 def _from_server(server: Server, name: str, model: Any, access: Access) -> TrainedModel:
@@ -493,7 +497,8 @@ def _from_server(server: Server, name: str, model: Any, access: Access) -> Train
                 "which gets the current state when it joins"
             )
         status, theta, _ = client.result(name)
-    job, steps = Job.from_json(status.job_json), min(status.clock)
+    job = Job.from_json(status.job_json)
+    steps = min(status.clock)
     if status.state != "done":
         log.warning(
             "job %s is not done: these are its parameters at step %d of %d", status.name, steps, status.total_steps

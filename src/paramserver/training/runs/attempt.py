@@ -80,7 +80,7 @@ class TrainingAttempt:
     _returns_on_ctrl_c = True
 
     def __init__(self, job: Job, directory: RunDirectory | None, access: Access) -> None:
-        #: The job with the files that travel. They are sent again if the server loses the job.
+        #: The job with the project files that are sent to workers. They are sent again if the server loses the job.
         self.sent = job.in_folder(access.base)
         # `result.job` can be trained again from another working directory.
         self._job = self.sent.with_archive("", b"")
@@ -96,7 +96,7 @@ class TrainingAttempt:
         #: The job is over, and its results are being written.
         self._is_over = False
         self._has_failed = False
-        #: The step at which this attempt has found the job.
+        #: The step at which this attempt continued the job.
         self._continued_at: int | None = None
         self._test: Batch | None = None
         #: Workers whose refusal of the job has been logged.
@@ -153,7 +153,7 @@ class TrainingAttempt:
         if state is not None:
             self.adopt_state(state)
             resize(state, self._job.server.partitions, method_loader(self._access))
-            self._say_continued(max((steps for _, steps in stored_jobs(state)), default=0))
+            self._log_continued(max((steps for _, steps in stored_jobs(state)), default=0))
         if state is None or not directory.has_snapshot:
             self._check_restart(f"{directory.path} has no snapshot")
         self.begin(workers, stored)
@@ -195,7 +195,8 @@ class TrainingAttempt:
         dashboard: bool = False,
     ) -> Result:
         """Run with local processes, which are restarted if they die."""
-        logs, servers = self._directory.logs if self._directory else None, self._job.server.partitions
+        logs = self._directory.logs if self._directory else None
+        servers = self._job.server.partitions
         state = self.prepare(workers)
         with self.naming_full_disk(), ExitStack() as stack:
             # Without a state directory, the job ends with its server.
@@ -270,12 +271,16 @@ class TrainingAttempt:
 
     def _evaluated(self, status: Status) -> Result:
         """Return the result with the trained model, its test scores, and warnings if it has learnt too little."""
-        job, model, theta = self._job, self._model, self._result.theta
-        test, encoding = self._open_test(status), encoding_of(job, status)
+        job = self._job
+        model = self._model
+        theta = self._result.theta
+        test = self._open_test(status)
+        encoding = encoding_of(job, status)
         scaled = to_training_units(job, encoding, theta)
         metrics = scores_of_sites(status) if test is None else evaluate(job, scaled, test, self._access, model)
         if (data := self._result.data) is not None:
-            history, best = self._result.history, self._result.best
+            history = self._result.history
+            best = self._result.best
             notes = learning_checks.after_training(job, status, history, best, model, scaled, self._access)
             if job.data.sites and job.data.test and not metrics:
                 notes["no_test_scores"] = (
@@ -328,7 +333,8 @@ class TrainingAttempt:
                 self._update(history=[], validations=[])
                 if self._directory:
                     self._directory.history.clear()
-            status, result = update.status, self._result
+            status = update.status
+            result = self._result
             self._update(gradient_counts={worker.name: worker.pushes for worker in (*status.workers, *status.left)})
             self._update(staleness=dict(sorted(status.staleness.items())))
             for worker in status.workers:
@@ -344,8 +350,10 @@ class TrainingAttempt:
             self._update(platforms=platforms, unrepeatable=status.unrepeatable)
             # Keep the maximum, because the status no longer counts the bytes of workers that have left.
             self._update(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
-            if (present := View(status).mode) not in ("", [*result.modes.values()][-1]):
-                result.modes[update.step] = present
+            mode = View(status).mode
+            previous_mode = list(result.modes.values())[-1]
+            if mode and mode != previous_mode:
+                result.modes[update.step] = mode
             result.history.extend(update.points)
             result.validations.extend(update.validations)
             if self._directory:
@@ -353,7 +361,8 @@ class TrainingAttempt:
             # Workers can add notes during training.
             is_new = result.data is None or len(status.stats.notes) > len(result.data.stats.notes)
             if is_new and status.HasField("stats"):
-                self._update(data=(data := TrainingData.of(status)))
+                data = TrainingData.of(status)
+                self._update(data=data)
                 if self._directory:
                     # If the disk is full, `_write` tries again.
                     with suppress(RequestError):
@@ -361,19 +370,22 @@ class TrainingAttempt:
                 if not isinstance(progress, WithNotes):
                     for note in data.notes:
                         warn_once(log, note)
-            why = "stopped by the function progress" if progress is not None and asks_to_stop(progress(update)) else ""
-            why = "stopped with Ctrl-C" if ctrl_c.is_pressed else why
-            if why and status.state not in ENDED:
+            stop_reason = ""
+            if progress is not None and asks_to_stop(progress(update)):
+                stop_reason = "stopped by the function progress"
+            if ctrl_c.is_pressed:
+                stop_reason = "stopped with Ctrl-C"
+            if stop_reason and status.state not in ENDED:
                 # The job may have ended in the meantime.
                 with suppress(NotReady, NotSaved):
-                    client.stop(why, interrupt=ctrl_c.is_pressed)
+                    client.stop(stop_reason, interrupt=ctrl_c.is_pressed)
             # Open the test data early, to find errors in them before hours of training. After the end of the job the
             # parameters are more urgent, because the server may keep them only until the next job.
             if status.state not in ENDED and status.HasField("stats"):
                 self._open_test(status)
         return status
 
-    def _say_continued(self, steps: int) -> None:
+    def _log_continued(self, steps: int) -> None:
         if steps:
             self._continued_at = steps
             log.warning("continuing the run in %s at step %d", self._result.run, steps)

@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 #: How long a rank waits for rank 0 to start or to answer. Launchers may start it last.
 PATIENCE_S = 300
 
-#: Rank 0 deletes the outcome of an earlier attempt when it starts. One that is still there after this time counts.
+#: Rank 0 deletes the outcome of an earlier attempt when it starts. An outcome that outlasts this time is current.
 OLD_OUTCOME_S = 20.0
 
 #: Files in the run directory: the server's address, the key, the addresses of the rendezvous, and rank 0's error.
@@ -46,7 +46,7 @@ ADDRESS, KEY = f"{LOGS}/server.address", f"{LOGS}/server.address.key"
 _RENDEZVOUS, _FAILURE = f"{LOGS}/rendezvous.address", f"{LOGS}/failure.txt"
 
 #: Pause between two checks of the run directory. Hundreds of ranks may check it on the same disk.
-_LOOK_S = 1.0
+_POLL_S = 1.0
 
 
 class Launch(NamedTuple):
@@ -57,7 +57,7 @@ class Launch(NamedTuple):
     group: Group | None = None
     hosts: Sequence[str] = ()
     listen: str = ""
-    #: Of each rank or host; 0: automatic.
+    #: Number of worker processes on each rank or host; 0: automatic.
     processes: int = 0
     restarts: int = MAX_RESTARTS
     server_per_machine: bool = False
@@ -86,9 +86,9 @@ class Launch(NamedTuple):
     def key(self, job: Job) -> str:
         """Return the key of the run. The same command gets the same one, because other machines may wait for it."""
         ensure_signing_key()
-        if given := os.environ.get(RUN_VARIABLE, "").strip():
+        if configured := os.environ.get(RUN_VARIABLE, "").strip():
             own_key()
-            return read_text(Path(given[1:])).strip() if given.startswith("@") else given
+            return read_text(Path(configured[1:])).strip() if configured.startswith("@") else configured
         if self.group and self.group.server:
             # Ranks without a shared disk have only the job in common.
             return derive_key(f"run {self.name} {job.model_copy(update={'versions': {}, 'project': ''}).to_json()}")
@@ -98,7 +98,8 @@ class Launch(NamedTuple):
 @contextmanager
 def leading(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
     """Yield the leader of a run. At the end, tell the other ranks, unless it was interrupted: they then wait for it."""
-    group, run = launch.group or Group(), launch.run
+    group = launch.group or Group()
+    run = launch.run
     is_local = group.is_on_one_machine and not launch.hosts
     listen = launch.listen or join_address("127.0.0.1" if is_local else any_host(), _port(group.server))
     ranks = launch.world_size if launch.group or launch.hosts else 0
@@ -118,7 +119,8 @@ def leading(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
 
 def invite(leader: Leader, launch: Launch, base: Path, has_rank: bool = True) -> None:
     """Let the ranks find the leader, which must hold the run directory by now. Start its own rank, or its hosts."""
-    group, run = launch.group or Group(), launch.run
+    group = launch.group or Group()
+    run = launch.run
     for name in (KEY, _RENDEZVOUS):
         leader.stack.callback(_delete, run / name)
     _delete(run / _FAILURE)
@@ -129,8 +131,8 @@ def invite(leader: Leader, launch: Launch, base: Path, has_rank: bool = True) ->
         addresses = leader.listen_for_ranks(_port(group.rendezvous))
         with writing(run):
             write_text(run / _RENDEZVOUS, "\n".join(addresses))
-        own = Rank(launch.member(), lambda: (addresses[-1:], leader.key), run, base, 1, launch.restarts)
-        leader.checks.append(leader.stack.enter_context(own).check)
+        local_rank = Rank(launch.member(), lambda: (addresses[-1:], leader.key), run, base, 1, launch.restarts)
+        leader.checks.append(leader.stack.enter_context(local_rank).check)
         leader.remedy = _remedy(launch)
 
 
@@ -149,7 +151,10 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
         JobFailed: if rank 0 or a process of this rank has failed.
         Unreachable: if rank 0 does not answer for `PATIENCE_S` seconds.
     """
-    group, run, started, agreed_key = launch.group or Group(), launch.run, time.monotonic(), launch.key(job)
+    group = launch.group or Group()
+    run = launch.run
+    started = time.monotonic()
+    agreed_key = launch.key(job)
     old = {name: read_text(run / name) for name in (_FAILURE, RESULT)}
     with writing(run):
         check_usable(run)
@@ -174,7 +179,7 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
         return (is_late or not job.is_script) and result_entry(run, "status") == "done" and is_done()
 
     with Rank(launch.member(), locate, run, base, group.world_size, launch.restarts) as rank:
-        while not wait_until(lambda: rank.is_over, rank.check, _LOOK_S):
+        while not wait_until(lambda: rank.is_over, rank.check, _POLL_S):
             if rank.is_alone and has_ended():
                 return
             if rank.is_alone and rank.silent_s > PATIENCE_S:

@@ -52,46 +52,48 @@ def launch_job(
             invite(leader, launch, base)
         if result is not None:
             return result
-        job, access = arguments.in_this_process(), arguments.access
+        job = arguments.in_this_process()
+        access = arguments.access
         check_model(job, access)
         warn_of_idle_workers(job, launch.world_size)
         if launch.server_per_machine:
             # A rank that comes late gets no server, so wait longer for those that depend on the disk.
             needs_disk = launch.group is not None and not launch.group.server
-            leader.divide(launch.member().machine, START_S + _NEW_FILE_S * needs_disk)
+            timeout_s = START_S + _NEW_FILE_S if needs_disk else START_S
+            leader.divide(launch.member().machine, timeout_s)
         job = with_partitions(with_versions(job, access), leader.partitions).in_folder(base)
-        kind = TrainingAttempt if leader.shares_disk else ServerAttempt
-        with kind(launch.with_files(job), directory, access) as run, run.naming_full_disk():
-            _prepare(run, launch.run)
+        attempt_class = TrainingAttempt if leader.shares_disk else ServerAttempt
+        with attempt_class(launch.with_files(job), directory, access) as attempt, attempt.naming_full_disk():
+            _prepare(attempt, launch.run)
             leader.start(has_state=job.server.durability != "none")
             on_start()
             with Client(leader.address, START_S, leader.check) as client:
                 client.sends_files = False
-                client.send_files(run.sent, run.job_id)
+                client.send_files(attempt.sent, attempt.job_id)
                 leader.open(client, job.data.shards)
-                result = run.run(client, progress)
+                result = attempt.run(client, progress)
         if launch.is_open:
             leader.wait_for_added_machines()
         return result
 
 
-def _prepare(run: TrainingAttempt, path: Path) -> None:
+def _prepare(attempt: TrainingAttempt, path: Path) -> None:
     """Begin an attempt.
 
     If all servers see the run directory, they keep their state there, as in a local run. Otherwise each keeps it on its
     own disk, and the run directory has a copy, as for a running server.
     """
-    if not isinstance(run, ServerAttempt):
-        run.prepare(1)
+    if not isinstance(attempt, ServerAttempt):
+        attempt.prepare(1)
         return
-    if run.sent.server.durability == "log" and run.sent.train.mode != "sync":
+    if attempt.sent.server.durability == "log" and attempt.sent.train.mode != "sync":
         raise RequestError(
             f"server.durability is 'log', but the machines do not share {path}, so acknowledged gradients would be "
             "lost with one: put it on a shared disk, or leave out --server-per-machine"
         )
     for state in (path / SERVERS).glob("*/"):
-        run.adopt_state(state)
-    run.begin(1)
+        attempt.adopt_state(state)
+    attempt.begin(1)
 
 
 def _check(job: Job, launch: Launch) -> None:

@@ -30,7 +30,7 @@ from paramserver.worker.supervision import WorkerSupervisor
 log = logging.getLogger(__name__)
 
 #: What stays in `state/`: the saved states, the server's port, and its count of starts. The rest may name other jobs.
-_KEPT = re.compile(rf"loops|port|server\.json|{FOLDER_LOCK}")
+_KEPT_FILES = re.compile(rf"loops|port|server\.json|{FOLDER_LOCK}")
 
 
 def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> None:
@@ -48,7 +48,7 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
         directory = held.enter_context(RunDirectory(launch.run))
         sent = launch.with_files(job)
         stack.enter_context(_recorded(directory, job))
-        keep_only_snapshots(directory.state, _KEPT)
+        keep_only_snapshots(directory.state, _KEPT_FILES)
         invite(leader, launch, job.folder, has_ranks)
         leader.start()
         on_start()
@@ -66,7 +66,7 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
             script = job.script.model_copy(update={"expected": leader.count_processes()})
             sent = sent.model_copy(update={"script": script})
         else:
-            leader.checks.append(stack.enter_context(_own_worker(launch, job, leader.address, leader.address)).check)
+            leader.checks.append(stack.enter_context(_local_worker(launch, job, leader.address, leader.address)).check)
         try:
             run_script(client, sent, has_own_worker=True)
         except JobFailed:
@@ -84,17 +84,17 @@ def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detac
     checks: list[Callable[[], None]] = []
 
     def check() -> None:
-        for each in checks:
-            each()
+        for check_worker in checks:
+            check_worker()
 
     with Client(server, check=check) as client, ExitStack() as stack:
         sent = with_project(job)
         if has_worker:
-            checks.append(stack.enter_context(_own_worker(launch, job, server, client.address)).check)
+            checks.append(stack.enter_context(_local_worker(launch, job, server, client.address)).check)
         run_script(client, sent, detach=detach, has_own_worker=has_worker)
 
 
-def _own_worker(launch: Launch, job: Job, server: str, address: str) -> WorkerSupervisor:
+def _local_worker(launch: Launch, job: Job, server: str, address: str) -> WorkerSupervisor:
     """Return a worker that runs only this script, in the user's folder."""
     assert job.script is not None
     options = WorkerOptions(
@@ -139,11 +139,17 @@ def _restore(directory: RunDirectory, job: Job, leader: Leader) -> None:
 
 def _save_output(client: Client, job_id: str, directory: RunDirectory) -> None:
     """Append what all processes have printed to `logs/output.log`."""
-    # The server may be gone, but this is also the time that it has for an answer.
-    client.absent_s, after, process = 3.0, 0, ""
+    # The server may be gone, so wait only briefly. This also limits the time for each answer.
+    client.absent_s = 3.0
+    after = 0
+    process = ""
     with suppress(ParamserverError, OSError), (directory.logs / "output.log").open("ab") as file:
         while pieces := client.output(job_id, after, True).output:
             for piece in pieces:
-                header = f"\n==> {piece.process} <==\n" * (piece.process != process)
-                file.write(header.encode() + piece.data + b"\n" * (piece.stream == pb.Output.STREAM_NOTICE))
-                after, process = piece.number, piece.process
+                if piece.process != process:
+                    file.write(f"\n==> {piece.process} <==\n".encode())
+                file.write(piece.data)
+                if piece.stream == pb.Output.STREAM_NOTICE:
+                    file.write(b"\n")
+                after = piece.number
+                process = piece.process

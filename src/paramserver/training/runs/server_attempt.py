@@ -77,7 +77,7 @@ class ServerAttempt(TrainingAttempt):
 
     def _connect(self, client: Client) -> None:
         self._client = client
-        # If files should travel, the job has them already.
+        # The job already contains all files that should be sent.
         client.sends_files = False
         if self._directory and self._directory.is_on_server:
             client.follow(self.job_id)
@@ -113,9 +113,11 @@ class ServerAttempt(TrainingAttempt):
             raise
 
     def run(self, client: Client | InProcessClient, progress: Progress | None) -> Result:
-        """Run the job, and give it to the server again if that loses it."""
+        """Run the job, and submit it again if the server loses it."""
         assert isinstance(client, Client)
-        self._client, directory, was_done = client, self._directory, False
+        self._client = client
+        directory = self._directory
+        was_done = False
         while True:
             try:
                 return super().run(client, progress)
@@ -137,7 +139,7 @@ class ServerAttempt(TrainingAttempt):
 
     def _submit(self, _client: Client | InProcessClient) -> None:
         """Submit the job, or make the server continue it."""
-        if not self._is_continued():
+        if not self._try_to_continue():
             self._client.submit(self.sent, self.job_id, name=self._name)
         self._is_submitted = True
         if self._directory:
@@ -145,9 +147,10 @@ class ServerAttempt(TrainingAttempt):
         if not self._is_recorded:
             self.begin(None)
 
-    def _is_continued(self) -> bool:
+    def _try_to_continue(self) -> bool:
         """Make the server continue the job, if necessary from the copy of a snapshot. Return whether it does."""
-        directory, client = self._directory, self._client
+        directory = self._directory
+        client = self._client
         if directory is None or (directory.is_new and not self._is_submitted):
             return False
         if client.resume(self.sent, self.job_id, directory.state, name=self._name):
@@ -169,7 +172,7 @@ class ServerAttempt(TrainingAttempt):
             for update in self._watch():
                 if self._has_continued:
                     self._has_continued = False
-                    self._say_continued(update.step)
+                    self._log_continued(update.step)
                 copier.update(update.status)
                 yield update
 

@@ -103,8 +103,8 @@ class Arguments:
         self._sizes: list[int] = []
         for key, value in data.items():
             if is_list_of_shards(value):
-                rows_of_all, sizes = joined(_name_of("data", key, value), value)
-                self._set("data", key, rows_of_all)
+                all_rows, sizes = joined(_name_of("data", key, value), value)
+                self._set("data", key, all_rows)
                 self._sizes = sizes if key == "source" else self._sizes
             elif value is not None and key not in shares:
                 self._set("data", key, value)
@@ -136,10 +136,10 @@ class Arguments:
             fill, model=use, rows=rows, access=self.access, is_sparse=hasattr(x, "tocsr"), earlier=earlier
         )
         #: The sections before defaults are filled in.
-        self._given = _copy(self._sections)
+        self._user_sections = _copy(self._sections)
         self._fill_in(self._sections)
         #: `epochs` or `steps` as given; empty if the call has neither.
-        self.length = _length_in(self._given)
+        self.length = _length_in(self._user_sections)
         #: The length that the defaults were chosen for.
         self._defaults_for = self.length
 
@@ -152,11 +152,13 @@ class Arguments:
         """Choose defaults, such as the optimizer, as if the call had given `length`. The actual length is unchanged."""
         if length == self._defaults_for:
             return
-        sections, wanted = _copy(self._given), _length_in(self._sections)
+        sections = _copy(self._user_sections)
+        wanted = _length_in(self._sections)
         _set_length(sections, length)
         self._fill_in(sections)
         _set_length(sections, wanted)
-        self._sections, self._defaults_for = sections, dict(length)
+        self._sections = sections
+        self._defaults_for = dict(length)
 
     def digests(self) -> dict[str, str]:
         """Return the digest of each object by its key, such as `data.source`.
@@ -310,7 +312,7 @@ class Arguments:
                     f"{name} is {share:g}; a share of the rows between 0 and 1 is expected, such as {name}=0.2, or data"
                 )
         if ("data", "source") not in self._objects:
-            # Only sites hold out rows of their files. The job refuses the others.
+            # Only sites hold out rows of their files. A job without sites refuses a share.
             self._section("data").update(shares)
             return
         seed = self._section("train").get("seed", 0)
@@ -328,9 +330,9 @@ class Arguments:
         """Forget the learning rate and the options of the job's optimizer if the caller names another one."""
         name = optimizer.get("name", before) if isinstance(optimizer, Mapping) else optimizer or before
         if name != before:
-            own = {"name", "learning_rate", "final_learning_rate", *ALL_OPTIONS}
-            kept = {key: value for key, value in self._section("optimizer").items() if key not in own}
-            self._sections["optimizer"] = kept
+            optimizer_keys = {"name", "learning_rate", "final_learning_rate", *ALL_OPTIONS}
+            remaining = {key: value for key, value in self._section("optimizer").items() if key not in optimizer_keys}
+            self._sections["optimizer"] = remaining
 
     def _add_setting(self, key: str, value: Any) -> None:
         if key == "privacy" and value is None:

@@ -22,33 +22,33 @@ def name_for_remote_workers(model: Any, base: Path) -> tuple[str, dict[str, Any]
         ModelError: if the class is not at the top level of a file below `base`, or an object was not created from
             options alone.
     """
-    made = model if inspect.isclass(model) or inspect.isroutine(model) else type(model)
-    name = getattr(made, "__qualname__", "")
+    factory = model if inspect.isclass(model) or inspect.isroutine(model) else type(model)
+    name = getattr(factory, "__qualname__", "")
     try:
-        file = Path(inspect.getfile(made)).resolve()
+        file = Path(inspect.getfile(factory)).resolve()
     except (TypeError, OSError):
         file = Path()
-    is_found = getattr(sys.modules.get(made.__module__), name, None) is made
+    is_found = getattr(sys.modules.get(factory.__module__), name, None) is factory
     if not is_found or not file.is_file() or not file.is_relative_to(base):
         raise ModelError(
             f"the workers of a server cannot load {name or 'this model'}, because it is not defined at the top level "
             f"of a file in {base}: {NAME_A_CLASS}"
         )
-    if not _is_as_written(made, file):
+    if not _is_as_written(factory, file):
         log.warning(
             "%s was edited after this program imported %s: the workers use the version in the file", file.name, name
         )
-    return f"{file.relative_to(base).as_posix()}:{name}", {} if made is model else _options(model)
+    return f"{file.relative_to(base).as_posix()}:{name}", {} if factory is model else _options(model)
 
 
-def _is_as_written(made: Any, file: Path) -> bool:
+def _is_as_written(factory: Any, file: Path) -> bool:
     """Return whether a function, or every method of a class, still matches its source file."""
     module = compile(file.read_bytes(), str(file), "exec", dont_inherit=True)
     written = {code.co_qualname: code for code in reversed([*codes_in(module)])}
-    functions = [*vars(made).values()] if inspect.isclass(made) else [made]
-    own = [each.__code__ for each in functions if inspect.isfunction(each)]
+    functions = [*vars(factory).values()] if inspect.isclass(factory) else [factory]
+    codes = [each.__code__ for each in functions if inspect.isfunction(each)]
     # Skip functions that are not from this file, such as the generated methods of a dataclass.
-    return all(written.get(code.co_qualname) == code for code in own if Path(code.co_filename).resolve() == file)
+    return all(written.get(code.co_qualname) == code for code in codes if Path(code.co_filename).resolve() == file)
 
 
 def _options(model: Any) -> dict[str, Any]:

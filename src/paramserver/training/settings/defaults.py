@@ -113,15 +113,15 @@ def _choose_shards(data: dict[str, Any], rows: int, min_rows: int) -> None:
     at once. Batch normalisation learns nothing from just a few rows.
     """
     if sites := positive_or_zero(data.get("sites")):
-        in_step = positive_or_zero(data.get("batch_size", BATCH_SIZE)) if data["batch_of"] == "step" else 0
-        max_shards = max(1, in_step // sites // max(min_rows, _MIN_SITE_ROWS)) if in_step else math.inf
+        step_rows = positive_or_zero(data.get("batch_size", BATCH_SIZE)) if data["batch_of"] == "step" else 0
+        max_shards = max(1, step_rows // sites // max(min_rows, _MIN_SITE_ROWS)) if step_rows else math.inf
         data.setdefault("shards", sites * min(DataSection.default_of("shards"), max_shards))
         return
-    in_step = positive_or_zero(data.get("batch_size")) if data["batch_of"] == "step" else 0
-    of_small_step = 2 if in_step >= min_rows / 2 else 1
+    step_rows = positive_or_zero(data.get("batch_size")) if data["batch_of"] == "step" else 0
+    min_shards = 2 if step_rows >= min_rows / 2 else 1
     limits = [DataSection.default_of("shards"), rows]
-    if in_step:
-        limits += [in_step, max(of_small_step, in_step // min_rows)]
+    if step_rows:
+        limits += [step_rows, max(min_shards, step_rows // min_rows)]
     data.setdefault("shards", min(filter(None, limits)))
 
 
@@ -135,8 +135,8 @@ def _choose_optimizer(sections: Sections, use: str, custom: Any) -> None:
     """
     optimizer = sections.setdefault("optimizer", {})
     if "name" not in optimizer:
-        of_custom = "adam" if reads_examples(custom) else "sgd"
-        optimizer["name"] = solvers.default_optimizer(sections, use) if use in BUILT_IN else of_custom
+        custom_default = "adam" if reads_examples(custom) else "sgd"
+        optimizer["name"] = solvers.default_optimizer(sections, use) if use in BUILT_IN else custom_default
         _check_options(use, optimizer)
     elif is_custom(str(optimizer["name"])) and optimizer.keys() < OptimizerSection.model_fields.keys():
         # The job itself cannot tell an option that is set to its default from one that is left out.

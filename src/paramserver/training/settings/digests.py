@@ -72,7 +72,7 @@ class _Digests:
     """Computes digests, once for each object. Circular references are allowed."""
 
     def __init__(self) -> None:
-        #: By `id`. The object is kept, so that its id is not used again.
+        #: Objects and their digests, by `id`. The object is kept, so that its id is not used again.
         self._known: dict[int, tuple[Any, bytes]] = {}
 
     def of(self, value: Any) -> bytes:
@@ -159,15 +159,21 @@ def _function_parts(function: FunctionType) -> Iterator[Any]:
         yield function.__wrapped__, getattr(function, "registry", None)
         return
     else:
-        docstring = [None] * (code.co_consts[:1] == (function.__doc__,))
-        yield code.co_code, code.co_names, [*docstring, *code.co_consts[len(docstring) :]]
+        constants = list(code.co_consts)
+        if constants[:1] == [function.__doc__]:
+            # Editing a docstring does not change the digest.
+            constants[0] = None
+        yield code.co_code, code.co_names, constants
         names = _names_in(code)
-        used = {name: each for name, each in function.__globals__.items() if name in names}
+        used = {name: target for name, target in function.__globals__.items() if name in names}
         yield function.__defaults__, function.__kwdefaults__, vars(function)
-        for name, each in (*sorted(used.items()), *_imported_by(code, function.__globals__.get("__package__"))):
+        for name, target in (*sorted(used.items()), *_imported_by(code, function.__globals__.get("__package__"))):
             # Only the names that the function uses: a module of settings may also hold the number of epochs.
-            is_user_module = isinstance(each, ModuleType) and not _is_installed(each.__name__)
-            yield name, {key: value for key, value in vars(each).items() if key in names} if is_user_module else each
+            is_user_module = isinstance(target, ModuleType) and not _is_installed(target.__name__)
+            yield (
+                name,
+                {key: value for key, value in vars(target).items() if key in names} if is_user_module else target,
+            )
     for cell in function.__closure__ or ():
         # A variable of the closure may have no value yet.
         with suppress(ValueError):
@@ -182,14 +188,16 @@ def _names_in(code: CodeType) -> set[str]:
 
 def _imported_by(code: CodeType, package: str | None) -> Iterator[tuple[str, ModuleType]]:
     """Yield the user's modules that a function imports when it runs, with their names."""
-    for each in codes_in(code):
-        steps = [step for step in dis.get_instructions(each) if step.opname != "EXTENDED_ARG"]
+    for inner in codes_in(code):
+        instructions = [
+            instruction for instruction in dis.get_instructions(inner) if instruction.opname != "EXTENDED_ARG"
+        ]
         # The level of a relative import is loaded two instructions earlier.
-        for level, step in zip(steps, steps[2:], strict=False):
-            if step.opname == "IMPORT_NAME":
+        for level, instruction in zip(instructions, instructions[2:], strict=False):
+            if instruction.opname == "IMPORT_NAME":
                 # Training reports an import that fails.
                 with suppress(Exception):
-                    name = resolve_name("." * level.argval + step.argval, package)
+                    name = resolve_name("." * level.argval + instruction.argval, package)
                     top = find_spec(name.partition(".")[0])
                     if top is not None and not all(map(is_installed, _files_of(top))):
                         yield name, import_module(name)
@@ -202,17 +210,17 @@ def _files_of(spec: ModuleSpec) -> list[Path]:
 def codes_in(code: CodeType) -> Iterator[CodeType]:
     """Yield the code of a function and of its inner functions."""
     yield code
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield from codes_in(each)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from codes_in(constant)
 
 
 def _class_parts(kind: type) -> Iterator[Any]:
     yield kind.__qualname__
     if not _is_installed(kind.__module__):
         # Python adds special attributes of its own, some of them only when an object is pickled.
-        own = {name: each for name, each in vars(kind).items() if name != "_abc_impl"}
-        yield {name: each for name, each in own.items() if not name.startswith("__") or callable(each)}
+        attributes = {name: each for name, each in vars(kind).items() if name != "_abc_impl"}
+        yield {name: each for name, each in attributes.items() if not name.startswith("__") or callable(each)}
         yield kind.__bases__
 
 

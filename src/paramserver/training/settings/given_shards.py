@@ -44,12 +44,15 @@ def joined(name: str, shards: Sequence[Sequence[Any]]) -> tuple[tuple[Any, ...],
     for number, shard in enumerate(loaded):
         counts = [*map(rows_of, shard)]
         if len({*counts}) > 1 or not counts[0]:
+            and_weights = " and weights" if len(counts) > 2 else ""
             raise DataError(
                 f"{name}[{number}] has {counts[0]} rows and {' and '.join(map(str, counts[1:]))} labels"
-                f"{' and weights' * (len(counts) > 2)}; each shard needs at least one row, and a label for each row"
+                f"{and_weights}; each shard needs at least one row, and a label for each row"
             )
-        if (own := _form(shard)) != (first := _form(loaded[0])):
-            raise DataError(f"{name}[{number}] has {own}, but {name}[0] has {first}: give all shards the same columns")
+        form = _form(shard)
+        first = _form(loaded[0])
+        if form != first:
+            raise DataError(f"{name}[{number}] has {form}, but {name}[0] has {first}: give all shards the same columns")
     try:
         return tuple(map(_concatenated, zip(*loaded, strict=True))), [rows_of(shard[0]) for shard in loaded]
     except (pa.ArrowException, TypeError) as error:

@@ -47,17 +47,18 @@ def hold_out(
         raise DataError(
             f"{asked} cannot divide {len(rows)} rows: every part needs at least one, also the training data"
         )
-    *held_out, left = (
-        tuple(_take(each, part) for each in columns) if is_tuple else _take(columns[0], part) for part in chosen
+    *held_out, remaining = (
+        tuple(_select(each, part) for each in columns) if is_tuple else _select(columns[0], part) for part in chosen
     )
-    return left, dict(zip(shares, held_out, strict=True))
+    return remaining, dict(zip(shares, held_out, strict=True))
 
 
 def _stratified(rows: NDArray[np.int64], classes: NDArray[Any]) -> NDArray[np.int64]:
     """Order the rows so that each class is spread evenly over them, and one row of each class is at the end."""
     _, numbers, sizes = np.unique(classes[rows], return_inverse=True, return_counts=True)
     by_class = np.argsort(numbers, kind="stable")
-    size, rank = np.repeat(sizes, sizes), np.arange(len(rows)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+    size = np.repeat(sizes, sizes)
+    rank = np.arange(len(rows)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     position = np.empty(len(rows))
     position[by_class] = np.where(rank == size - 1, 1.0, (rank + 0.5) / size)
     return rows[np.argsort(position, kind="stable")]
@@ -68,7 +69,9 @@ def rows_of(data: Any) -> int:
     if isinstance(data, Mapping):
         data = next(iter(data.values()), ())
     shape = getattr(data, "shape", None)
-    return int(shape[0]) if shape else len(data) if hasattr(data, "__len__") else 0
+    if shape:
+        return int(shape[0])
+    return len(data) if hasattr(data, "__len__") else 0
 
 
 def _loaded(data: Any) -> Any:
@@ -79,12 +82,12 @@ def _loaded(data: Any) -> Any:
     return pa.table(data) if is_foreign else data
 
 
-def _take(data: Any, rows: NDArray[np.int64]) -> Any:
+def _select(data: Any, rows: NDArray[np.int64]) -> Any:
     """Return some rows of features, labels, weights or a table, as the same type."""
     if data is None:
         return None
     if isinstance(data, Mapping):
-        return {name: _take(column, rows) for name, column in data.items()}
+        return {name: _select(column, rows) for name, column in data.items()}
     if hasattr(data, "iloc"):
         return data.iloc[rows]
     if isinstance(data, pa.Table | pa.Array | pa.ChunkedArray):

@@ -29,11 +29,11 @@ def check_separate(privacy: object, source: object, **scored: object) -> None:
             raise JobError(SCORES_PRIVATE_ROWS.format(key=key))
 
 
-def refuse_repeats(privacy: object, what: str) -> None:
-    """Raise a `RequestError` if a job has a `privacy` section. `what` names the action that would train it again."""
+def refuse_repeats(privacy: object, action: str) -> None:
+    """Raise a `RequestError` if a job has a `privacy` section. `action` names the call that would train it again."""
     if privacy is not None:
         raise RequestError(
-            f"{what} cannot be combined with privacy: it repeats the training, and ε covers only one run. Try it on "
+            f"{action} cannot be combined with privacy: it repeats the training, and ε covers only one run. Try it on "
             "public data, without privacy"
         )
 
@@ -52,7 +52,8 @@ class PrivateCall:
     """
 
     def __init__(self, settings: Mapping[str, Any], initial: Iterable[Any]) -> None:
-        self._is_private, self._run = settings.get("privacy") is not None, _directory(settings.get("run"))
+        self._is_private = settings.get("privacy") is not None
+        self._run = _directory(settings.get("run"))
         self._initial = _digests(initial) if self._is_private else set()
         earlier = {_trained[digest] for digest in self._initial & _trained.keys()}
         if earlier and not (self._run is not None and earlier == {self._run} and (self._run / JOB).exists()):
