@@ -30,7 +30,7 @@ class Numbers(Examples):
     def __len__(self):
         return len(self.values)
 
-    def take(self, rows):
+    def read(self, rows):
         return self.values[rows]
 
     def only(self, rows):
@@ -45,7 +45,7 @@ class Mean(FrameworkModel):
         return Numbers(data)
 
     def loss_and_grad(self, params, batch):
-        errors = params["mean"] - batch.examples.take(batch.x)
+        errors = params["mean"] - batch.examples.read(batch.x)
         return np.mean(errors**2) / 2, {"mean": errors.mean(keepdims=True)}
 
     def evaluate(self, params, batch):

@@ -111,7 +111,7 @@ class ExampleDataset:
 
     def values_of_row(self, row: NDArray[np.int64]) -> list[NDArray[Any]]:
         """Return the numbers in each tensor of an example."""
-        return values_of(self.examples.take(row))
+        return values_of(self.examples.read(row))
 
 
 def _check_classes(examples: Examples, stats: pb.DatasetStats, name: str) -> None:

@@ -49,11 +49,11 @@ def digests_of_examples(examples: Examples) -> Digests:
         return Digests(digest, digest)
 
     def hashes(rows: NDArray[np.int64]) -> NDArray[np.uint64]:
-        table = np.hstack([each.reshape(len(rows), -1) for each in values_of(examples.take(rows))])
+        table = np.hstack([each.reshape(len(rows), -1) for each in values_of(examples.read(rows))])
         return np.asarray(value_hashes(table, np.arange(table.shape[1])).sum(axis=1))
 
     rows = np.arange(len(examples))
-    step = max(1, VALUES // max(1, sum(map(np.size, values_of(examples.take(rows[:1]))))))
+    step = max(1, VALUES // max(1, sum(map(np.size, values_of(examples.read(rows[:1]))))))
     return digests_of(hashes(rows[start : start + step]) for start in range(0, len(rows), step))
 
 

@@ -111,7 +111,7 @@ class JaxFunction(FrameworkModel):
             x = batch.x
             y = batch.whole_labels if self.classifies(batch) else batch.y
         else:
-            x, y = batch.examples.take(batch.x)
+            x, y = batch.examples.read(batch.x)
         x = tree_map(_with_jax_integers, x)
         y = tree_map(_with_jax_integers, y)
         return (x, y, jax.random.key(batch.seed % 2**32)) if self._takes_key else (x, y)

@@ -29,13 +29,13 @@ class ArrayExamples(Examples):
     def __len__(self) -> int:
         return rows_in(self._x)
 
-    def take(self, rows: NDArray[np.int64]) -> tuple[Any, Any]:
+    def read(self, rows: NDArray[np.int64]) -> tuple[Any, Any]:
         """Return the inputs and the targets of these examples."""
         return tree_map(lambda each: each[rows], self._x), tree_map(lambda each: each[rows], self._y)
 
     def only(self, rows: NDArray[np.int64]) -> Self:
         """Return some of the examples."""
-        return type(self)(*self.take(rows), self.names)
+        return type(self)(*self.read(rows), self.names)
 
     @property
     def label_type(self) -> str:

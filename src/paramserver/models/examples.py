@@ -41,12 +41,12 @@ class Examples(ABC):
         """Return the number of examples."""
 
     @abstractmethod
-    def take(self, rows: NDArray[np.int64]) -> Any:
+    def read(self, rows: NDArray[np.int64]) -> Any:
         """Return the examples with these numbers as one batch."""
 
-    def take_seeded(self, rows: NDArray[np.int64]) -> Any:
-        """Like `take`, but random transforms draw the same numbers in every process."""
-        return self.take(rows)
+    def read_seeded(self, rows: NDArray[np.int64]) -> Any:
+        """Like `read`, but random transforms draw the same numbers in every process."""
+        return self.read(rows)
 
     @abstractmethod
     def only(self, rows: NDArray[np.int64]) -> Self:

@@ -44,7 +44,7 @@ class Augmented(Examples):
     def __len__(self) -> int:
         return len(self.order)
 
-    def take(self, rows: Any) -> Any:
+    def read(self, rows: Any) -> Any:
         return X[self.order[rows]] + np.random.default_rng().normal(), Y[self.order[rows]]
 
     def only(self, rows: Any) -> Self:

@@ -77,7 +77,7 @@ class TorchExamples(Examples):
             return len(self._rows)
         return rows_in(self._source) if self._collate is None else len(self._source)
 
-    def take(self, rows: NDArray[np.int64]) -> Any:
+    def read(self, rows: NDArray[np.int64]) -> Any:
         """Return a batch as a `DataLoader` yields it."""
         chosen = rows if self._rows is None else self._rows[rows]
         if self._collate is None:
@@ -93,20 +93,20 @@ class TorchExamples(Examples):
             return self._source.__getitems__(numbers)
         return [self._source[number] for number in numbers]
 
-    def take_each_seeded(self, rows: NDArray[np.int64]) -> Any:
+    def read_each_seeded(self, rows: NDArray[np.int64]) -> Any:
         """Return a batch in which an example's random transforms do not depend on the other examples."""
         if self._collate is None:
-            return self.take(rows)
+            return self.read(rows)
         items = []
         for number in (rows if self._rows is None else self._rows[rows]).tolist():
             with seeded(number):
                 items += self._items([number])
         return self._collate(items)
 
-    def take_seeded(self, rows: NDArray[np.int64]) -> Any:
+    def read_seeded(self, rows: NDArray[np.int64]) -> Any:
         """Return these examples, with the same random transforms in every process."""
         with seeded(0):
-            return self.take(rows)
+            return self.read(rows)
 
     def only(self, rows: NDArray[np.int64]) -> Self:
         """Return some of the examples, without reading them."""
@@ -118,7 +118,7 @@ class TorchExamples(Examples):
         """The type of the targets, "whole" or "float", judged by the first example."""
         if not self._label_type:
             # Two rows, because a `collate_fn` may mix them.
-            first = self.take(np.zeros(2, np.int64))
+            first = self.read(np.zeros(2, np.int64))
             target = None if not self.needs_targets and not has_target(first) else split(first)[1]
             is_float = not isinstance(target, torch.Tensor) or target.is_floating_point()
             self._label_type = "float" if is_float else "whole"

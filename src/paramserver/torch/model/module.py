@@ -260,7 +260,7 @@ class TorchModule(FrameworkModel):
         placed.module.eval()
         with seeded(batch.seed):
             if isinstance(batch.examples, TorchExamples):
-                inputs, target = self._objective.split(placed.moved(batch.examples.take_each_seeded(batch.x)))
+                inputs, target = self._objective.split(placed.moved(batch.examples.read_each_seeded(batch.x)))
             else:
                 inputs, target = self._inputs(placed, batch)
             # Without `amp`, whose rounding would look like a loss that does not add up.
@@ -334,7 +334,7 @@ class TorchModule(FrameworkModel):
                 if part.examples is None:
                     inputs, _ = self._inputs(placed, part)
                 else:
-                    inputs = inputs_of(placed.moved(part.examples.take(part.x)))
+                    inputs = inputs_of(placed.moved(part.examples.read(part.x)))
                 output = output_tensor(placed.forward(inputs))
                 if output is None:
                     raise ModelError(
@@ -393,7 +393,7 @@ class TorchModule(FrameworkModel):
         if self._step is not None and self._step.batch is batch:
             return self._step.inputs, self._step.target
         if batch.examples is not None:
-            return self._objective.split(placed.moved(batch.examples.take(batch.x)))
+            return self._objective.split(placed.moved(batch.examples.read(batch.x)))
         x = torch.from_numpy(np.array(batch.x))
         y = torch.from_numpy(np.array(batch.whole_labels if self.classifies(batch) else batch.y))
         return placed.moved(x), placed.moved(y)

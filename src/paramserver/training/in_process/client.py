@@ -126,7 +126,7 @@ class Training:
     def join(self, join: pb.Join) -> Session:
         """Return the server's side of a new stream."""
         session = self.sessions[join.worker] = Session(join)
-        session.takes_directly = None if self.direct is None else self.direct.take
+        session.takes_directly = None if self.direct is None else self.direct.accept_grant
         secret = session.offer_memory() if self._offers_memory() else b""
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, memory_secret=secret)
         session.send(encode(pb.TrainResponse(welcome=welcome)))
@@ -154,7 +154,7 @@ class Training:
             self.feed(ev.Heartbeat(name))
         self.feed(ev.Tick())
 
-    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+    def receive(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Handle a message of a worker."""
         with self.guard:
             self.controller.take(session, message, payload)
@@ -400,7 +400,7 @@ class LocalStream:
                 self._session = self._training.join(message.join)
             else:
                 assert self._session is not None
-                self._training.take(self._session, message, payload)
+                self._training.receive(self._session, message, payload)
             await asyncio.sleep(0)
 
     async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:

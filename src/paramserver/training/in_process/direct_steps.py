@@ -55,7 +55,7 @@ class DirectSteps:
         """Return whether to call `work` next. Messages that are queued for the worker come first."""
         return self._grant is not None and not session.has_answers
 
-    def take(self, grant: ev.Grant) -> bool:
+    def accept_grant(self, grant: ev.Grant) -> bool:
         """Take over a worker's assignments if they need no messages, see `Session.takes_directly`."""
         if self._shares_memory is None and (store := self._controller.store) is not None:
             session = self._controller.sessions[grant.worker]

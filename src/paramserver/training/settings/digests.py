@@ -63,7 +63,7 @@ def examples_digest(examples: Examples) -> str:
     # Training reports what is wrong with an example.
     with suppress(Exception):
         for _ in range(2):
-            samples.add(object_digest(tree_leaves(examples.take_seeded(rows))))
+            samples.add(object_digest(tree_leaves(examples.read_seeded(rows))))
     # Examples that change on every read, because they use their own random generator, cannot identify the data set.
     return object_digest((len(examples), [*samples] if len(samples) == 1 else None))
 
