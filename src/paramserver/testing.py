@@ -22,7 +22,7 @@ from paramserver.wire.tensors.layout import Array
 
 __all__ = ["check"]
 
-#: How many numbers a gradient has.
+#: The sizes of the gradients that a method is checked with.
 _SIZES = (1, 7, 1000)
 
 
@@ -54,12 +54,13 @@ def check(method: Any, **settings: Any) -> None:
     if not key:
         needed = ", ".join(" and ".join(methods) for methods in METHODS.values())
         raise RequestError(f"{name} has none of the methods that paramserver calls: {needed}")
-    for what, call in _CALLS[key]():
-        first, again = call(_new(method)), call(_new(method))
-        assert np.array_equal(first, again), f"{name}: two equal calls have different results, with {what}"
+    for case, call in _CALLS[key]():
+        first = call(_new(method))
+        again = call(_new(method))
+        assert np.array_equal(first, again), f"{name}: two equal calls have different results, with {case}"
         used = _new(method)
         call(used)
-        assert np.array_equal(first, call(used)), f"{name}: a call changes the result of the next one, with {what}"
+        assert np.array_equal(first, call(used)), f"{name}: a call changes the result of the next one, with {case}"
     _train(name, key, method, settings)
 
 
@@ -78,14 +79,14 @@ def _gradients(shape: tuple[int, ...]) -> dict[str, Array]:
 
 def _aggregations() -> _Calls:
     for shards in (1, 2, 5):
-        for what, gradients in _gradients((shards, 7)).items():
+        for case, gradients in _gradients((shards, 7)).items():
             samples = np.arange(1, shards + 1)
 
             def call(method: Any, gradients: Array = gradients, samples: Array = samples) -> Array:
                 result = method.aggregate(gradients.copy(), samples.copy(), generator(0))
                 return checked_result(result, (7,), gradients.dtype, "aggregate")
 
-            yield f"{what} of {shards} shards", call
+            yield f"{case} of {shards} shards", call
 
 
 def _policies() -> _Calls:
@@ -99,7 +100,7 @@ def _policies() -> _Calls:
 
 def _optimizers() -> _Calls:
     for size in _SIZES:
-        for what, gradient in _gradients((size,)).items():
+        for case, gradient in _gradients((size,)).items():
 
             def call(method: Any, gradient: Array = gradient) -> Array:
                 theta = np.ones_like(gradient)
@@ -110,19 +111,19 @@ def _optimizers() -> _Calls:
                     theta = checked_result(result, theta.shape, theta.dtype, "update")
                 return theta
 
-            yield f"{what} of size {size}", call
+            yield f"{case} of size {size}", call
 
 
 def _compressors() -> _Calls:
     for size in _SIZES:
-        for what, gradient in _gradients((size,)).items():
+        for case, gradient in _gradients((size,)).items():
 
             def call(method: Any, gradient: Array = gradient) -> Array:
                 numbers = np.asarray(method.encode(gradient.copy(), generator(0)), np.float32)
                 result = method.decode(numbers, gradient.size, generator(0))
                 return checked_result(result, gradient.shape, gradient.dtype, "decode")
 
-            yield f"{what} of size {size}", call
+            yield f"{case} of size {size}", call
 
 
 _CALLS = {
@@ -133,12 +134,12 @@ _CALLS = {
 }
 
 
-def _train(name: str, key: str, method: Any, given: dict[str, Any]) -> None:
+def _train(name: str, key: str, method: Any, overrides: dict[str, Any]) -> None:
     """Train a small model twice."""
     x = np.random.default_rng(0).normal(size=(200, 5))
     section, _, argument = key.partition(".")
     data = x, x @ np.arange(5.0)
-    settings: Any = {"optimizer": "sgd", "learning_rate": 0.02, "steps": 50, **given}
+    settings: Any = {"optimizer": "sgd", "learning_rate": 0.02, "steps": 50, **overrides}
     settings[section if argument == "name" else argument] = method
     first, again = (simulate("linear_regression", data, workers=[1, 2, 5], **settings) for _ in range(2))
     assert first.theta_sha256 == again.theta_sha256, f"{name}: two equal trainings have different results"

@@ -79,10 +79,10 @@ class EarlierModel(Protocol):
     def stats(self) -> pb.DatasetStats | None:
         """The statistics of the data that it was trained on; None if they are unknown."""
 
-    def add_to(self, now: pb.ShardStats, moments: Moments | None, model: Model) -> Moments | None:
+    def add_to(self, stats: pb.ShardStats, moments: Moments | None, model: Model) -> Moments | None:
         """Add what is known from the earlier data to the statistics of a shard, and return its moments."""
 
     def parameters(
-        self, job: Job, model: Model, now: pb.DatasetStats, moments: Moments | None, initial: Params
+        self, job: Job, model: Model, stats: pb.DatasetStats, moments: Moments | None, initial: Params
     ) -> Params:
         """Return the earlier parameters. New features of sparse data keep their values from `initial`."""

@@ -28,7 +28,8 @@ class RequestFilter(NamedTuple):
     def refusal(self, host: str, origin: str | None, secret: str) -> str:
         """Return why a request is refused, and what to do about it; empty if it is not refused."""
         try:
-            name, caller = urlsplit(f"//{host}").hostname or "", urlsplit(f"//{host}" if origin is None else origin)
+            name = urlsplit(f"//{host}").hostname or ""
+            caller = urlsplit(f"//{host}" if origin is None else origin)
         except ValueError:
             return "The request has a malformed Host or Origin. Check the settings of your proxy."
         if name not in (*self.own_names, *self.allowed_names) and not _is_address(name):

@@ -17,14 +17,18 @@ from paramserver.client.progress.words import counted, listed, rounded, time_spa
 from paramserver.dashboard.overview import Overview
 from paramserver.server.engine.times import HOLDS_UP
 
-#: A worker is slow if a gradient takes it this many times as long as the others, and this much longer.
-SLOW_FACTOR, SLOW_S = 2.0, 0.005
+#: A worker counts as slow only if a gradient takes it this many times as long as the others.
+SLOW_FACTOR = 2.0
+#: A worker counts as slow only if a gradient takes it this much longer than the others.
+SLOW_S = 0.005
 
 #: A shard may be without a worker for this time, for example while it moves to another one.
 WITHOUT_WORKER_S = 2.0
 
-#: A step is overdue if it takes this many times as long as usual, and at least this long.
-OVERDUE_FACTOR, OVERDUE_S = 10, 10.0
+#: A step is overdue if it takes this many times as long as usual.
+OVERDUE_FACTOR = 10
+#: A step is never overdue before this time.
+OVERDUE_S = 10.0
 
 #: How long the page mentions the death of a worker.
 DIED_S = 60.0
@@ -49,7 +53,7 @@ class Finding(NamedTuple):
 def diagnose(view: Overview) -> list[Finding]:
     """Return at least one finding, the most important first."""
     if view.error:
-        return [_away(view)]
+        return [_unreachable(view)]
     if view.answered_at is None:
         return [Finding("note", f"Connecting to the server at {view.server}")]
     if view.opened is not None and not view.status.job_id:
@@ -69,14 +73,12 @@ def diagnose(view: Overview) -> list[Finding]:
     return [*(findings or [_normal(view)]), *(Finding("note", _sentence(note)) for note in notes if note)]
 
 
-def _away(view: Overview) -> Finding:
-    last = (
-        ""
-        if view.answered_at is None
-        else f" This page shows its state of {time_span(view.now - view.answered_at)} ago."
-    )
+def _unreachable(view: Overview) -> Finding:
+    age = ""
+    if view.answered_at is not None:
+        age = f" This page shows its state of {time_span(view.now - view.answered_at)} ago."
     remedy = "Check that the server runs, and that the address and the key are right. This page keeps trying."
-    return Finding("fault", f"The server at {view.server} does not answer", _sentence(view.error) + last, remedy)
+    return Finding("fault", f"The server at {view.server} does not answer", _sentence(view.error) + age, remedy)
 
 
 def _failure(view: Overview) -> Iterator[Finding]:
@@ -97,9 +99,11 @@ def _disk(view: Overview) -> Iterator[Finding]:
     if any(not wait.worker and wait.shard not in unassigned for wait in view.status.waiting_for):
         effect = "Training waits for the disk."
     if "No space left" in error or "quota exceeded" in error:
-        headline, remedy = "The server's disk is full", "Free some space on the disk of the server's state directory."
+        headline = "The server's disk is full"
+        remedy = "Free some space on the disk of the server's state directory."
     else:
-        headline, remedy = "The server cannot write to its disk", "Check the server's state directory and its disk."
+        headline = "The server cannot write to its disk"
+        remedy = "Check the server's state directory and its disk."
     yield Finding("fault", headline, f"{effect} {_sentence(error)}", f"{remedy} The server then saves again by itself.")
 
 
@@ -113,12 +117,10 @@ def _servers(view: Overview) -> Iterator[Finding]:
 def _no_workers(view: Overview) -> Iterator[Finding]:
     status = view.status
     if not status.workers:
-        gone = (
-            f"{counted(len(status.left), 'worker')} left or died. The last was {status.left[-1].name}."
-            if status.left
-            else ""
-        )
-        evidence = gone or "The job is ready, but no worker has joined the server."
+        if status.left:
+            evidence = f"{counted(len(status.left), 'worker')} left or died. The last was {status.left[-1].name}."
+        else:
+            evidence = "The job is ready, but no worker has joined the server."
         yield Finding("fault", "No workers: the job cannot train", evidence, f"Start one: {start_command(view)}")
         return
     unheld = {each.shard for each in status.shards if not each.worker}
@@ -161,8 +163,10 @@ def loss_rise(losses: Sequence[float]) -> tuple[float, float] | None:
     earlier = [losses[start : start + size] for start in range(0, len(losses) - 2 * size + 1, size)]
     if not earlier:
         return None
-    best, last = min(earlier, key=max), losses[-size:]
-    lowest, present = median_low(best), median_low(last)
+    best = min(earlier, key=max)
+    last = losses[-size:]
+    lowest = median_low(best)
+    present = median_low(last)
     has_risen = present - lowest > max(abs(lowest), (losses[0] - lowest) / 2) and sorted(last)[size // 4] > max(best)
     return (lowest, present) if has_risen else None
 
@@ -175,7 +179,8 @@ def _absent_workers(view: Overview) -> Iterator[Finding]:
         remedy = "Check the data, the code and the options of the worker, then restart it."
         yield Finding("warning", f"Cannot run this job: {listed(names)}", _sentence(failed[0].failure), remedy, names)
     if hanging := [each.worker for each in rows if _hangs(each)]:
-        names, first = [each.name for each in hanging], hanging[0]
+        names = [each.name for each in hanging]
+        first = hanging[0]
         evidence = f"{first.name} has worked on {first.work or 'one step'} for {time_span(first.activity_s)}."
         if first.state != "ready":
             evidence = f"The server has taken the shards away from {first.name}, which is {first.state}."
@@ -212,18 +217,19 @@ def _slow_workers(view: Overview) -> Iterator[Finding]:
     others = [each for each in rows if not is_slow(each)]
     for by_link in dict.fromkeys(map(is_link, slow)):
         group = [each for each in slow if is_link(each) == by_link]
-        first, names = group[0], [each.worker.name for each in group]
+        first = group[0]
+        names = [each.worker.name for each in group]
         effect = "" if is_async else f" The others wait for {_waiting(others):.0%} of their time."
         if first.worker.state == "slow":
             effect = " The server trains without it for now."
-        several = "s" * (len(group) > 1)
+        plural = "s" if len(group) > 1 else ""
         if by_link:
-            headline = f"Slow network link{several}: {listed(names)}"
+            headline = f"Slow network link{plural}: {listed(names)}"
             times = f"{time_span(first.transfer_s)} to transfer a gradient and the parameters"
             evidence = f"{names[0]} needs {times}, the others {time_span(usual.transfer_s)}.{effect}"
             remedy = "Check the network between that machine and the server, or turn on compression (wire.push)."
         else:
-            headline = f"Slow worker{several}: {listed(names)}"
+            headline = f"Slow worker{plural}: {listed(names)}"
             times = f"{time_span(first.compute_s)} to compute a gradient"
             evidence = f"{names[0]} needs {times}, the others {time_span(usual.compute_s)}.{effect}"
             remedy = "Check what else runs on that machine, or stop the worker. The others take over its shards."
@@ -240,7 +246,7 @@ def _deaths(view: Overview) -> Iterator[Finding]:
     if view.rows and (dead := [each for each in view.dead if each.activity_s < DIED_S]):
         names = [each.name for each in reversed(dead)]
         evidence = f"The server lost contact with {names[0]} {time_span(dead[-1].activity_s)} ago."
-        headline = f"Workers {listed(names)} have died" if names[1:] else f"Worker {names[0]} has died"
+        headline = f"Workers {listed(names)} have died" if len(names) > 1 else f"Worker {names[0]} has died"
         yield Finding("warning", headline, evidence, "Read the worker's log, and start it again.")
 
 

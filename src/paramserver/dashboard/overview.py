@@ -22,11 +22,12 @@ NEWS_S = 30.0
 class OpenedJob:
     """The details of a job that somebody has clicked on."""
 
-    #: Its entry in the list of jobs when the details were read; None if it is not listed.
+    #: The job's entry in the list of jobs when the details were read; None if it is not listed.
     summary: JobSummary | None = None
     curve: pb.TimelineResponse = field(default_factory=pb.TimelineResponse)
-    #: The end of its output, and the number of the last piece in it.
+    #: The end of the job's output.
     output: bytes = b""
+    #: The number of the last piece in `output`.
     last_piece: int = 0
     is_cut: bool = False
     #: The dashboard's key may not read the output.
@@ -42,7 +43,7 @@ class Overview(View):
     #: When the server was last asked, and when it last answered, in seconds of a monotonic clock.
     now: float = 0.0
     answered_at: float | None = None
-    #: Why the server has not answered the last time; empty if it has.
+    #: Why the last poll of the server failed; empty if it succeeded.
     error: str = ""
     #: The last restart or change of the job in a sentence, and when the page stops showing it.
     news: str = ""
@@ -67,9 +68,11 @@ def with_answer(
     """Return the overview after an answer of the server."""
     # The speed before an interruption says nothing about the speed now.
     newer = (Overview(server=view.server) if view.error else view).after(status)
-    news, until = view.news, view.news_until
+    news = view.news
+    until = view.news_until
     if latest := _news(view, newer, now):
-        news, until = latest, now + NEWS_S
+        news = latest
+        until = now + NEWS_S
     news = news if now < until else ""
     return replace(newer, timeline=timeline, jobs=jobs, now=now, answered_at=now, news=news, news_until=until)
 
@@ -78,7 +81,7 @@ def with_job(view: Overview, job_id: str, opened: OpenedJob) -> Overview:
     """Return the overview for the page of one job. Its status is empty if the server does not list the job."""
     if job_id == view.status.job_id:
         return replace(view, opened=opened)
-    # The list has enough. To answer `Status` for an earlier job, the server would load its parameters.
+    # Build the status from the list of jobs. To answer `Status` for an earlier job, the server would load its θ.
     status = pb.StatusResponse()
     if (job := opened.summary) is not None:
         status = pb.StatusResponse(

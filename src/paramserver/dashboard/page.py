@@ -23,8 +23,11 @@ REFRESH_MS = 200
 _FILES = files("paramserver.dashboard")
 _TEMPLATE, _STYLE = (_FILES.joinpath(name).read_text(encoding="utf-8") for name in ("page.html", "panels.css"))
 
-#: As in page.html. People with any kind of colour blindness can tell the first two apart (Okabe and Ito, 2008).
-_BLUE, _VERMILION, _MUTED, _RULE = "#0072b2", "#d55e00", "#55606e", "#e3e7ed"
+# The colours of page.html. Colour-blind people can tell this blue from this vermilion (Okabe and Ito, 2008).
+_BLUE = "#0072b2"
+_VERMILION = "#d55e00"
+_MUTED = "#55606e"
+_RULE = "#e3e7ed"
 
 
 class Page:
@@ -44,10 +47,11 @@ class Page:
         document.template_variables["kind"] = "job" if is_job else "overview"
         self._training, self._validation = (ColumnDataSource({"step": [], "loss": []}) for _ in range(2))
         # A plot cannot change the kind of its axis, so there is one of each kind.
-        self._linear, self._log = self._plot("linear"), self._plot("log")
+        self._linear = self._plot("linear")
+        self._log = self._plot("log")
         self._refresh()
         document.title = "paramserver"
-        # Bokeh takes a text as the blocks of its own template.
+        # Bokeh treats a string as blocks that extend its own template.
         document.template = cast(Any, _TEMPLATE)
         document.config.reconnect_session = document.config.notify_connection_status = False
         document.js_on_event("connection_lost", CustomJS(code="window.dashboardHasEnded()"))
@@ -63,12 +67,15 @@ class Page:
         plot.scatter("step", "loss", source=self._validation, color=_VERMILION, size=9)
         plot.outline_line_color = plot.xgrid.grid_line_color = None
         plot.ygrid.grid_line_color = _RULE
-        plot.x_range.range_padding, plot.min_border_right = 0.03, 24
+        plot.x_range.range_padding = 0.03
+        plot.min_border_right = 24
         plot.axis.axis_line_color = plot.axis.major_tick_line_color = plot.axis.minor_tick_line_color = None
         plot.axis.major_label_text_color = _MUTED
-        plot.axis.major_label_text_font, plot.axis.major_label_text_font_size = "Inter, system-ui, sans-serif", "1rem"
+        plot.axis.major_label_text_font = "Inter, system-ui, sans-serif"
+        plot.axis.major_label_text_font_size = "1rem"
         plot.xaxis.ticker.desired_num_ticks = plot.yaxis.ticker.desired_num_ticks = 4
-        plot.xaxis.ticker.min_interval, plot.xaxis.formatter = 1, NumeralTickFormatter(format="0,0")
+        plot.xaxis.ticker.min_interval = 1
+        plot.xaxis.formatter = NumeralTickFormatter(format="0,0")
         if axis == "linear":
             plot.yaxis.formatter = BasicTickFormatter(precision=2)
         return plot
@@ -76,7 +83,9 @@ class Page:
     def _refresh(self) -> None:
         if (view := self._newest()) is self._shown:
             return
-        self._shown, findings, losses = view, diagnose(view), curve(view.timeline)
+        self._shown = view
+        findings = diagnose(view)
+        losses = curve(view.timeline)
         blamed = {name for each in findings for name in each.workers}
         texts = {
             "heading": panels.heading(view),
@@ -88,5 +97,7 @@ class Page:
         for name, text in texts.items():
             self._panels[name].text = text
         self._panels["details"].styles = {"opacity": "0.4" if view.error else "1"}
-        self._linear.visible, self._log.visible = not losses.is_logarithmic, losses.is_logarithmic
-        self._training.data, self._validation.data = dict(losses.training), dict(losses.validation)
+        self._linear.visible = not losses.is_logarithmic
+        self._log.visible = losses.is_logarithmic
+        self._training.data = dict(losses.training)
+        self._validation.data = dict(losses.validation)

@@ -95,7 +95,11 @@ def _job(job: JobSummary, view: Overview) -> str:
     state = phase(job.state)
     # The list is read less often than the status.
     is_shown = job.job_id == view.status.job_id
-    share = view.share_done if is_shown else job.total_steps and job.steps / job.total_steps
+    share = None
+    if is_shown:
+        share = view.share_done
+    elif job.total_steps:
+        share = job.steps / job.total_steps
     result = f"{share:.0%}" if share else ""
     if state == "done" and job.HasField("loss"):
         result = f"loss {rounded(job.loss, 3)}"

@@ -14,14 +14,18 @@ from paramserver.dashboard.overview import OpenedJob, Overview, with_answer, wit
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotAllowed, NotReady, ParamserverError
 
-#: The server counts as away if it does not answer within this time.
+#: The server counts as unreachable if it does not answer within this time.
 TIMEOUT_S = 5.0
 
 #: The last poll delays the end of the dashboard by at most this time.
 _LAST_TIMEOUT_S = 0.5
 
-#: The timeline covers about this many steps of each shard, but at least `MIN_ROUNDS` and otherwise `MAX_SPANS`.
-ROUNDS, MIN_ROUNDS, MAX_SPANS = 10, 2, 600
+#: The timeline covers about this many steps of each shard.
+ROUNDS = 10
+#: The timeline covers at least this many steps of each shard, even if that exceeds `MAX_SPANS`.
+MIN_ROUNDS = 2
+#: Maximum number of spans in the timeline.
+MAX_SPANS = 600
 
 #: Maximum number of points of the loss curve.
 POINTS = 300
@@ -32,7 +36,8 @@ JOBS_EVERY_S = 15.0
 #: The page shows this much of the end of a job's output.
 OUTPUT_BYTES = 50_000
 
-#: This many answers hold all the output that a server keeps. A job may print faster than the dashboard reads.
+#: Maximum number of reads of a job's output in one poll. They are enough for all the output that a server keeps.
+#: Without a limit, a job that prints faster than the dashboard reads would block the poll.
 _MAX_ANSWERS = 5
 
 #: The details of a job are dropped when no page has shown them for this time.
@@ -62,7 +67,7 @@ class Poller:
         return self._job_views.get(job_id, self._connecting)
 
     def poll(self) -> None:
-        """Replace the views. This blocks for some seconds if the server is away."""
+        """Replace the views. This blocks for some seconds if the server is unreachable."""
         shards = max(1, self.view.shards)
         for job_id, asked_at in self._asked_at.copy().items():
             if time.monotonic() > asked_at + _OPEN_S:
@@ -82,7 +87,8 @@ class Poller:
 
     def poll_once_more(self) -> None:
         """Fetch the last state before the dashboard ends. If the server has ended too, keep the view."""
-        before, self._timeout_s = (self.view, self._job_views), _LAST_TIMEOUT_S
+        before = (self.view, self._job_views)
+        self._timeout_s = _LAST_TIMEOUT_S
         self.close()
         self.poll()
         if self.view.error:
@@ -92,10 +98,12 @@ class Poller:
         """Close the connection. The next poll opens a new one."""
         if self._client is not None:
             self._client.close()
-        self._client, self._jobs_at = None, -math.inf
+        self._client = None
+        self._jobs_at = -math.inf
 
     def _jobs(self, client: ControlClient, status: Status) -> Sequence[JobSummary]:
-        before, now = self.view.status, time.monotonic()
+        before = self.view.status
+        now = time.monotonic()
         is_same = all(getattr(before, name) == getattr(status, name) for name in ("job_id", "state", "waiting_jobs"))
         if is_same and now < self._jobs_at + JOBS_EVERY_S:
             return self.view.jobs
@@ -103,7 +111,8 @@ class Poller:
         return client.jobs()
 
     def _details(self, client: ControlClient, job_id: str) -> OpenedJob:
-        opened, is_current = self._opened[job_id], job_id == self.view.status.job_id
+        opened = self._opened[job_id]
+        is_current = job_id == self.view.status.job_id
         if (summary := next((each for each in self.view.jobs if each.job_id == job_id), None)) is None:
             return OpenedJob()
         # Other jobs are read again only together with the list.
@@ -125,7 +134,8 @@ def _with_new_output(opened: OpenedJob, client: ControlClient, job_id: str) -> O
             return replace(opened, is_refused=True)
         if not pieces:
             break
-        text = opened.output + b"".join(each.data + b"\n" * (each.stream == pb.Output.STREAM_NOTICE) for each in pieces)
+        chunks = [piece.data + b"\n" if piece.stream == pb.Output.STREAM_NOTICE else piece.data for piece in pieces]
+        text = opened.output + b"".join(chunks)
         is_cut = opened.is_cut or len(text) > OUTPUT_BYTES
         opened = replace(opened, output=text[-OUTPUT_BYTES:], last_piece=pieces[-1].number, is_cut=is_cut)
     return opened

@@ -55,7 +55,8 @@ class _Refusal(RequestHandler):
 
 class _Headers(OutputTransform):
     def transform_first_chunk(self, status_code: int, headers: Any, chunk: bytes, finishing: bool) -> Any:
-        headers["Content-Security-Policy"], headers["X-Content-Type-Options"] = _POLICY, "nosniff"
+        headers["Content-Security-Policy"] = _POLICY
+        headers["X-Content-Type-Options"] = "nosniff"
         # The address of the page contains the secret.
         headers["Referrer-Policy"] = "no-referrer"
         return super().transform_first_chunk(status_code, headers, chunk, finishing)
@@ -116,7 +117,8 @@ def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[st
     Raises:
         RequestError: if `listen` is malformed or in use.
     """
-    if fault := "a browser needs 'host:port'" if listen.startswith("unix:") else address_fault(listen, lowest_port=0):
+    fault = "a browser needs 'host:port'" if listen.startswith("unix:") else address_fault(listen, lowest_port=0)
+    if fault:
         raise RequestError(f"--listen {listen!r}: {fault}")
     host, port = split_address(listen)
     try:
@@ -126,7 +128,8 @@ def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[st
             f"the dashboard cannot listen on {listen}: {error.strerror}; choose another address with --listen"
         ) from None
     own_names = {"localhost", socket.gethostname().lower(), host.lower()}
-    poller, access = Poller(server), RequestFilter(secrets.token_hex(16), own_names, {name.lower() for name in names})
+    poller = Poller(server)
+    access = RequestFilter(secrets.token_hex(16), own_names, {name.lower() for name in names})
     loop = new_event_loop()
 
     async def start() -> None:

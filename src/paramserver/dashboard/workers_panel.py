@@ -17,8 +17,10 @@ from paramserver.dashboard.overview import Overview
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.timing import Seconds
 
-#: With more workers than this, only the `SLOWEST` have a row. The others share one, with a thin line for each.
-MAX_ROWS, SLOWEST = 8, 4
+#: Up to this number of workers, each has its own row.
+MAX_ROWS = 8
+#: With more than `MAX_ROWS` workers, this many of the slowest have their own row. The others share one.
+SLOWEST = 4
 
 #: The timeline has this many units from left to right.
 _WIDTH = 1000
@@ -27,7 +29,7 @@ _LEGEND = "".join(f'<span><i class="{name}"></i>{name}</span>' for name in ("com
 
 
 class BusySpan(NamedTuple):
-    """A worker was busy with one step of its shards. The times are shares of the timeline, from 0 to 1."""
+    """The time that a worker spent on one step of its shards, as fractions of the timeline from 0 to 1."""
 
     start: float
     end: float
@@ -48,7 +50,8 @@ def busy_spans(timeline: pb.TimelineResponse) -> tuple[dict[str, list[BusySpan]]
     by_worker: dict[str, list[BusySpan]] = {}
     last: dict[int, pb.Span] = {}
     for span in spans:
-        row, before = by_worker.setdefault(timeline.workers[span.worker], []), last.get(span.worker)
+        row = by_worker.setdefault(timeline.workers[span.worker], [])
+        before = last.get(span.worker)
         continues = before is not None and (before.end, before.step, before.lost) == (span.start, span.step, span.lost)
         start = row.pop().start if continues else (span.start - left) / length
         row.append(BusySpan(start, (span.end - left) / length, span.lost))
@@ -77,15 +80,19 @@ def workers(view: Overview, blamed: Collection[str]) -> str:
 
 def _row(rows: Sequence[Row], by_name: Mapping[str, Sequence[BusySpan]], is_blamed: bool) -> str:
     """Return the row of one worker, or of several."""
-    worker, seconds = rows[0].worker, Seconds()
-    for each in rows:
-        seconds.add(each.seconds)
-    name, kind = worker.name, "blamed" if is_blamed else ""
+    worker = rows[0].worker
+    seconds = Seconds()
+    for row in rows:
+        seconds.add(row.seconds)
+    name = worker.name
+    kind = "blamed" if is_blamed else ""
     note = {"ready": counted(len(worker.shards), "shard"), "slow": "left out"}.get(worker.state, worker.state)
     if len(rows) > 1:
-        name, note, kind = f"{len(rows):,} others", "one line each", "several"
+        name = f"{len(rows):,} others"
+        note = "one line each"
+        kind = "several"
     elif worker.state != "ready":
-        # Its averages are from the time when it still got work.
+        # The worker's averages are out of date, because it no longer gets work.
         seconds = Seconds()
     gradient_s = median(each.gradient_s for each in rows)
     return (
@@ -106,7 +113,7 @@ def _shares(seconds: Seconds) -> str:
 
 
 def _timeline(rows: Sequence[Row], by_name: Mapping[str, Sequence[BusySpan]]) -> str:
-    """Return a line for each worker. The server times only whole spans, so the worker's averages divide them."""
+    """Return a line for each worker. Each span is split into computing and transfer by the worker's averages."""
     paths: dict[str, list[str]] = {"transfer": [], "computing": [], "lost": []}
 
     def draw(kind: str, line: int, start: float, end: float) -> None:

@@ -58,8 +58,10 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
     #: The built-in model to use without hidden layers, and the `output` option of `mlp` to use with them.
     _linear_model: ClassVar[str]
     _output: ClassVar[str]
-    #: The number of rows since the last `fit` began, or the sum of their weights, and the `alpha` for all of them.
-    _weight_so_far = _whole_alpha = 0.0
+    #: The number of rows since the last `fit` began, or the sum of their weights.
+    _weight_so_far = 0.0
+    #: The penalty `alpha` for all rows together. Each call of `partial_fit` gets a share of it.
+    _whole_alpha = 0.0
     #: The model that `warm_start` and `partial_fit` start from. It uses class numbers.
     _trained: TrainedModel | None = field(default=None, init=False)
     #: The trained model, after `fit`.
@@ -91,7 +93,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
     def _settings(self, x: Any, start: TrainedModel | None = None, epochs: float | None = None) -> dict[str, Any]:
         """Return the settings of `train`."""
         settings: dict[str, Any] = {"missing": self.missing, "seed": _seed(self.random_state)}
-        given = {
+        optional = {
             "standardize": self.standardize,
             "categories": None if self.categories is None else [*self.categories],
             "ignore": None if self.ignore is None else [*self.ignore],
@@ -102,10 +104,10 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         }
         if self.model is not None and self.standardize is None:
             # Your own model has no recipe.
-            given["standardize"] = not issparse(x)
+            optional["standardize"] = not issparse(x)
         # The number of shards does not depend on `workers`, which must not change the result.
-        given["shards"] = 1 if _num_samples(x) <= SMALL_ROWS else None
-        settings |= {key: value for key, value in given.items() if value is not None}
+        optional["shards"] = 1 if _num_samples(x) <= SMALL_ROWS else None
+        settings |= {key: value for key, value in optional.items() if value is not None}
         if {"test", "validation"} & {*(self.settings or {})}:
             raise ValueError("settings cannot have data: give validation data to fit, as eval_set=(X_val, y_val)")
         if (self.settings or {}).get("privacy") is not None:
@@ -134,7 +136,8 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         self, rows: _Rows, validation: _Rows | None, start: TrainedModel | None, epochs: float | None, **more: Any
     ) -> Self:
         """Train on checked data, with `more` settings."""
-        settings, options = self._settings(rows[0], start, epochs) | more, self._options()
+        settings = self._settings(rows[0], start, epochs) | more
+        options = self._options()
         weight = len(rows[1]) if rows[2] is None else float(rows[2].sum())
         if self._weight_so_far and self._whole_alpha and options is not None:
             # `alpha` belongs to the sum of the losses of all rows, of which this call has only a part.
@@ -242,12 +245,12 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         if self.missing == "drop":
             with self._job_on(x, np.zeros(len(y))) as (job, access):
                 source = open_data(job, access)
-                is_whole = ~have_missing_values(source.read(0, source.rows)[0])
+                is_complete = ~have_missing_values(source.read(0, source.rows)[0])
             # If no row is left, the error of `train` says what to do.
-            if is_whole.any() and not is_whole.all():
-                warn_once(log, f"{(~is_whole).sum()} of {len(y)} rows have an empty cell and are left out")
-                x, y = _safe_indexing(x, np.flatnonzero(is_whole)), y[is_whole]
-                weights = None if weights is None else weights[is_whole]
+            if is_complete.any() and not is_complete.all():
+                warn_once(log, f"{(~is_complete).sum()} of {len(y)} rows have an empty cell and are left out")
+                x, y = _safe_indexing(x, np.flatnonzero(is_complete)), y[is_complete]
+                weights = None if weights is None else weights[is_complete]
         return x, y, weights
 
     def _with_validation(self, rows: _Rows, eval_set: Any) -> tuple[_Rows, _Rows | None]:
@@ -268,7 +271,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         """Hold out a tenth of the rows, stratified by class. At least one row of each class stays for training."""
         y = rows[1]
         try:
-            kept, held = hold_out(
+            training, held_out = hold_out(
                 rows, {"validation": HELD_OUT}, _seed(self.random_state), y if is_classifier(self) else None
             )
         except DataError:
@@ -276,15 +279,16 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
                 f"early_stopping holds out a tenth of the rows, but {len(y)} rows are too few: give validation data to "
                 "fit, as eval_set=(X_val, y_val)"
             ) from None
-        return kept, held["validation"]
+        return training, held_out["validation"]
 
     @contextmanager
     def _job_on(self, *data: Any) -> Iterator[tuple[Job, Access]]:
         """Yield a job that reads data as `train` does, and the access to these data."""
-        given = {"standardize": not issparse(data[0])} | self._settings(data[0])
-        how = {key: given[key] for key in given if key in {"data", *DataSection.model_fields} - {"test", "validation"}}
+        settings = {"standardize": not issparse(data[0])} | self._settings(data[0])
+        data_keys = {"data", *DataSection.model_fields} - {"test", "validation"}
+        data_settings = {key: value for key, value in settings.items() if key in data_keys}
         with _value_errors():
-            arguments = Arguments(Mlp(), {"source": data}, None, how)
+            arguments = Arguments(Mlp(), {"source": data}, None, data_settings)
             yield arguments.in_this_process(), arguments.access
 
 
@@ -327,7 +331,8 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         validation_scores_: a dict for each validation, with the epoch, the loss and other scores such as `accuracy`.
     """
 
-    _linear_model, _output = "logistic_regression", "classes"
+    _linear_model = "logistic_regression"
+    _output = "classes"
 
     class_weight: Any = None
 
@@ -367,7 +372,8 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
                 raise ValueError(f"eval_set has the label {unknown[0]!r}, which y does not have: leave out such rows")
             validation = x_val, np.searchsorted(classes, y_val), weights_val
         super()._fit(rows, validation, start, epochs, **more, **self._class_weight(classes))
-        self.classes_, self.model_ = classes, self.model_.with_classes(classes)
+        self.classes_ = classes
+        self.model_ = self.model_.with_classes(classes)
         return self
 
     def _class_weight(self, classes: NDArray[Any]) -> dict[str, Any]:
@@ -421,7 +427,8 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
         validation_scores_: a dict for each validation, with the epoch, the loss, `rmse` and `r2`.
     """
 
-    _linear_model, _output = "linear_regression", "value"
+    _linear_model = "linear_regression"
+    _output = "value"
 
     loss: str = "squared"
 

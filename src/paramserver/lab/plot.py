@@ -25,15 +25,24 @@ if TYPE_CHECKING:
 #: Maximum number of workers in a panel.
 _MAX_WORKERS = 16
 
-#: Maximum number of steps for drawing a whole run, and the number of first steps that are drawn for a longer run.
-_WHOLE_STEPS, _FIRST_STEPS = 120, 40
-#: Maximum number of histograms in a row, and of bars in a histogram.
-_MAX_COLUMNS, _MAX_BARS = 4, 40
+#: A run with up to this many steps is drawn as a whole.
+_WHOLE_STEPS = 120
+#: Number of steps that are drawn from the start of a long run.
+_FIRST_STEPS = 40
+#: Maximum number of histograms in a row.
+_MAX_COLUMNS = 4
+#: Maximum number of bars in a histogram.
+_MAX_BARS = 40
 #: A histogram is logarithmic if one bar is more than this many times as high as another.
 _VISIBLE = 100
 
-#: Sizes in inches.
-_WIDTH, _BESIDE_WIDTH, _ROW, _PANEL, _LOSSES, _HISTOGRAM = 7.5, 11.0, 0.18, 0.5, 2.4, 2.6
+# Sizes in inches.
+_WIDTH = 7.5
+_BESIDE_WIDTH = 11.0
+_ROW = 0.18
+_PANEL = 0.5
+_LOSSES = 2.4
+_HISTOGRAM = 2.6
 
 _DEAD: dict[str, Any] = {"color": "black", "linewidth": 1.5, "marker": "X", "markersize": 7, "markeredgewidth": 0}
 
@@ -121,12 +130,13 @@ def plot_staleness(
     named = _named(results)
     rows = math.ceil(len(named) / _MAX_COLUMNS)
     columns = math.ceil(len(named) / rows)
-    most = max(max(result.staleness, default=0) for result in named.values())
-    width = most // _MAX_BARS + 1
-    edges = np.arange(0, most + width + 1, width) - 0.5
+    max_staleness = max(max(result.staleness, default=0) for result in named.values())
+    width = max_staleness // _MAX_BARS + 1
+    edges = np.arange(0, max_staleness + width + 1, width) - 0.5
     with _figure((_HISTOGRAM * max(2, columns), _HISTOGRAM * rows), file) as figure:
         for number, (name, colour) in enumerate(colours_of(named).items(), start=1):
-            axes, counts = figure.add_subplot(rows, columns, number), named[name].staleness
+            axes = figure.add_subplot(rows, columns, number)
+            counts = named[name].staleness
             heights = np.histogram([*counts], edges, weights=[*counts.values()])[0]
             axes.bar(edges[:-1] + width / 2, heights, 0.85 * width, color=colour)
             mean = np.average([*counts], weights=[*counts.values()]) if counts else math.nan
@@ -173,34 +183,37 @@ def _duration(result: Result) -> float:
 
 def _named(arguments: Sequence[object]) -> dict[str, Result]:
     """Return the results by name, and read those that are given as directories."""
-    given: list[tuple[object, object]] = []
-    for each in arguments:
-        if isinstance(each, Mapping):
-            given += each.items()
+    entries: list[tuple[object, object]] = []
+    for argument in arguments:
+        if isinstance(argument, Mapping):
+            entries += argument.items()
+        elif isinstance(argument, list | tuple):
+            entries += [("", drawable) for drawable in argument]
         else:
-            given += [("", one) for one in (each if isinstance(each, list | tuple) else [each])]
-    if not given:
+            entries.append(("", argument))
+    if not entries:
         raise _unexpected("nothing")
-    names, results = [], []
-    for name, each in given:
-        if isinstance(each, Result):
-            names.append(str(name) or ", then ".join(each.modes.values()))
-            results.append(each)
-        elif isinstance(each, str | Path):
-            run = Path(each).expanduser()
+    names = []
+    results = []
+    for name, drawable in entries:
+        if isinstance(drawable, Result):
+            names.append(str(name) or ", then ".join(drawable.modes.values()))
+            results.append(drawable)
+        elif isinstance(drawable, str | Path):
+            run = Path(drawable).expanduser()
             names.append(str(name) or run.resolve().name)
             results.append(read_without_model(run))
         else:
-            raise _unexpected(type(each).__name__)
+            raise _unexpected(type(drawable).__name__)
     return {
         name if names.count(name) == 1 else f"{name} {names[:number].count(name) + 1}": result
         for number, (name, result) in enumerate(zip(names, results, strict=True))
     }
 
 
-def _unexpected(what: str) -> RequestError:
+def _unexpected(description: str) -> RequestError:
     return RequestError(
-        f"plot() got {what}; results of trainings or run directories are expected, as in plot(result) or "
+        f"plot() got {description}; results of trainings or run directories are expected, as in plot(result) or "
         'plot({"first": result, "second": "runs/digits"})'
     )
 
@@ -254,7 +267,8 @@ def _draw_timelines(
 def _draw_workers(axes: Axes, result: Result, colour: str, title: str) -> None:
     """Draw a row for each worker: its steps and deaths within the limits of the axes, and how busy it was."""
     start, end = axes.get_xlim()
-    workers, shares = steps_by_worker(result.timeline, result.deaths), busy_shares(result.timeline, (start, end))
+    workers = steps_by_worker(result.timeline, result.deaths)
+    shares = busy_shares(result.timeline, (start, end))
     shown = list(workers)
     if len(workers) > _MAX_WORKERS:
         slowest = sorted(workers, key=lambda name: mean_seconds(workers[name]))[-_MAX_WORKERS:]
@@ -262,9 +276,11 @@ def _draw_workers(axes: Axes, result: Result, colour: str, title: str) -> None:
         title += f"; the {_MAX_WORKERS} slowest of {len(workers)} workers"
     # The bars may end before the first death.
     if result.deaths:
-        first, more = result.deaths[0], len(result.deaths) - 1
+        first = result.deaths[0]
+        more = len(result.deaths) - 1
         title += f"; {first.worker} died at {short_seconds(first.start)}"
-        title += f", and {more} more {'death' if more == 1 else 'deaths'} followed" if more else ""
+        if more:
+            title += f", and {more} more {'death' if more == 1 else 'deaths'} followed"
     for row, name in enumerate(shown):
         steps = [span for span in workers[name] if span.end > start and span.start < end]
         for lost, style in ((False, _counted(colour)), (True, _lost(colour))):

@@ -231,7 +231,8 @@ class SimulatedClient(InProcessClient):
     ) -> None:
         # Workers of equal speed push at the same time. In a fixed order, the same ones would always be too late.
         self._time = VirtualTime(np.random.default_rng(job.train.seed) if job.train.backup_workers else None)
-        self._until, self._seen_version = until, 0
+        self._until = until
+        self._seen_version = 0
         self._limit: asyncio.Task[None] | None = None
         self._access = access
         training = Training(Snapshot.first("job", job), access, clock=lambda: self._time.now)
@@ -239,12 +240,14 @@ class SimulatedClient(InProcessClient):
 
     def timeline(self) -> tuple[list[Span], list[Death]]:
         """Return which worker computed when, and which were dead, see `Client.timeline`."""
-        timeline, began = self._training.controller.timeline, self._training.controller.engine.train_started
+        timeline = self._training.controller.timeline
+        began = self._training.controller.engine.train_started
         return timeline.since(began), timeline.deaths(began)
 
     def _on_message(self, training: Training) -> None:
         super()._on_message(training)
-        engine, limit_s = training.controller.engine, training.controller.job.stop.max_seconds
+        engine = training.controller.engine
+        limit_s = training.controller.job.stop.max_seconds
         if limit_s and self._limit is None and not math.isnan(engine.train_started):
             self._limit = asyncio.create_task(self._end_after(limit_s))
         if self._until is not None and engine.version > self._seen_version:
@@ -273,7 +276,8 @@ class SimulatedClient(InProcessClient):
         )
 
     def _scores(self) -> dict[str, float]:
-        (model, batch), (theta, _) = self._validation, self._pull()
+        model, batch = self._validation
+        theta, _ = self._pull()
         with np.errstate(all="ignore"):
             loss, metrics = evaluate(
                 model, with_rows(model, theta, batch, self._training.controller.job.train.seed), batch
@@ -289,15 +293,15 @@ class SimulatedClient(InProcessClient):
 
     async def _train(self, training: Training, workers: Sequence[SimulatedWorker]) -> None:
         seeds = np.random.SeedSequence(training.controller.job.train.seed).spawn(len(workers))
-        own = _own_shards(training.controller.job, len(workers))
-        lives = [
-            asyncio.create_task(self._live(training, f"w{number}", worker, np.random.default_rng(seed), own[number]))
+        shards = _readable_shards(training.controller.job, len(workers))
+        tasks = [
+            asyncio.create_task(self._live(training, f"w{number}", worker, np.random.default_rng(seed), shards[number]))
             for number, (worker, seed) in enumerate(zip(workers, seeds, strict=True))
         ]
         self._time.on_standstill = lambda: self.stop("no simulated worker can go on")
         if training.controller.job.server.balance == "speed" and training.controller.engine.policy.sums:
-            lives.append(asyncio.create_task(self._tick(training)))
-        await training.wait(lives)
+            tasks.append(asyncio.create_task(self._tick(training)))
+        await training.wait(tasks)
 
     async def _tick(self, training: Training) -> None:
         """Let the server check its workers as often as a real one does, so that it can take shards from a late one."""
@@ -350,8 +354,8 @@ class SimulatedClient(InProcessClient):
         return compute
 
 
-def _own_shards(job: Job, workers: int) -> list[tuple[int, ...]]:
-    """Return the shards that each worker can read; empty means all. If shards differ, it matters who has which."""
+def _readable_shards(job: Job, workers: int) -> list[tuple[int, ...]]:
+    """Return the shards that each worker can read; empty means all. Only contiguous shards are tied to workers."""
     if not job.data.contiguous_shards:
         return [()] * workers
     return [tuple(range(number % job.data.shards, job.data.shards, workers)) for number in range(workers)]
@@ -368,7 +372,9 @@ class _Link(LocalStream):
 
     def __init__(self, training: Training, time: VirtualTime, worker: SimulatedWorker) -> None:
         super().__init__(training)
-        self._time, self._latency, self._bandwidth = time, worker.latency, worker.bandwidth
+        self._time = time
+        self._latency = worker.latency
+        self._bandwidth = worker.bandwidth
 
     async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
         """Send a message. A heartbeat takes no time, because a real worker does not wait for it to arrive."""
@@ -422,8 +428,8 @@ class VirtualTime:
         """Wait until a time; infinity: forever. Waiting in the background does not prevent a standstill."""
         is_due = asyncio.get_running_loop().create_future()
         if time < math.inf:
-            place = 0.0 if self._random is None else self._random.random()
-            heapq.heappush(self._due, (time, place, next(self._order), is_background, is_due))
+            tie_breaker = 0.0 if self._random is None else self._random.random()
+            heapq.heappush(self._due, (time, tie_breaker, next(self._order), is_background, is_due))
         await is_due
 
     def _jump(self) -> None:

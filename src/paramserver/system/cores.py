@@ -24,7 +24,7 @@ def usable_cores() -> int:
 
 
 def bound_cores() -> set[int]:
-    """Return the cores that this process may run on. Only Linux tells; elsewhere these are all cores."""
+    """Return the cores that this process may run on. On systems other than Linux, these are all cores."""
     if hasattr(os, "sched_getaffinity"):
         return os.sched_getaffinity(0)
     return set(range(os.cpu_count() or 1))
@@ -74,7 +74,7 @@ def automatic_processes() -> int:
 
 
 def script_processes(possible: int, has_gpus: bool) -> int:
-    """Return with how many of its possible processes a machine begins a script, unless the user has said how many.
+    """Return the default number of processes for a script, on a machine that can run `possible` at once.
 
     Each process has its own model and data, and more of them make the parts of a batch smaller.
     """
@@ -83,11 +83,16 @@ def script_processes(possible: int, has_gpus: bool) -> int:
 
 def control_groups(controller: str) -> Iterator[Path]:
     """Yield the folders of the control groups that may limit this process's "cpu" or "memory"."""
-    for line in _read(_ROOT / "proc/self/cgroup").splitlines() if sys.platform == "linux" else ():
+    if sys.platform != "linux":
+        return
+    for line in _read(_ROOT / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
             # A parent's limit applies too. A container may see its own group as the root, whatever the path says.
-            mount, group = _ROOT / "sys/fs/cgroup" / (controllers and controller), PurePosixPath(path.lstrip("/"))
+            mount = _ROOT / "sys/fs/cgroup"
+            if controllers:
+                mount /= controller
+            group = PurePosixPath(path.lstrip("/"))
             yield from (mount / folder for folder in (group, *group.parents))
 
 

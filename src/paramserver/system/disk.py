@@ -82,7 +82,7 @@ def sync_folder(path: Path) -> None:
 
 
 def sync_read_only(descriptor: int) -> None:
-    """Make a file durable that is open only for reading. Windows cannot do this."""
+    """Sync a file that is open only for reading. Windows cannot do this."""
     if sys.platform != "win32":
         os.fsync(descriptor)
 

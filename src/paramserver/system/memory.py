@@ -45,7 +45,7 @@ def anonymous(length: int) -> mmap.mmap:
 
 
 def grown(memory: mmap.mmap, length: int) -> mmap.mmap:
-    """Return longer memory with the content of `anonymous` memory, to which no view may refer any more.
+    """Return an `anonymous` mapping, extended to `length` bytes. No view of the old mapping may exist any more.
 
     Linux remaps the pages. The other systems copy them.
     """

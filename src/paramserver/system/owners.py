@@ -49,7 +49,8 @@ def listed_exposure(path: Path, permissions: windows_access.Permissions, user: s
     if not (others := sorted({*writers, *permissions.other_readers(user)})):
         return ""
     steps = [f"/inheritance:r /grant:r *{user}:F /remove:g {' '.join(f'*{account}' for account in others)}"]
-    steps += [] if permissions.belongs_to(user) else [f"/setowner *{user}"]
+    if not permissions.belongs_to(user):
+        steps.append(f"/setowner *{user}")
     commands = " and ".join(f'`icacls "{path}" {step}`' for step in steps)
     return (
         f"other users can {'change' if writers else 'read'} the key {path}, which is open to {', '.join(others)}. To "

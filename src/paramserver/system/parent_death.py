@@ -83,7 +83,8 @@ def _run_command(command: list[str]) -> NoReturn:
 
 def main() -> None:
     """Arrange to be killed when the parent exits, then run the module."""
-    parent, module = int(sys.argv[1]), sys.argv[2]
+    parent = int(sys.argv[1])
+    module = sys.argv[2]
     _end_with(parent)
     if module == "--":
         _run_command(sys.argv[3:])

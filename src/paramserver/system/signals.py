@@ -46,17 +46,22 @@ def handle(number: signal.Signals, handler: Callable[[int, FrameType | None], An
         signal.signal(number, handler)
 
 
-def on_end(act: Callable[[], object]) -> None:
-    """Call `act` in the running event loop when a signal asks the process to end. Ignored signals stay ignored."""
+def on_end(callback: Callable[[], object]) -> None:
+    """Call `callback` in the running loop when a signal asks the process to end. Ignored signals stay ignored."""
     loop = asyncio.get_running_loop()
     if sys.platform == "win32":
+
+        def schedule_callback(*_: object) -> None:
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(callback)
+
         for number in ENDING:
-            handle(number, lambda *_: loop.is_closed() or loop.call_soon_threadsafe(act))
+            handle(number, schedule_callback)
         _keep_waking(loop)
         return
     for number in ENDING:
         if signal.getsignal(number) is not signal.SIG_IGN:
-            loop.add_signal_handler(number, act)
+            loop.add_signal_handler(number, callback)
 
 
 def _keep_waking(loop: asyncio.AbstractEventLoop) -> None:
@@ -85,7 +90,8 @@ class SignalGuard:
     def installed(self) -> Iterator[None]:
         """Put the guard in front of the program's handlers until the block ends."""
         is_main = threading.current_thread() is threading.main_thread()
-        handlers = {number: each for number in ENDING if is_main and callable(each := signal.getsignal(number))}
+        current = {number: signal.getsignal(number) for number in ENDING}
+        handlers = {number: handler for number, handler in current.items() if is_main and callable(handler)}
 
         def guarded(number: int, frame: FrameType | None) -> None:
             handler = partial(handlers[signal.Signals(number)], number, frame)
@@ -259,14 +265,17 @@ _DEFAULTS: dict[signal.Signals, Any] = {signal.SIGINT: signal.default_int_handle
 
 
 class Interruption:
-    """Holds back the first Ctrl-C or SIGTERM until `close`, so that a state can be saved. Own handlers stay in place.
+    """Holds back the first Ctrl-C or SIGTERM until `close`, so that a state can be saved.
+
+    Handlers that the program has installed stay in place.
 
     Args:
         has_state: returns whether there is something to save.
     """
 
     def __init__(self, has_state: Callable[[], bool]) -> None:
-        self._has_state, self._pid = has_state, os.getpid()
+        self._has_state = has_state
+        self._pid = os.getpid()
         #: The signal that was held back, if any.
         self.number = 0
         is_main = threading.current_thread() is threading.main_thread()
@@ -289,8 +298,10 @@ class Interruption:
         """Restore the handlers, and pass on the signal that was held back."""
         self._timer.cancel()
         while self._handled and threading.current_thread() is threading.main_thread():
-            if signal.getsignal(each := self._handled.pop()) == self._hold:
-                signal.signal(each, _DEFAULTS[each])
-        number, self.number = self.number, 0
+            handled = self._handled.pop()
+            if signal.getsignal(handled) == self._hold:
+                signal.signal(handled, _DEFAULTS[handled])
+        number = self.number
+        self.number = 0
         if number:
             signal.raise_signal(number)

@@ -60,13 +60,13 @@ def wait_until_writable(descriptor: int, timeout_ms: int) -> bool:
     """Wait until a socket can send, and return whether it can."""
     if sys.platform == "win32":
         return bool(select.select([], [descriptor], [], timeout_ms / 1000)[1])
-    room = select.poll()
-    room.register(descriptor, select.POLLOUT)
-    return bool(room.poll(timeout_ms))
+    poller = select.poll()
+    poller.register(descriptor, select.POLLOUT)
+    return bool(poller.poll(timeout_ms))
 
 
 def wake_after(connected: socket.socket, count: int) -> None:
-    """Ask the kernel to report a socket as readable only once this many bytes have arrived. Only Linux is asked."""
+    """Ask the kernel to report a socket as readable only once `count` bytes have arrived. This works only on Linux."""
     if sys.platform == "linux":
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
@@ -115,8 +115,8 @@ def raise_descriptor_limit() -> int:
     """
     if sys.platform == "win32":
         return _WINDOWS_DESCRIPTORS
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _MACOS_DESCRIPTORS if most == resource.RLIM_INFINITY else most
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _MACOS_DESCRIPTORS if hard_limit == resource.RLIM_INFINITY else hard_limit
     with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard_limit))
     return min(wanted, resource.getrlimit(resource.RLIMIT_NOFILE)[0])

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 #: Default limit for the restarts of one process.
 MAX_RESTARTS = 20
 
-#: A process that has run this long gets all its restarts back, so that occasional pre-emptions never end a run.
+#: A process that has run this long has its restart count reset, so that occasional pre-emptions never end a run.
 LONG_LIFE_S = 600.0
 
 FIRST_PAUSE_S = 0.1
@@ -45,7 +45,7 @@ def child_environment(added: Mapping[str, str]) -> dict[str, str]:
 
 
 class Supervised(ABC):
-    """A place for one process at a time, which a `Supervisor` keeps filled. The first process starts at once."""
+    """A process that a `Supervisor` can restart. It first starts when this object is created."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -58,7 +58,8 @@ class Supervised(ABC):
 
     def start_again(self) -> None:
         """Start a new process after the last one has ended."""
-        self.process, self.started_at = self._start(), time.monotonic()
+        self.process = self._start()
+        self.started_at = time.monotonic()
 
     def exit_reason(self) -> str:
         """Return in one line how the process ended."""
@@ -127,39 +128,42 @@ class Supervisor:
     def __init__(
         self, log: Path | None = None, restarts: int = MAX_RESTARTS, report: Callable[[str], None] = log.warning
     ) -> None:
-        self._log, self._restarts, self._report = log, restarts, report
+        self._log = log
+        self._restarts = restarts
+        self._report = report
         #: Restarts so far, by the name of the process.
         self._counts = Counter[str]()
         #: Time of the next restart of each dead process; infinite if it has died too often.
         self._due: dict[str, float] = {}
 
-    def keep_running(self, member: Supervised) -> bool:
+    def keep_running(self, child: Supervised) -> bool:
         """Restart the process if it is dead and its pause is over. Return False if it has died too often."""
-        if member.alive:
+        if child.alive:
             return True
-        name, now = member.name, time.monotonic()
+        name = child.name
+        now = time.monotonic()
         if name not in self._due:
-            self._due[name] = now + self._count_death(member, now - member.started_at)
+            self._due[name] = now + self._count_death(child, now - child.started_at)
         if now >= self._due[name]:
             del self._due[name]
-            member.start_again()
+            child.start_again()
         return self._due.get(name) != math.inf
 
-    def forget(self, member: Supervised) -> None:
-        """Give a process all its restarts back."""
-        del self._counts[member.name]
-        self._due.pop(member.name, None)
+    def forget(self, child: Supervised) -> None:
+        """Reset the restart count of a process."""
+        del self._counts[child.name]
+        self._due.pop(child.name, None)
 
-    def _count_death(self, member: Supervised, life_s: float) -> float:
+    def _count_death(self, child: Supervised, life_s: float) -> float:
         """Report a death, and return the pause before the restart."""
-        count = 0 if life_s >= LONG_LIFE_S else self._counts[member.name]
+        count = 0 if life_s >= LONG_LIFE_S else self._counts[child.name]
         if count >= self._restarts:
             return math.inf
-        self._counts[member.name] = count + 1
-        message = f"{member.exit_reason()}; it is restarted ({count + 1} of {self._restarts})"
+        self._counts[child.name] = count + 1
+        message = f"{child.exit_reason()}; it is restarted ({count + 1} of {self._restarts})"
         self._report(message)
         if self._log is not None:
             # The process is restarted even if the disk is full.
             with suppress(OSError), self._log.open("a", encoding="utf-8") as file:
-                file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {message}\n{member.exit_report()}\n")
+                file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {message}\n{child.exit_report()}\n")
         return min(FIRST_PAUSE_S * 2.0 ** min(count, 16), LONGEST_PAUSE_S)

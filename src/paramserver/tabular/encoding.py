@@ -93,7 +93,8 @@ class Encoding:
         if scaling is not None:
             self._means = scaling.mean if data.missing == "mean" else None
             # Sparse training data was scaled but not centred, so dense rows must not be centred either.
-            centre = scaling.mean * (not stats.sparse)
+            centring = 0.0 if stats.sparse else 1.0
+            centre = scaling.mean * centring
             self._standardizer = Standardizer(centre, scaling.std) if data.standardize else None
             self.scaling_tensors = {"mean": centre} | ({"deviation": scaling.std} if data.standardize else {})
         #: For each text column: the list of categories in the last call of `apply`, and the feature of each.
@@ -127,13 +128,13 @@ class Encoding:
 
     def scales(self) -> Standardizer:
         """Return the mean and the deviation by which each feature was scaled: 0 and 1 if it was not."""
-        of_features = Standardizer(np.zeros(self.features), np.ones(self.features))
+        scales = Standardizer(np.zeros(self.features), np.ones(self.features))
         if self._standardizer is not None:
             columns = slice(None) if self._starts is None else self._numbers
             features = slice(None) if self._starts is None else self._starts[columns]
-            of_features.mean[features] = self._standardizer.mean[columns]
-            of_features.std[features] = self._standardizer.std[columns]
-        return of_features
+            scales.mean[features] = self._standardizer.mean[columns]
+            scales.std[features] = self._standardizer.std[columns]
+        return scales
 
     def feature_names(self, columns: Sequence[str] = ()) -> list[str]:
         """Return the names of the features, such as `age` and `city=Graz`; [] if the columns are unnamed.
@@ -143,7 +144,9 @@ class Encoding:
         names: list[str] = []
         for column, name in enumerate(columns or self.stats.columns):
             if (categories := self._categories.get(column)) is not None:
-                names += [f"{name}={value}" for value in categories.values] + [f"{name}: other"] * categories.rest
+                names += [f"{name}={value}" for value in categories.values]
+                if categories.rest:
+                    names.append(f"{name}: other")
             else:
                 names.append(name)
         return names
@@ -166,7 +169,8 @@ class Encoding:
             return self._sparse_features(x, by_code, blocks)
         features = np.zeros((len(x), self._starts[-1]))
         for block in blocks:
-            scaled, into = self._scaled(x[block]), features[block]
+            scaled = self._scaled(x[block])
+            into = features[block]
             # Faster than one assignment for all columns.
             for column in self._numbers.tolist():
                 into[:, self._starts[column]] = scaled[:, column]
@@ -186,7 +190,8 @@ class Encoding:
     ) -> Features:
         """Return the features as csr, with one entry for each column."""
         assert self._starts is not None
-        values, features = np.empty(x.shape), np.empty(x.shape, np.int32)
+        values = np.empty(x.shape)
+        features = np.empty(x.shape, np.int32)
         for block in blocks:
             values[block] = self._scaled(x[block])
             features[block] = self._starts[:-1]
@@ -200,7 +205,9 @@ class Encoding:
     def unknown(self, x: Features, categories: Mapping[int, Sequence[str]]) -> Counter[tuple[str, str]]:
         """Count the rows whose category has no feature, by column and category; arguments as in `apply`."""
         counts = Counter[tuple[str, str]]()
-        for column in self._categories if isinstance(x, np.ndarray) else ():
+        if not isinstance(x, np.ndarray):
+            return counts
+        for column in self._categories:
             is_unknown = self._features_by_code(column, categories[column])[_indices(x[:, column])] < 0
             name = self.stats.columns[column] if self.stats.columns else str(column)
             for category, count in categories_in(x[is_unknown, column], categories[column]).items():
@@ -209,20 +216,22 @@ class Encoding:
 
     def _feature_count(self, column: int) -> int:
         categories = self._categories.get(column)
-        return 1 if categories is None else len(categories.values) + categories.rest
+        if categories is None:
+            return 1
+        return len(categories.values) + (1 if categories.rest else 0)
 
     def _features_by_code(self, column: int, categories: Sequence[str]) -> NDArray[np.int64]:
         """Return the feature of each category of a source, or −1 if it is unknown. The last is for missing values."""
-        held, known = self._known.get(column, (None, np.empty(0, np.int64)))
-        if held is not categories:
+        cached_categories, features = self._known.get(column, (None, np.empty(0, np.int64)))
+        if cached_categories is not categories:
             assert self._starts is not None
             described = self._categories[column]
             order = {category: code for code, category in enumerate(described.values)}
             unknown = len(order) if described.rest else -1
             codes = np.array([order.get(category, unknown) for category in [*categories, ""]], np.int64)
-            known = np.where(codes < 0, -1, codes + self._starts[column])
-            self._known[column] = categories, known
-        return known
+            features = np.where(codes < 0, -1, codes + self._starts[column])
+            self._known[column] = categories, features
+        return features
 
 
 def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
@@ -243,8 +252,8 @@ def _filled(x: Features, means: NDArray[np.float64]) -> Features:
     if isinstance(x, np.ndarray):
         return np.where(np.isnan(x), means, x)
     # Hashed indices lie past the end of `means`. They are never missing, so any value will do.
-    of_value = np.append(means, 0)[np.minimum(x.indices, len(means))]
-    return mapped_csr(np.where(np.isnan(x.data), of_value, x.data), x.indices, x.indptr, x.shape[1])
+    entry_means = np.append(means, 0)[np.minimum(x.indices, len(means))]
+    return mapped_csr(np.where(np.isnan(x.data), entry_means, x.data), x.indices, x.indptr, x.shape[1])
 
 
 def categories_in(codes: NDArray[np.float64], categories: Sequence[str]) -> dict[str, int]:

@@ -40,11 +40,13 @@ def to_data_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> d
     features = encoding.scales()
     mean, deviation = label_scaling(encoding.stats) or (0.0, 1.0)
     w, b = (theta[name].astype(np.float64) * deviation for name in ("w", "b"))
-    for column in encoding.one_hot_ranges if job.optimizer.uses_line_search else ():
-        # A constant can move between these weights and the intercept without changing a prediction. The penalty is
-        # lowest if their mean is 0, but it is so weak that the search would need a third more rounds to get there.
-        shift = w[column].mean(axis=0)
-        w[column], b = w[column] - shift, b + shift
+    if job.optimizer.uses_line_search:
+        for column in encoding.one_hot_ranges:
+            # A constant can move between these weights and the intercept without changing a prediction. The penalty is
+            # lowest if their mean is 0, but it is so weak that the search would need a third more rounds to get there.
+            shift = w[column].mean(axis=0)
+            w[column] = w[column] - shift
+            b = b + shift
     w = np.ascontiguousarray((w.T / features.std).T)
     return {**theta, "w": w, "b": b + mean - _dot(w, features.mean)}
 
@@ -53,7 +55,8 @@ def to_training_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) 
     """Return the parameters that the model computes with, in the job's dtype; this undoes `to_data_units`."""
     if not is_converted(job) or not theta:
         return dict(theta)
-    features, w = encoding.scales(), theta["w"]
+    features = encoding.scales()
+    w = theta["w"]
     mean, deviation = label_scaling(encoding.stats) or (0.0, 1.0)
     converted = {**theta, "w": (w.T * features.std).T, "b": theta["b"] - mean + _dot(w, features.mean)}
     return {name: np.ascontiguousarray(values / deviation, job.train.dtype) for name, values in converted.items()}

@@ -22,9 +22,10 @@ Sections = dict[str, dict[str, Any]]
 
 #: Built-in models with a weight for each feature.
 DENSE_MODELS = LINEAR_MODELS | {"mlp"}
-#: The penalty `alpha` of linear models. For classification, it matches scikit-learn's LogisticRegression. For
-#: regression, it only makes the solution unique if features are collinear.
-CLASSES_ALPHA, VALUES_ALPHA = 0.5, 0.001
+#: The penalty `alpha` of a linear classifier. It matches scikit-learn's LogisticRegression.
+CLASSES_ALPHA = 0.5
+#: The penalty `alpha` of a linear regression. It only makes the solution unique if features are collinear.
+VALUES_ALPHA = 0.001
 #: The penalty `l2` of a matrix factorization: users and items with few ratings stay near the mean.
 PAIRS_L2 = 0.1
 #: The number of factors of a matrix factorization.
@@ -74,21 +75,23 @@ def apply_recipe(sections: Sections, use: str, is_sparse: bool, earlier: Job | N
     # A job that was read from JSON sets every key. If it names no penalty, it has none.
     is_complete = DataSection.model_fields.keys() <= data.keys()
     if use in LINEAR_MODELS and _PENALTIES.isdisjoint(options) and not is_complete:
-        of_values = 0.0 if is_poisson else VALUES_ALPHA
-        sections["task"]["options"] = {**options, "alpha": of_values if use == "linear_regression" else CLASSES_ALPHA}
+        alpha = CLASSES_ALPHA
+        if use == "linear_regression":
+            alpha = 0.0 if is_poisson else VALUES_ALPHA
+        sections["task"]["options"] = {**options, "alpha": alpha}
 
 
-def _with_earlier(given: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
+def _with_earlier(options: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of a model that starts from an earlier one, whose options give its parameters their meaning.
 
     Raises:
         JobError: if the parameters do not fit the loss that the user has named.
     """
     before = earlier.get("loss", "squared")
-    loss = given.get("loss", before)
+    loss = options.get("loss", before)
     if loss != before:
         raise JobError(
             f"loss = {loss!r} cannot start from a model that was trained with loss = {before!r}, whose parameters "
             "mean something else: leave out loss, or train without start"
         )
-    return {name: value for name, value in earlier.items() if name not in _PENALTIES} | dict(given)
+    return {name: value for name, value in earlier.items() if name not in _PENALTIES} | dict(options)

@@ -29,7 +29,10 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 
-JOB, DATA, SCALING, THETA = "job.json", "data.json", "scaling.safetensors", "theta.safetensors"
+JOB = "job.json"
+DATA = "data.json"
+SCALING = "scaling.safetensors"
+THETA = "theta.safetensors"
 
 
 class SavedModel(NamedTuple):
@@ -117,7 +120,8 @@ def publishable(saved: SavedModel) -> SavedModel:
     sections = saved.job.model_dump(exclude={"versions", "project"})
     # The names of temporary files have checksums too.
     sections["data"] |= {key: f"hidden {key}" for key in ("source", "validation", "test") if sections["data"][key]}
-    job, stats = Job.from_dict(sections), pb.DatasetStats()
+    job = Job.from_dict(sections)
+    stats = pb.DatasetStats()
     stats.CopyFrom(saved.encoding.stats)
     stats.ClearField("notes")
     stats.ClearField("sites")

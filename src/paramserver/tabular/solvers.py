@@ -34,13 +34,17 @@ _MEMORY_BYTES = 1 << 31
 #: Files of sparse data.
 SPARSE_SUFFIXES = frozenset({".svm", ".svmlight", ".libsvm"})
 
-#: Without early stopping, a network takes about this many steps, but trains between these numbers of epochs.
-NETWORK_STEPS, EPOCHS = 3000, (10, 100)
-#: In its default epochs, a wide network would memorise this many rows at the usual rate, so it gets a lower one.
-FEW_ROWS, FEW_ROWS_RATE = 600, 0.001
+#: Without early stopping, a network takes about this many steps.
+NETWORK_STEPS = 3000
+#: The minimum and the maximum number of default epochs without early stopping.
+EPOCHS = (10, 100)
+#: In its default epochs, a wide network would memorise this many rows at the usual learning rate.
+FEW_ROWS = 600
+#: The learning rate of a wide network with at most `FEW_ROWS` rows.
+FEW_ROWS_RATE = 0.001
 #: A wide network has a layer of at least this size.
 WIDE = 256
-#: A linear model that learns in small steps takes at least about this many.
+#: The approximate minimum number of steps for a linear model that trains on mini-batches.
 LINEAR_STEPS = 500
 #: Maximum number of epochs for a network with early stopping.
 MAX_EPOCHS = 1000
@@ -73,7 +77,8 @@ def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, ea
     Raises:
         JobError: if the model cannot be trained privately.
     """
-    data, optimizer = sections["data"], sections["optimizer"]
+    data = sections["data"]
+    optimizer = sections["optimizer"]
     is_sparse = is_sparse or not SPARSE_SUFFIXES.isdisjoint(Path(str(data["source"])).suffixes)
     is_large = is_sparse and _size(base / str(data["source"])) > _MEMORY_BYTES
     if use == "logistic_regression" and (data.get("hash") or is_large):
@@ -102,8 +107,10 @@ def choose_steps(sections: Sections, use: str, rows: int, base: Path) -> None:
 
 def default_optimizer(sections: Sections, use: str) -> str:
     """Return the name of the optimizer for a built-in model."""
+    if use == "mlp":
+        return "adam"
     if use != "linear_regression":
-        return "adam" if use == "mlp" else "adagrad" if use in LINEAR_MODELS else "sgd"
+        return "adagrad" if use in LINEAR_MODELS else "sgd"
     if sections["task"].get("options", {}).get("loss") == "poisson":
         # Only with the squared error does the size of the gradient indicate a suitable step size.
         return "adam"
@@ -114,7 +121,8 @@ def default_optimizer(sections: Sections, use: str) -> str:
 
 def choose_rate(sections: Sections, use: str) -> None:
     """Choose the learning rate of a built-in model, once its optimizer is chosen."""
-    optimizer, has_layers = sections["optimizer"], use == "mlp"
+    optimizer = sections["optimizer"]
+    has_layers = use == "mlp"
     rates = NETWORK_RATES if has_layers else LINEAR_RATES
     if optimizer["name"] in rates:
         optimizer.setdefault("learning_rate", rates[optimizer["name"]])
@@ -142,8 +150,8 @@ def _uses_lbfgs(model: str, sections: Sections, base: Path) -> bool:
         # The minimum of the new data does not depend on the start, so the earlier data would be forgotten.
         return False
     keys = (key.split(".") for key in NEEDED_BY_SEARCH)
-    given = {f"{section}.{key}": sections.get(section, {}).get(key) for section, key in keys}
-    if any(value not in (None, NEEDED_BY_SEARCH[key]) for key, value in given.items()):
+    settings = {f"{section}.{key}": sections.get(section, {}).get(key) for section, key in keys}
+    if any(value not in (None, NEEDED_BY_SEARCH[key]) for key, value in settings.items()):
         return False
     return _size(base / str(sections["data"]["source"])) <= _MEMORY_BYTES
 
@@ -185,7 +193,8 @@ def rows_in(path: Path) -> int:
 
 def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
     """Choose enough epochs for a model that learns in small steps. Early stopping ends a network when it is trained."""
-    train, batch = sections.setdefault("train", {}), positive_or_zero(sections["data"]["batch_size"])
+    train = sections.setdefault("train", {})
+    batch = positive_or_zero(sections["data"]["batch_size"])
     if {"epochs", "steps"} & {*train} or sections["data"]["batch_of"] == "shard":
         return
     if has_layers and sections.get("stop", {}).get("early_stopping"):
@@ -194,8 +203,8 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
         # Only the server learns the number of rows.
         train.setdefault("min_steps", NETWORK_STEPS if has_layers else LINEAR_STEPS)
     elif has_layers and rows and batch:
-        few, many = EPOCHS
-        train["epochs"] = max(few, min(many, NETWORK_STEPS * batch // rows))
+        min_epochs, max_epochs = EPOCHS
+        train["epochs"] = max(min_epochs, min(max_epochs, NETWORK_STEPS * batch // rows))
         if rows <= FEW_ROWS and _is_wide(sections) and sections["optimizer"].get("name", "adam") == "adam":
             sections["optimizer"].setdefault("learning_rate", FEW_ROWS_RATE)
     elif not has_layers and rows and sections.get("privacy") is None and not _earlier_model(sections):
@@ -219,19 +228,20 @@ def _rows_of_file(data: Mapping[str, Any], base: Path) -> int:
     return 0
 
 
-def _local_sgd(use: str, given: Sections, rows: int) -> Sections:
+def _local_sgd(use: str, sections: Sections, rows: int) -> Sections:
     """Return the settings for local SGD, with which a sparse model learns one example at a time.
 
     The result is {} for other models, and if the user has chosen another way of learning.
     """
-    data, train, optimizer = (given.get(section, {}) for section in ("data", "train", "optimizer"))
+    data, train, optimizer = (sections.get(section, {}) for section in ("data", "train", "optimizer"))
     if use not in _SPARSE or "local_update" in train:
         return {}
     if any(train[key] != TrainSection.default_of(key) for key in train.keys() - _COMPATIBLE):
         return {}
     if any(optimizer[key] != OptimizerSection.default_of(key) for key in optimizer.keys() - {"learning_rate"}):
         return {}
-    shards, rate = positive_or_zero(data["shards"]), optimizer.get("learning_rate", 1)
+    shards = positive_or_zero(data["shards"])
+    rate = optimizer.get("learning_rate", 1)
     batch = positive_or_zero(data["batch_size"]) * (shards if data["batch_of"] == "shard" else 1)
     if not batch or not isinstance(rate, int | float) or not rate > 0:
         # A batch size of 0 means all rows. Invalid values are reported when the job is created.

@@ -38,7 +38,8 @@ class EmptyCell(DataError):
 
     def __init__(self, cell: str, advice: str) -> None:
         super().__init__(cell, advice)
-        self.cell, self._advice = cell, advice
+        self.cell = cell
+        self._advice = advice
 
     def __str__(self) -> str:
         return f"{self.cell} is empty (NaN). {self._advice}"
@@ -82,7 +83,7 @@ class Source:
         label: name of the label.
         weights: the weights of the rows.
         allow_missing: whether rows may have missing values, which are NaN.
-        place: see `Source.place`.
+        place: returns where a row is, for error messages.
 
     Raises:
         DataError: if `x` and `y` are not numeric, or have different numbers of rows.
@@ -130,10 +131,12 @@ class Source:
         place: Callable[[int], str] | None = None,
     ) -> None:
         self.place = place or place_in(name)
-        self._name, self._allow_missing = name, allow_missing
+        self._name = name
+        self._allow_missing = allow_missing
         check_has_rows(name, x)
         _check_array(name, "x", x, "(rows, features)", x.ndim > 1 and 0 not in x.shape)
-        self.rows, self.shape = x.shape[0], x.shape[1:] if len(x.shape) > 2 else ()
+        self.rows = x.shape[0]
+        self.shape = x.shape[1:] if len(x.shape) > 2 else ()
         self._x = x.reshape(self.rows, -1) if self.shape else x
         self.features = self._x.shape[1]
         self.columns = tuple(columns)
@@ -144,7 +147,8 @@ class Source:
 
     def set_labels(self, y: NDArray[Any], label: str = "") -> None:
         """Replace the labels."""
-        self.label, self.label_is_column = label, y.shape[1:] == (1,)
+        self.label = label
+        self.label_is_column = y.shape[1:] == (1,)
         self._y = y[:, 0] if self.label_is_column else y
         _check_array(self._name, "y", y, "(rows,) or (rows, labels)", y.ndim in (1, 2) and y.size > 0)
         if len(y) != self.rows:
@@ -220,9 +224,12 @@ class Source:
             if not is_bad.any():
                 continue
             index: tuple[Any, ...] = np.unravel_index(is_bad.argmax(), is_bad.shape)
-            row, column = index[0], None if part is y else index[-1]
+            row = index[0]
+            column = None if part is y else index[-1]
             if not is_dense:
-                row, column = int(np.searchsorted(part.indptr, row, side="right")) - 1, int(part.indices[row])
+                entry = index[0]
+                row = int(np.searchsorted(part.indptr, entry, side="right")) - 1
+                column = int(part.indices[entry])
             cell = f"{self.place(int(rows[row]))}: {self.describe_column(column)}"
             if np.isinf(values[index]):
                 raise DataError(
@@ -246,11 +253,11 @@ def check_has_rows(name: str, x: Features) -> None:
         raise DataError(f"{name}: there are no rows; at least one is expected. Check the filter or query that made it")
 
 
-def _check_array(name: str, what: str, array: Features, shape: str, is_fit: bool) -> None:
+def _check_array(name: str, role: str, array: Features, shape: str, has_shape: bool) -> None:
     if array.dtype.kind not in "biuf":
         raise DataError(
-            f"{name}: {what}: {array.dtype} found; real numbers are expected, or a table such as a DataFrame"
+            f"{name}: {role}: {array.dtype} found; real numbers are expected, or a table such as a DataFrame"
         )
-    if not is_fit:
-        hint = "; in numpy, x.reshape(-1, 1) makes a single feature" if what == "x" else ""
-        raise DataError(f"{name}: {what}: shape {array.shape} found; {shape} is expected{hint}")
+    if not has_shape:
+        hint = "; in numpy, x.reshape(-1, 1) makes a single feature" if role == "x" else ""
+        raise DataError(f"{name}: {role}: shape {array.shape} found; {shape} is expected{hint}")

@@ -42,7 +42,9 @@ def mapped_csr(values: NDArray[Any], indices: NDArray[Any], starts: NDArray[Any]
     x = _csr_array()((len(starts) - 1, features), dtype=values.dtype)
     # If `starts` and `indices` have different types, scipy copies all indices for every operation.
     starts = starts.astype(indices.dtype, copy=False) if len(indices) <= np.iinfo(indices.dtype).max else starts
-    x.data, x.indices, x.indptr = values, indices, starts
+    x.data = values
+    x.indices = indices
+    x.indptr = starts
     return x
 
 

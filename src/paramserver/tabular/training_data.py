@@ -103,18 +103,8 @@ class TrainingData:
                 f"the label has {len(classes)} different numbers, and {job.task.use} takes each of them for a class: "
                 "use linear_regression or mlp to predict numbers"
             )
-        for each in stats.categories if stats.features else ():
-            # With few categories, `rest` means that a site has withheld some, which has its own note.
-            if each.rest and (not stats.sites or len(each.values) >= min(FEW_TEXTS, job.data.max_categories)):
-                name = repr(stats.columns[each.column]) if each.column < len(stats.columns) else str(each.column)
-                known = len(each.values)
-                effect = (
-                    f"the {known} most frequent have a feature each, and the others share one"
-                    if known
-                    else "each occurs only once, so the column has no effect. For free text, use scikit-learn's "
-                    "TfidfVectorizer"
-                )
-                notes.append(f"column {name} has many different categories: {effect}")
+        if stats.features:
+            notes += _many_categories_notes(job, stats)
         scaling = encoding.scaling_tensors
         return cls(
             rows=stats.rows,
@@ -137,10 +127,10 @@ class TrainingData:
     def __str__(self) -> str:
         parts = [f"{self.rows} rows" + (f" ({self.describe_sites()})" if self.sites else "")]
         if self.features:
-            parts.append(f"{self.features} feature{'s' * (self.features != 1)}")
+            parts.append("1 feature" if self.features == 1 else f"{self.features} features")
         if self.classes:
             known = ", ".join(map(str, self.classes)) if len(self.classes) <= 10 else format_labels(self.classes)
-            counted = f"{len(self.classes)} class{'es' * (len(self.classes) != 1)}"
+            counted = "1 class" if len(self.classes) == 1 else f"{len(self.classes)} classes"
             parts.append(counted if self.classes == tuple(range(len(self.classes))) else f"{counted} ({known})")
         else:
             parts.append("values to predict")
@@ -151,7 +141,9 @@ class TrainingData:
     def describe_sites(self) -> str:
         """Return the rows of the sites in words, such as `100 at north, 300 at south`."""
         parts = [f"{rows} at {name}" for name, rows in self.sites.items()]
-        return ", ".join(parts[:_MAX_SITES]) + ", …" * (len(parts) > _MAX_SITES)
+        if len(parts) > _MAX_SITES:
+            parts = [*parts[:_MAX_SITES], "…"]
+        return ", ".join(parts)
 
     def summary(self) -> dict[str, Any]:
         """Return the content of `data.json`: everything except mean and deviation."""
@@ -185,12 +177,34 @@ def single_label_warning(job: Job, stats: pb.DatasetStats) -> str:
     return f"all labels are {label}, so there is nothing to learn: check the column of labels"
 
 
+def _many_categories_notes(job: Job, stats: pb.DatasetStats) -> list[str]:
+    """Return a note on each column that has too many categories to give each a feature."""
+    notes = []
+    for categories in stats.categories:
+        column = categories.column
+        count = len(categories.values)
+        # With few categories, `rest` means that a site has withheld some, which has its own note.
+        if categories.rest and (not stats.sites or count >= min(FEW_TEXTS, job.data.max_categories)):
+            name = repr(stats.columns[column]) if column < len(stats.columns) else str(column)
+            if count:
+                effect = f"the {count} most frequent have a feature each, and the others share one"
+            else:
+                effect = (
+                    "each occurs only once, so the column has no effect. For free text, use scikit-learn's "
+                    "TfidfVectorizer"
+                )
+            notes.append(f"column {name} has many different categories: {effect}")
+    return notes
+
+
 def _small_site_warning(job: Job, stats: pb.DatasetStats) -> str:
     """Warn if the rows of the smallest site count more than those of the largest."""
     if not stats.sites or job.privacy is not None:
         return ""
-    data, train = job.data, job.train
-    small, large = (extreme(stats.sites, key=lambda site: site.rows) for extreme in (min, max))
+    data = job.data
+    train = job.train
+    small = min(stats.sites, key=lambda site: site.rows)
+    large = max(stats.sites, key=lambda site: site.rows)
     factor = large.rows / small.rows
     if train.mode != "sync":
         why = f'in mode {train.mode}, all sites make equally many updates. Use mode="sync"'
@@ -224,7 +238,8 @@ def read_encoding(job: Job, access: Access) -> Encoding:
     Raises:
         DataError: if the data are malformed.
     """
-    source, collected = open_data(job, access), CollectedStats()
+    source = open_data(job, access)
+    collected = CollectedStats()
     for number in range(job.data.shards):
         collected.hold(*Shard(job, number, source).stats())
     stats, moments = collected.combine(job.data.needs_moments, job.data.max_categories)
@@ -234,16 +249,17 @@ def read_encoding(job: Job, access: Access) -> Encoding:
 def _keys(stats: pb.DatasetStats) -> dict[str, int]:
     """Return the keys of the categories of hashed columns."""
     key_of: dict[str, int] = {}
-    for each in stats.categories:
-        name = stats.columns[each.column] if each.column < len(stats.columns) else str(each.column)
-        keys = hashed(name, each.values, np.arange(len(each.values)))
-        key_of |= {f"{name}={category}": key for category, key in zip(each.values, keys.tolist(), strict=True)}
+    for categories in stats.categories:
+        name = stats.columns[categories.column] if categories.column < len(stats.columns) else str(categories.column)
+        keys = hashed(name, categories.values, np.arange(len(categories.values)))
+        key_of |= {f"{name}={category}": key for category, key in zip(categories.values, keys.tolist(), strict=True)}
     return key_of
 
 
 def scaling_for_export(status: pb.StatusResponse) -> dict[str, NDArray[np.float64]]:
     """Return the statistics that are needed, besides the parameters, to predict with the job of a status."""
-    job, stats = Job.from_json(status.job_json), status.stats
+    job = Job.from_json(status.job_json)
+    stats = status.stats
     tensors = encoding_of(job, status).scaling_tensors
     if is_converted(job):
         return {"mean": tensors["mean"]} if job.data.missing == "mean" else {}

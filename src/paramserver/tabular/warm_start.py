@@ -34,7 +34,7 @@ from paramserver.wire.tensors.layout import Array
 #: The file that passes the arrays of `start` to local worker processes.
 START_FILE = "start-arrays.safetensors"
 #: The tensors of built-in models that have a row for each feature.
-_OF_FEATURES = frozenset({"w", "w0"})
+_FEATURE_TENSORS = frozenset({"w", "w0"})
 
 
 class WarmStart(NamedTuple):
@@ -53,7 +53,7 @@ class WarmStart(NamedTuple):
         """The statistics of the earlier data; None for parameters that belong to no run."""
         return None if self.encoding is None else self.encoding.stats
 
-    def add_to(self, now: pb.ShardStats, moments: Moments | None, model: Model) -> Moments | None:
+    def add_to(self, stats: pb.ShardStats, moments: Moments | None, model: Model) -> Moments | None:
         """Copy the encoding of the earlier data into a shard's statistics, and return the shard's adjusted moments.
 
         Raises:
@@ -62,24 +62,26 @@ class WarmStart(NamedTuple):
         """
         if self.encoding is None:
             return moments
-        stats, scaling = self.encoding.stats, self.encoding.scaling
-        if not now.sparse and now.features != stats.features:
-            raise DataError(f"the data has {now.features} features, but the earlier data has {stats.features}")
-        if new := [*adopt_labels(now, stats, model), *adopt_categories(now, stats)]:
+        earlier = self.encoding.stats
+        scaling = self.encoding.scaling
+        if not stats.sparse and stats.features != earlier.features:
+            raise DataError(f"the data has {stats.features} features, but the earlier data has {earlier.features}")
+        if new := [*adopt_labels(stats, earlier, model), *adopt_categories(stats, earlier)]:
+            more = ", …" if len(new) > 3 else ""
             raise ModelError(
-                f"{self} does not know {', '.join(new[:3])}{', …' * (len(new) > 3)}, and has no parameters for new "
+                f"{self} does not know {', '.join(new[:3])}{more}, and has no parameters for new "
                 "classes or categories: leave out these rows, or train a new model without start"
             )
-        now.features = max(now.features, stats.features)
-        # Decides whether features are centred.
-        now.sparse = stats.sparse
+        stats.features = max(stats.features, earlier.features)
+        # Only dense features are centred, and the new data must be treated like the earlier data.
+        stats.sparse = earlier.sparse
         if moments is None or scaling is None:
             return moments
-        del now.counts[:]
-        return with_earlier_scaling(moments, now.rows, scaling)
+        del stats.counts[:]
+        return with_earlier_scaling(moments, stats.rows, scaling)
 
     def parameters(
-        self, job: Job, model: Model, now: pb.DatasetStats, moments: Moments | None, initial: Params
+        self, job: Job, model: Model, stats: pb.DatasetStats, moments: Moments | None, initial: Params
     ) -> Params:
         """Return the parameters that training begins with. For embedding tables, see `TableRows.tensors`.
 
@@ -88,14 +90,14 @@ class WarmStart(NamedTuple):
         Args:
             job: the job that starts from them.
             model: its model.
-            now: the statistics of its data.
+            stats: the statistics of its data.
             moments: the moments of their features, if the job needs them.
             initial: its initial parameters outside the tables.
 
         Raises:
             ModelError: if they cannot be read, or belong to another model.
         """
-        encoding = Encoding.from_moments(job.data, now, moments)
+        encoding = Encoding.from_moments(job.data, stats, moments)
         try:
             start = self.read()
         except (OSError, RequestError) as error:
@@ -116,20 +118,21 @@ class WarmStart(NamedTuple):
             start = _with_new_features(start, initial)
         # PyTorch modules have whole tables among their initial parameters.
         tables = {name: table for name, table in declared_tables(model, learns=True).items() if name not in initial}
-        of_tables = {tensor for table in tables for tensor in tensor_names(table)}
+        table_tensors = {tensor for table in tables for tensor in tensor_names(table)}
         theta = {
             name: start[name].astype(values.dtype, order="C")
             for name, values in initial.items()
             if name in start and start[name].shape == values.shape
         }
-        if len(theta) < len(initial) or start.keys() - map(versions_name, tables) != theta.keys() | of_tables:
+        if len(theta) < len(initial) or start.keys() - map(versions_name, tables) != theta.keys() | table_tensors:
             raise ModelError(
                 f"{self} has the parameters {_listed(start)}, but this model and its data need "
-                + ", ".join([_listed(initial), *sorted(of_tables)])
+                + ", ".join([_listed(initial), *sorted(table_tensors)])
             )
         for name, table in tables.items():
             keys, rows = tensor_names(name)
-            theta[keys], theta[rows] = start[keys], self._rows(job, name, table, start[keys], start[rows])
+            theta[keys] = start[keys]
+            theta[rows] = self._rows(job, name, table, start[keys], start[rows])
             if (versions := start.get(versions_name(name))) is not None:
                 theta[versions_name(name)] = self._versions(name, start[keys], versions)
         return theta
@@ -137,7 +140,9 @@ class WarmStart(NamedTuple):
     def _rows(self, job: Job, name: str, table: Table, keys: Keys, rows: Array) -> Array:
         """Return the rows of a table, with the `memory` columns if this job uses them."""
         bare = table.dim - table.memory
-        allowed = {table.dim, bare} if self.job is None else {table.dim if self.job.train.uses_local_steps else bare}
+        allowed = {table.dim, bare}
+        if self.job is not None:
+            allowed = {table.dim if self.job.train.uses_local_steps else bare}
         if rows.shape not in [(keys.size, dim) for dim in allowed] or keys.dtype != np.int64 or not ascending(keys):
             raise ModelError(
                 f"{self}: table {name!r} has keys of shape {keys.shape} and rows of shape {rows.shape}; "
@@ -171,11 +176,11 @@ def open_start(job: Job, access: Access) -> WarmStart:
         ModelError: if there is no model, it is damaged, or the job scales or hashes its data differently.
     """
     name = job.task.start
-    given: Any = name if isinstance(name, dict) else access.objects.get(name)
-    if isinstance(name, dict) or isinstance(given, dict):
-        return WarmStart("", None, None, partial(named_arrays, given))
-    if given is not None:
-        start = WarmStart(name, given.job, given.encoding, lambda: given.theta)
+    in_memory: Any = name if isinstance(name, dict) else access.objects.get(name)
+    if isinstance(name, dict) or isinstance(in_memory, dict):
+        return WarmStart("", None, None, partial(named_arrays, in_memory))
+    if in_memory is not None:
+        start = WarmStart(name, in_memory.job, in_memory.encoding, lambda: in_memory.theta)
     else:
         try:
             path = access.data_path(name)
@@ -223,7 +228,7 @@ def _shaped(values: Array, shape: tuple[int, ...]) -> Array:
 def _with_new_features(start: Mapping[str, Array], initial: Params) -> Mapping[str, Array]:
     """Return the earlier parameters of a built-in model, with initial weights for the features after the last one."""
     grown = dict(start)
-    for name in start.keys() & initial.keys() & _OF_FEATURES:
+    for name in start.keys() & initial.keys() & _FEATURE_TENSORS:
         if start[name].shape[1:] == initial[name].shape[1:]:
             grown[name] = np.concatenate([start[name], initial[name][len(start[name]) :]])
     return grown

@@ -20,9 +20,9 @@ class Quantity(NamedTuple):
     """What the horizontal axis counts."""
 
     label: str
-    #: The attribute of `Trial` with its total.
+    #: The attribute of `Trial` that holds the total of this quantity.
     total: str
-    #: Returns its value at each score of a run.
+    #: Returns the value of this quantity at each score of a run.
     at_scores: Callable[[Trial], list[float]]
 
 
@@ -48,12 +48,12 @@ def draw_bands(
         axes.set_autoscaley_on(False)
     bottom, top = axes.get_ylim()
     for number, (method, colour) in enumerate(colours_of(methods).items()):
-        places, scores = _aligned(methods[method], QUANTITIES[x])
+        grid, scores = _aligned(methods[method], QUANTITIES[x])
         middle = np.median(scores, axis=0)
         label = method if ((bottom <= middle) & (middle <= top)).any() else f"{method} (off the scale)"
-        axes.plot(places, middle, DASHES[number % len(DASHES)], color=colour, label=label)
+        axes.plot(grid, middle, DASHES[number % len(DASHES)], color=colour, label=label)
         edges = np.clip([scores.min(axis=0), scores.max(axis=0)], bottom, top)
-        axes.fill_between(places, *edges, color=colour, alpha=0.2, linewidth=0)
+        axes.fill_between(grid, *edges, color=colour, alpha=0.2, linewidth=0)
     if target is not None:
         axes.axhline(target, color="black", lw=0.8, ls="--")
     axes.set_xlim(left=0)
@@ -64,13 +64,15 @@ def draw_bands(
 
 def _aligned(runs: Sequence[Trial], quantity: Quantity) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return common x values for all runs, and the interpolated scores, of shape (runs, x values)."""
-    own = [quantity.at_scores(run) for run in runs]
-    places = np.unique(np.concatenate(own))
-    places = places[places >= max(each[0] for each in own)]
-    if len(places) > _MAX_POINTS:
-        places = np.linspace(places[0], places[-1], _MAX_POINTS)
-    scores = [np.interp(places, each, [score for _, score in run.curve]) for each, run in zip(own, runs, strict=True)]
-    return places, np.array(scores)
+    x_by_run = [quantity.at_scores(run) for run in runs]
+    grid = np.unique(np.concatenate(x_by_run))
+    grid = grid[grid >= max(run_x[0] for run_x in x_by_run)]
+    if len(grid) > _MAX_POINTS:
+        grid = np.linspace(grid[0], grid[-1], _MAX_POINTS)
+    scores = [
+        np.interp(grid, run_x, [score for _, score in run.curve]) for run_x, run in zip(x_by_run, runs, strict=True)
+    ]
+    return grid, np.array(scores)
 
 
 def _limits(runs: Sequence[Trial], is_higher_better: bool) -> tuple[float, float]:

@@ -81,10 +81,10 @@ def compare(
         RequestError: if the model, the data or a setting is invalid.
     """
     check_may_start("compare()")
-    chosen = list(range(seeds)) if isinstance(seeds, int) else [*map(int, seeds)]
-    if not methods or not chosen:
+    run_seeds = list(range(seeds)) if isinstance(seeds, int) else [*map(int, seeds)]
+    if not methods or not run_seeds:
         raise RequestError(
-            f"{len(methods)} methods and {len(chosen)} seeds are given; at least one of each is expected"
+            f"{len(methods)} methods and {len(run_seeds)} seeds are given; at least one of each is expected"
         )
     watch = settings.get("watch", "loss")
     try:
@@ -95,7 +95,7 @@ def compare(
         "model": model, "data": data, "labels": labels, "workers": workers, "validation": validation,
         "options": options, "base": base, "until": until, **settings,
     }  # fmt: skip
-    complete = {name: {**common, **own} for name, own in methods.items()}
+    complete = {name: {**common, **overrides} for name, overrides in methods.items()}
     for arguments in complete.values():
         refuse_repeats(arguments.get("privacy") or getattr(arguments["model"], "privacy", None), "compare")
         if not isinstance(arguments["model"], Job) and "max_seconds" in arguments and "epochs" not in arguments:
@@ -104,13 +104,13 @@ def compare(
     _use_one_optimizer(complete)
     tuned = [name for name, arguments in complete.items() if learning_rates and "learning_rate" not in arguments]
     tuning = [
-        (name, {**complete[name], "learning_rate": rate, "seed": max(chosen) + 1 + number})
+        (name, {**complete[name], "learning_rate": rate, "seed": max(run_seeds) + 1 + number})
         for name in tuned
         for rate in learning_rates
         for number in range(TUNING_RUNS)
     ]
     goal = None if target is None else Target(target)
-    after_run = _counter(len(tuning) + len(methods) * len(chosen), progress)
+    after_run = _counter(len(tuning) + len(methods) * len(run_seeds), progress)
     tried = iter(on_all_cores(tuning, goal, after_run) if tuning else ())
     for name in tuned:
         costs = {rate: _cost([*islice(tried, TUNING_RUNS)], is_higher_better) for rate in learning_rates}
@@ -120,7 +120,7 @@ def compare(
             log.warning(
                 "%s: the best learning rate, %g, is the %s that was tried: add %s ones", name, best, edge, further
             )
-    cases = [(name, {**complete[name], "seed": seed}) for name in methods for seed in chosen]
+    cases = [(name, {**complete[name], "seed": seed}) for name in methods for seed in run_seeds]
     return Comparison(on_all_cores(cases, goal, after_run), target, watch)
 
 
@@ -133,7 +133,8 @@ def _use_one_optimizer(methods: Mapping[str, dict[str, Any]]) -> None:
             job = job_of(arguments)
         except ParamserverError as error:
             raise type(error)(f"{name}: {error}") from None
-        if not isinstance(model := arguments["model"], Job) or "name" not in model.optimizer.model_fields_set:
+        model = arguments["model"]
+        if not isinstance(model, Job) or "name" not in model.optimizer.model_fields_set:
             defaults[name] = job.task.use, job.optimizer.name
     for name, (use, optimizer) in defaults.items():
         if optimizer != "sgd" and (use, "sgd") in defaults.values():

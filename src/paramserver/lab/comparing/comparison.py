@@ -97,7 +97,7 @@ class Comparison:
             raise RequestError("plot() needs matplotlib, which is missing: pip install 'paramserver[plot]'") from None
         has_target = self.target is not None
         figure = Figure(figsize=(9.0 if has_target else 5.0, 3.4), layout="constrained")
-        panels = figure.subplots(1, 1 + has_target, squeeze=False)[0]
+        panels = figure.subplots(1, 2 if has_target else 1, squeeze=False)[0]
         runs = {method: self.of(method) for method in self.methods}
         draw_bands(panels[0], runs, x, Watched.parse(self.watch), self.target)
         if has_target:
@@ -118,15 +118,15 @@ class Comparison:
 
     def _draw_costs(self, axes: Any, x: str) -> None:
         """Draw a bar up to the median, and a dot for each run that reached the target."""
-        for place, method in enumerate(self.methods):
+        for row, method in enumerate(self.methods):
             costs = self._costs(method, x)
             reached = [cost for cost in costs if cost < math.inf]
             if (middle := median(costs)) < math.inf:
-                axes.barh(place, middle, 0.6, color=COLOURS[place % len(COLOURS)], alpha=0.6)
-            axes.plot(reached, [place] * len(reached), "k.", markersize=4)
+                axes.barh(row, middle, 0.6, color=COLOURS[row % len(COLOURS)], alpha=0.6)
+            axes.plot(reached, [row] * len(reached), "k.", markersize=4)
             if len(reached) < len(costs):
                 text = f"  {len(reached)} of {len(costs)} runs reach it"
-                axes.text(max(reached, default=0), place, text, va="center", fontsize=8)
+                axes.text(max(reached, default=0), row, text, va="center", fontsize=8)
         axes.set_yticks(range(len(self.methods)), self.methods)
         axes.set_ylim(len(self.methods) - 0.5, -0.5)
         axes.set_xlim(left=0)

@@ -26,7 +26,8 @@ SHARDS = 4
 
 #: The loss is quadratic with curvatures of about 2.5 and 0.13. Each step of full gradient descent with rate 0.7 leaves
 #: at most 0.91 of the error, and 400 steps leave 1e-16.
-STEPS, RATE = 400, 0.7
+STEPS = 400
+RATE = 0.7
 _SYNC = STEPS, {"learning_rate": RATE}
 #: In the other modes each shard pulls θ towards its own solution, and these solutions are up to 0.04 apart. A learning
 #: rate that decays to zero makes θ converge to their mean. Smaller rates average over more updates, but forget the
@@ -86,7 +87,8 @@ def print_demo(result: DemoResult) -> None:
     """Print the trained and the exact solution."""
     print(f"{'':12}{'trained':>20}{'exact':>20}{'difference':>12}")
     for name, meaning in (("w", "slope w"), ("b", "intercept b")):
-        trained, exact = result.theta[name], result.closed_form[name]
+        trained = result.theta[name]
+        exact = result.closed_form[name]
         print(f"{meaning:12}{trained:20.15f}{exact:20.15f}{abs(trained - exact):12.1e}")
     print(f"loss {result.loss:.9f}, {result.round_ms:.3f} ms per round")
 

@@ -19,15 +19,20 @@ from paramserver.training.client import Client
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job.schema import Job
 
-#: Seconds per step for a fast worker and for the slow one, and the seconds that each mode runs for.
-STEP_S, SLOW_STEP_S, SCENE_S = 0.4, 1.2, 6.0
+#: Seconds per step of a fast worker.
+STEP_S = 0.4
+#: Seconds per step of the slow worker.
+SLOW_STEP_S = 1.2
+#: Seconds for which each mode runs.
+SCENE_S = 6.0
 
 #: Steps that a worker may be ahead in mode ssp.
 STALENESS = 2
 
-#: Steps are short in the last run, because the exact solution needs hundreds of them. Together, they still take
-#: twice as long as the killed worker lives.
-_SHORT_STEP_S, _KILL_AFTER_S = 0.008, 1.5
+#: Steps are short in the last run, because the exact solution needs hundreds of them.
+_SHORT_STEP_S = 0.008
+#: A worker is killed after this time, which is less than half of the last run.
+_KILL_AFTER_S = 1.5
 
 
 def show_demo(workers: int) -> None:
@@ -41,7 +46,9 @@ def show_demo(workers: int) -> None:
         JobFailed: if training fails.
     """
     check_counts(workers)
-    console, slow, victim = Console(highlight=False), f"worker-{workers - 1}", f"worker-{workers - 2}"
+    console = Console(highlight=False)
+    slow = f"worker-{workers - 1}"
+    victim = f"worker-{workers - 2}"
     console.print(_introduction(workers, slow))
     table = Table(box=None, padding=(0, 3, 0, 1), header_style="dim")
     table.add_column("mode")

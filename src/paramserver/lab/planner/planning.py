@@ -25,8 +25,10 @@ from paramserver.training.settings.private_calls import refuse_repeats
 from paramserver.wire.errors import Busy, NotFinite, NotReady, RequestError
 from paramserver.wire.job.schema import Job
 
-#: Seconds for the trial that sets the target loss, and the time limit for other trials to reach that loss.
-LEARN_S, MAX_S = 3.0, 6.0
+#: Seconds for the trial that sets the target loss.
+LEARN_S = 3.0
+#: The time limit for a trial to reach the target loss.
+MAX_S = 6.0
 #: Seconds of the trials that only measure the speed.
 SPEED_S = 2.0
 #: A server ends a trial after this time, even if the process that started the trial has died.
@@ -66,11 +68,12 @@ class Plan:
 
     def as_text(self, job_file: str = "JOB.toml") -> str:
         """Return a table of the set-ups, and how to train with the chosen one."""
-        best, lines = self.best, [["set-up", "seconds", "start, s", "steps", "a step, ms", "note"]]
-        for each in self.set_ups:
-            parts = (each.start_s, round(each.steps, 0), 1000 * each.step_s)
+        best = self.best
+        lines = [["set-up", "seconds", "start, s", "steps", "a step, ms", "note"]]
+        for set_up in self.set_ups:
+            parts = (set_up.start_s, round(set_up.steps, 0), 1000 * set_up.step_s)
             cells = [as_cell(value) if math.isfinite(value) else "" for value in parts]
-            lines.append([each.title, as_cell(each.seconds), *cells, note(each, best)])
+            lines.append([set_up.title, as_cell(set_up.seconds), *cells, note(set_up, best)])
         paragraphs = [f"Time to {self.target}:", as_table(lines)]
         if self.warning:
             paragraphs.append(f"Warning: {self.warning}.")
@@ -124,18 +127,24 @@ def plan(
         raise RequestError(f"workers is {workers}, but a plan for a server uses the server's workers: leave it out")
     job.check_without_sites("`plan`")
     job = complete(job, Access.unrestricted(job.folder)).in_folder(job.folder)
-    counts = _counts_up_to(usable_cores() if workers is None else workers) if server is None else [_workers_of(server)]
+    if server is None:
+        max_workers = usable_cores() if workers is None else workers
+        counts = _counts_up_to(max_workers)
+    else:
+        counts = [_workers_of(server)]
     trials = _Trials(job, server, progress)
     fastest = trials.add(counts[0])
     for count in counts[1:]:
         # If more workers do not make a step shorter, even more will not either.
-        if (more := trials.add(count)).step_s >= fastest.step_s:
+        set_up = trials.add(count)
+        if set_up.step_s >= fastest.step_s:
             break
-        fastest = more
+        fastest = set_up
     for count, recipe in ((0, "twice the batch"), (fastest.workers, "twice the batch"), (fastest.workers, "async")):
         if RECIPES[recipe](with_changes(job, for_workers(job, count))):
             trials.add(count, recipe)
-    set_ups, alone = sorted(trials.set_ups, key=lambda each: each.seconds), trials.alone
+    set_ups = sorted(trials.set_ups, key=lambda each: each.seconds)
+    alone = trials.alone
     target = f"reach the loss that one process has after {alone.total_steps:,} steps"
     if len(alone.curve) < alone.total_steps:
         target += f" (estimated from {len(alone.curve):,} steps)"
@@ -146,7 +155,9 @@ class _Trials:
     """The set-ups that have been tried. The first one is the unchanged job in one process, which sets the target."""
 
     def __init__(self, job: Job, server: str | None, progress: Callable[[str], object]) -> None:
-        self._job, self._server, self._progress = job, server, progress
+        self._job = job
+        self._server = server
+        self._progress = progress
         alone = self.alone = self._run("one process", job, 0, None, LEARN_S)
         self._target = target_of(alone.curve)
         self.set_ups = [SetUp(alone.method, 0, "", {}, alone.total_steps, step_seconds(alone.curve), alone.start_s)]
@@ -156,8 +167,9 @@ class _Trials:
         changes = for_workers(self._job, workers)
         if recipe:
             changes = {**changes, **RECIPES[recipe](with_changes(self._job, changes))}
-        who = f"{workers} worker{'s' * (workers > 1)}" if workers else "one process"
-        set_up = SetUp(f"{who}, {recipe}" if recipe else who, workers, recipe, changes)
+        noun = "workers" if workers > 1 else "worker"
+        title = f"{workers} {noun}" if workers else "one process"
+        set_up = SetUp(f"{title}, {recipe}" if recipe else title, workers, recipe, changes)
         try:
             set_up = self._measured(set_up)
         except NotFinite:
@@ -189,10 +201,10 @@ class _Trials:
         return in_real_time(title, job, target, limit_s, server=self._server)
 
 
-def _counts_up_to(most: int) -> list[int]:
-    """Return the numbers of workers to try on this machine: 2, 4, 8 and so on, and `most`."""
-    check_counts(most)
-    return sorted({*(1 << power for power in range(1, most.bit_length())), most})
+def _counts_up_to(max_workers: int) -> list[int]:
+    """Return the numbers of workers to try on this machine: 2, 4, 8 and so on, and `max_workers`."""
+    check_counts(max_workers)
+    return sorted({*(1 << power for power in range(1, max_workers.bit_length())), max_workers})
 
 
 def _workers_of(server: str) -> int:

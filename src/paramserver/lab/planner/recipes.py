@@ -39,7 +39,7 @@ def twice_the_batch(job: Job) -> Changes:
     """Return changes that double the batch size; {} if a step uses all rows or takes local steps."""
     if not job.data.batch_size or job.optimizer.uses_line_search or job.train.uses_local_steps:
         return {}
-    # The steps of the other optimizers do not grow with the gradient.
+    # Only the steps of SGD grow with the gradient, so other optimizers get a smaller factor.
     return {"data.batch_size": 2 * job.data.batch_size, **_with_rate(job, 2 if job.optimizer.name == "sgd" else 2**0.5)}
 
 

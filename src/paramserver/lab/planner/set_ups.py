@@ -12,8 +12,10 @@ from typing import NamedTuple
 from paramserver.lab.planner.recipes import Changes
 from paramserver.lab.trials.trial import Curve, Target
 
-#: Share of the time that a set-up must save to be chosen, if it has more workers and if it has other settings.
-MIN_SAVED, MIN_SAVED_BY_RECIPE = 0.1, 0.3
+#: Share of the time that a set-up with more workers must save to be chosen.
+MIN_SAVED = 0.1
+#: Share of the time that a set-up with other settings must save to be chosen.
+MIN_SAVED_BY_RECIPE = 0.3
 #: Share of the steps whose time does not count: the first ones compile code and touch memory for the first time.
 WARM_UP = 0.2
 
@@ -42,7 +44,8 @@ class SetUp(NamedTuple):
 
 def choose(set_ups: Sequence[SetUp]) -> SetUp:
     """Return the set-up to use. One with other settings is chosen only if it saves a lot of time."""
-    plain, best = _simplest([each for each in set_ups if not each.recipe]), _simplest(set_ups)
+    plain = _simplest([each for each in set_ups if not each.recipe])
+    best = _simplest(set_ups)
     return best if best.seconds < plain.seconds * (1 - MIN_SAVED_BY_RECIPE) else plain
 
 
@@ -86,5 +89,6 @@ def relative_steps(target: Target, known: Curve, curve: Curve) -> float:
     If `curve` never reaches the target, its final mean loss is used as the target instead.
     """
     if (steps := target.reached(curve)) is None:
-        steps, target = len(curve), Target.at_end(curve, target.points)
+        steps = len(curve)
+        target = Target.at_end(curve, target.points)
     return steps / (target.reached(known) or len(known))

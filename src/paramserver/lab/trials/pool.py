@@ -37,7 +37,8 @@ def on_all_cores(cases: Sequence[Case], target: Target | None, after_trial: Call
     Raises:
         ParamserverError: if a trial cannot start, for example because a setting is invalid.
     """
-    count, trials = min(usable_cores(), len(cases)), []
+    count = min(usable_cores(), len(cases))
+    trials = []
     with TemporaryFolder() as folder, ExitStack() as stack:
         file = session_objects.write(folder, "trials", (cases, target))
         processes = []

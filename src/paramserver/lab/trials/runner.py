@@ -35,7 +35,8 @@ def in_virtual_time(method: str, arguments: Mapping[str, Any], target: Target | 
     try:
         result = simulate(**{**arguments, **others})
         recorder.score()
-        job, reason = result.job, result.reason
+        job = result.job
+        reason = result.reason
         if not recorder.curve:
             raise JobFailed(f"the training ended before its first update: {reason}")
         trial = recorder.trial(method, job.train.seed, job.optimizer.learning_rate, reason)
@@ -60,7 +61,8 @@ def in_real_time(method: str, job: Job, target: Target | None, limit_s: float, *
     Raises:
         ParamserverError: if the job fails.
     """
-    recorder, began = _LossRecorder(target, limit_s), time.monotonic()
+    recorder = _LossRecorder(target, limit_s)
+    began = time.monotonic()
     result = train(job, progress=recorder, **where)
     if result.cause == "interrupt":
         raise KeyboardInterrupt
@@ -82,7 +84,8 @@ class _Recorder:
         #: -1 if higher scores are better.
         self.sign = -1 if is_higher_better else 1
         self.curve: list[tuple[float, float]] = []
-        self.seconds, self.has_reached = 0.0, False
+        self.seconds = 0.0
+        self.has_reached = False
         #: Updates, epochs, gradients and pushed bytes.
         self.totals = 0, 0.0, 0, 0
         self._target = target
@@ -97,7 +100,8 @@ class _Recorder:
     def trial(self, method: str, seed: int, learning_rate: float, reason: str) -> Trial:
         """Return the record of the training, which has ended for this reason."""
         seconds = self.seconds if self._target is None or self.has_reached else math.inf
-        last, best = self.curve[-1][1], self.sign * min(self.sign * score for _, score in self.curve)
+        last = self.curve[-1][1]
+        best = self.sign * min(self.sign * score for _, score in self.curve)
         if self.has_reached and math.isfinite(last):
             reason = f"the target is reached: {self.name} {last:.4g}"
         return Trial(method, seed, learning_rate, seconds, *self.totals, last, best, reason, self.curve)
@@ -115,15 +119,17 @@ class _ValidationRecorder(_Recorder):
         self._until = arguments.get("until")
         self._intervals = 0
         self._unscored: Moment | None = None
-        #: See `Trial.counts`.
+        #: The number of updates and of pushed bytes at each score of the curve.
         self.counts: list[tuple[int, int]] = []
 
     def __call__(self, moment: Moment) -> bool:
         """Score the moment if an interval has ended; return whether to end the training."""
-        self._unscored, self.seconds = moment, moment.seconds
+        self._unscored = moment
+        self.seconds = moment.seconds
         self.totals = moment.version, moment.epoch, moment.gradients, moment.pushed_bytes
         # Allow for rounding errors: 0.3 / 0.1 is a little less than 3.
-        before, self._intervals = self._intervals, math.floor(moment.epoch / self._every + 1e-9)
+        before = self._intervals
+        self._intervals = math.floor(moment.epoch / self._every + 1e-9)
         if self._intervals > before:
             self.score()
         return self.has_reached or (self._until is not None and asks_to_stop(self._until(moment)))
@@ -132,7 +138,8 @@ class _ValidationRecorder(_Recorder):
         """Score the last moment, unless that has been done."""
         if self._unscored is None:
             return
-        scores, self._unscored = self._unscored.scores(), None
+        scores = self._unscored.scores()
+        self._unscored = None
         if self.name not in scores:
             raise RequestError(f"watch is {self.name!r}, but the scores are {', '.join(scores)}: watch one of them")
         self.record(scores[self.name])
@@ -149,7 +156,8 @@ class _LossRecorder(_Recorder):
 
     def __init__(self, target: Target | None, limit_s: float) -> None:
         super().__init__("loss", target)
-        self.total_steps, self.running = 0, 1.0
+        self.total_steps = 0
+        self.running = 1.0
         self._limit_s = limit_s
         #: CPU time and wall-clock time after the first step.
         self._clocks: tuple[float, float] | None = None
@@ -159,11 +167,16 @@ class _LossRecorder(_Recorder):
         if not update.points:
             return False
         self.add(*((point.seconds, point.loss) for point in update.points))
-        last, status = update.points[-1], update.status
-        self.seconds, self.total_steps = last.seconds, update.total_steps
+        last = update.points[-1]
+        status = update.status
+        self.seconds = last.seconds
+        self.total_steps = update.total_steps
         self.totals = last.version, last.epoch, sum(each.pushes for each in status.workers), status.bytes_received
-        cpu_s, now = time.process_time(), time.monotonic()
-        first_cpu_s, first = self._clocks = self._clocks or (cpu_s, now)
+        cpu_s = time.process_time()
+        now = time.monotonic()
+        if self._clocks is None:
+            self._clocks = cpu_s, now
+        first_cpu_s, first = self._clocks
         if now > first:
             self.running = min(1.0, (cpu_s - first_cpu_s) / (now - first))
         return len(self.curve) >= FEW_STEPS and (self.has_reached or self.seconds >= self._limit_s)

@@ -6,12 +6,15 @@ import ctypes
 import sys
 from typing import Any
 
-_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
+_M_TRIM_THRESHOLD = -1
+_M_TOP_PAD = -2
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 #: An unlimited threshold. The largest number that fits the argument, 2 GiB, would be too small for a θ of that size.
 _NEVER = -1
 
-#: For the environment of a new process. glibc's thread cache keeps the bytes around an aligned tensor apart from it,
-#: which causes the gaps that `release_gaps` describes. It can only be turned off before the process starts.
+#: Environment variables that turn off glibc's thread cache in a new process. The cache holds on to the bytes around an
+#: aligned tensor, which causes the gaps that `release_gaps` describes. A running process cannot turn it off.
 WITHOUT_GAPS = {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
 
 _libc: Any = ctypes.CDLL(None) if sys.platform == "linux" else None
@@ -34,7 +37,8 @@ def keep_freed_memory() -> None:
         # Other arenas would be returned to the kernel when they are empty.
         mallopt(_M_ARENA_MAX, 1)
     if hasattr(_libc, "malloc_trim"):
-        _libc.sbrk.restype, _libc.sbrk.argtypes = ctypes.c_size_t, [ctypes.c_ssize_t]
+        _libc.sbrk.restype = ctypes.c_size_t
+        _libc.sbrk.argtypes = [ctypes.c_ssize_t]
         _heap_end = _libc.sbrk(0)
 
 

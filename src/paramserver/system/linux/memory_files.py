@@ -16,23 +16,26 @@ if sys.platform == "linux":
 # Conda's Python is built for an older C library, and its `os` lacks `memfd_create` even where the system has it.
 _libc: Any = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
-#: Whether this system can create them, and tell which user asks for one.
+#: Whether this system can create memory files, and identify the user at the other end of a socket.
 AVAILABLE = hasattr(_libc, "memfd_create") and hasattr(socket, "SO_PEERCRED")
 
-#: From linux/memfd.h.
-_CLOEXEC, _ALLOW_SEALING = 0x0001, 0x0002
+# Flags from linux/memfd.h.
+_CLOEXEC = 0x0001
+_ALLOW_SEALING = 0x0002
 
 _SEAL_SHRINK = 0x0002
 _SEAL_GROW = 0x0004
 _SEAL_SEAL = 0x0001
 #: Linux 5.1; the constant is missing in older Pythons.
 _SEAL_FUTURE_WRITE = 0x0010
-_ADD_SEALS, _GET_SEALS = 1033, 1034
+_ADD_SEALS = 1033
+_GET_SEALS = 1034
 
 #: Maximum number of connections that wait at a listener. They take no descriptors of this process.
 BACKLOG = 64
 
-_DESCRIPTOR, _CREDENTIALS = struct.Struct("i"), struct.Struct("iII")
+_DESCRIPTOR = struct.Struct("i")
+_CREDENTIALS = struct.Struct("iII")
 
 
 def create() -> int:
@@ -45,11 +48,12 @@ def create() -> int:
     return descriptor
 
 
-def write(descriptor: int, data: memoryview, place: int) -> None:
+def write(descriptor: int, data: memoryview, offset: int) -> None:
     """Write bytes at an offset. If there is no memory, this raises an error; writing to a mapping would be fatal."""
     while data:
-        done = os.pwrite(descriptor, data, place)
-        data, place = data[done:], place + done
+        written = os.pwrite(descriptor, data, offset)
+        data = data[written:]
+        offset = offset + written
 
 
 def seal(descriptor: int, length: int, owner_writes_only: bool) -> mmap.mmap:
@@ -72,7 +76,10 @@ def map_sealed(descriptor: int, length: int, writes: bool) -> mmap.mmap:
         raise OSError("its length is not sealed")
     if (size := os.fstat(descriptor).st_size) != length:
         raise OSError(f"it has {size} bytes instead of {length}")
-    return mmap.mmap(descriptor, length, prot=mmap.PROT_READ | mmap.PROT_WRITE * writes)
+    protection = mmap.PROT_READ
+    if writes:
+        protection |= mmap.PROT_WRITE
+    return mmap.mmap(descriptor, length, prot=protection)
 
 
 def reopen(pid: int, descriptor: int) -> int:

@@ -20,10 +20,12 @@ from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterat
 from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
-#: Heartbeats and pings are not a transfer. They stay below this many bytes, plus this many per second.
-_IDLE_BYTES, _IDLE_BYTES_PER_S = 512, 100
+#: Traffic up to this size does not count as a transfer, because it may be only heartbeats and pings.
+_IDLE_BYTES = 512
+#: The allowance for heartbeats and pings grows at this rate between two readings.
+_IDLE_BYTES_PER_S = 100
 
-#: See `limit_unsent`.
+#: Maximum number of unsent bytes that the kernel holds for a socket after `limit_unsent`.
 _UNSENT_BYTES = 1 << 17
 
 #: From linux/tcp.h. Conda's Python is built for an older C library, and its `socket` lacks the name.
@@ -56,7 +58,8 @@ def sockets(ports: Container[int], is_remote: bool = True) -> Iterator[Endpoint]
     with suppress(OSError):
         numbers = os.listdir("/proc/self/fd")
     read_name = _libc.getpeername if is_remote else _libc.getsockname
-    name, size = ctypes.create_string_buffer(128), ctypes.c_uint()
+    name = ctypes.create_string_buffer(128)
+    size = ctypes.c_uint()
     for descriptor in map(int, numbers):
         size.value = len(name)
         if read_name(descriptor, name, ctypes.byref(size)) == 0 and (port := int.from_bytes(name.raw[2:4])) in ports:
@@ -77,7 +80,7 @@ def connections(port: int, at_least: int) -> set[Endpoint]:
 
 
 def disconnect(end: Endpoint) -> None:
-    """End one of `connections`. Its owner notices that, and closes the descriptor."""
+    """Shut down a connection that `connections` has returned. Its owner notices that, and closes the descriptor."""
     # With a copy of the descriptor, its number cannot pass to another connection after the check.
     with suppress(OSError, ValueError), socket.fromfd(end.descriptor, socket.AF_INET6, socket.SOCK_STREAM) as copy:
         host, port, *_ = copy.getpeername()
@@ -92,7 +95,7 @@ def plain_ip(host: str | bytes) -> str:
 
 
 def limit_unsent(port: int, is_remote: bool = True) -> None:
-    """Let the kernel hold only a few unsent bytes for `sockets` of a port. Those that a listener accepts inherit this.
+    """Limit the unsent bytes that the kernel holds for the sockets of a port. Accepted sockets inherit the limit.
 
     By default it holds megabytes. A ping of gRPC would wait behind them for longer than its timeout.
     """
@@ -106,23 +109,29 @@ class Meter:
     """Watches the sockets whose descriptors `find` returns; with `counts_sent`, in both directions."""
 
     def __init__(self, find: Callable[[], Iterable[int]], counts_sent: bool = False) -> None:
-        self._find, self._counts_sent = find, counts_sent
+        self._find = find
+        self._counts_sent = counts_sent
         #: The bytes of each socket at the last reading: in order, and out of order.
         self._counts: dict[int, tuple[int, int]] = {}
         self._read_at = time.monotonic()
 
     def idle_s(self) -> float:
         """Return the seconds since bytes last arrived; infinity if there was no transfer since the last call."""
-        before, self._counts, now = self._counts, {}, time.monotonic()
-        least, self._read_at = _IDLE_BYTES + _IDLE_BYTES_PER_S * (now - self._read_at), now
+        previous_counts = self._counts
+        self._counts = {}
+        now = time.monotonic()
+        min_bytes = _IDLE_BYTES + _IDLE_BYTES_PER_S * (now - self._read_at)
+        self._read_at = now
         idle_s = math.inf
         for descriptor in self._find():
             idle_ms, sent, received, _, packets = _read_info(descriptor)
-            counts = self._counts[descriptor] = received + sent * self._counts_sent, packets * _OUT_OF_ORDER_BYTES
-            earlier = before.get(descriptor, (0, 0))
-            if counts[1] - earlier[1] >= least:
+            in_order = received + sent if self._counts_sent else received
+            out_of_order = packets * _OUT_OF_ORDER_BYTES
+            self._counts[descriptor] = in_order, out_of_order
+            previous_in_order, previous_out_of_order = previous_counts.get(descriptor, (0, 0))
+            if out_of_order - previous_out_of_order >= min_bytes:
                 idle_s = 0.0
-            elif counts[0] - earlier[0] >= least:
+            elif in_order - previous_in_order >= min_bytes:
                 idle_s = min(idle_s, idle_ms / 1000)
         return idle_s
 
@@ -137,15 +146,15 @@ async def silence_limit(silence_s: float, meter: Meter) -> AsyncIterator[None]:
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
-    def look() -> None:
+    def check_silence() -> None:
         nonlocal timer
         if (left_s := silence_s - meter.idle_s()) > 0:
-            timer = loop.call_later(left_s, look)
+            timer = loop.call_later(left_s, check_silence)
         else:
             limit.reschedule(loop.time())
 
     async with asyncio.timeout(None) as limit:
-        timer = loop.call_later(silence_s, look)
+        timer = loop.call_later(silence_s, check_silence)
         try:
             yield
         finally:
@@ -160,7 +169,8 @@ def sent_so_far(descriptor: int) -> tuple[int, float]:
 
 def _read_info(descriptor: int) -> tuple[int, ...]:
     """Return the fields of `_TCP_INFO`; zeros if they are unknown."""
-    info, size = ctypes.create_string_buffer(_TCP_INFO.size), ctypes.c_uint(_TCP_INFO.size)
+    info = ctypes.create_string_buffer(_TCP_INFO.size)
+    size = ctypes.c_uint(_TCP_INFO.size)
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
         _libc.getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size))
     return _TCP_INFO.unpack(info.raw)

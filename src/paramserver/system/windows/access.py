@@ -19,17 +19,24 @@ EVERYONE = "S-1-1-0"
 #: SYSTEM and Administrators can take over any file, as root can. CREATOR OWNER and OWNER RIGHTS stand for the owner.
 _TRUSTED = frozenset({"S-1-5-18", "S-1-5-32-544", "S-1-3-0", "S-1-3-4"})
 
-_GENERIC_READ, _GENERIC_WRITE, _GENERIC_ALL = 0x80000000, 0x40000000, 0x10000000
-#: With FILE_READ_DATA.
+_GENERIC_READ = 0x80000000
+_GENERIC_WRITE = 0x40000000
+_GENERIC_ALL = 0x10000000
+#: The rights that allow reading. The number is FILE_READ_DATA.
 _READ = _GENERIC_ALL | _GENERIC_READ | 0x1
-#: With FILE_WRITE_DATA, FILE_APPEND_DATA, WRITE_DAC and WRITE_OWNER.
+#: The rights that allow changes. The numbers are FILE_WRITE_DATA, FILE_APPEND_DATA, WRITE_DAC and WRITE_OWNER.
 _CHANGE = _GENERIC_ALL | _GENERIC_WRITE | 0x2 | 0x4 | 0x40000 | 0x80000
 
 # The other constants have the names of the Windows API.
-_TOKEN_QUERY, _TOKEN_USER = 0x8, 1
-_SE_FILE_OBJECT, _OWNER_AND_DACL_SECURITY_INFORMATION = 1, 0x1 | 0x4
-_ACCESS_ALLOWED_ACE_TYPE, _ACCESS_ALLOWED_CALLBACK_ACE_TYPE = 0, 9
-_FILE_SHARE_READ_WRITE, _CREATE_NEW, _FILE_FLAG_OPEN_REPARSE_POINT = 0x3, 1, 0x00200000
+_TOKEN_QUERY = 0x8
+_TOKEN_USER = 1
+_SE_FILE_OBJECT = 1
+_OWNER_AND_DACL_SECURITY_INFORMATION = 0x1 | 0x4
+_ACCESS_ALLOWED_ACE_TYPE = 0
+_ACCESS_ALLOWED_CALLBACK_ACE_TYPE = 9
+_FILE_SHARE_READ_WRITE = 0x3
+_CREATE_NEW = 1
+_FILE_FLAG_OPEN_REPARSE_POINT = 0x00200000
 
 
 class Permissions(NamedTuple):
@@ -40,7 +47,7 @@ class Permissions(NamedTuple):
     allowed: tuple[tuple[str, int], ...]
 
     def belongs_to(self, user: str) -> bool:
-        """Return whether the user owns the file. What an administrator creates often belongs to their group."""
+        """Return whether the user owns the file. An administrator's files often belong to the group Administrators."""
         return self.owner in {user, *_TRUSTED}
 
     def other_readers(self, user: str) -> list[str]:
@@ -101,11 +108,13 @@ def permissions_of(descriptor: int) -> Permissions:
         raise NotImplementedError
     import msvcrt
 
-    owner, entries, allowed = c_void_p(), POINTER(_List)(), []
+    owner = c_void_p()
+    entries = POINTER(_List)()
+    allowed = []
     with _allocated() as security:
-        what = c_void_p(msvcrt.get_osfhandle(descriptor)), _SE_FILE_OBJECT, _OWNER_AND_DACL_SECURITY_INFORMATION
+        query = c_void_p(msvcrt.get_osfhandle(descriptor)), _SE_FILE_OBJECT, _OWNER_AND_DACL_SECURITY_INFORMATION
         if code := _library("advapi32").GetSecurityInfo(
-            *what, byref(owner), None, byref(entries), None, byref(security)
+            *query, byref(owner), None, byref(entries), None, byref(security)
         ):
             raise ctypes.WinError(code)
         if not owner or not entries:
@@ -114,7 +123,8 @@ def permissions_of(descriptor: int) -> Permissions:
         for index in range(entries.contents.count):
             pointer = POINTER(_Entry)()
             _call("advapi32", "GetAce", entries, index, byref(pointer))
-            if (entry := pointer.contents).type in (_ACCESS_ALLOWED_ACE_TYPE, _ACCESS_ALLOWED_CALLBACK_ACE_TYPE):
+            entry = pointer.contents
+            if entry.type in (_ACCESS_ALLOWED_ACE_TYPE, _ACCESS_ALLOWED_CALLBACK_ACE_TYPE):
                 allowed.append((_account(byref(entry, _Entry.account.offset)), entry.mask))
         return Permissions(_account(owner), tuple(allowed))
 
@@ -122,7 +132,9 @@ def permissions_of(descriptor: int) -> Permissions:
 @cache
 def current_user() -> str:
     """Return the account that runs this process."""
-    token, size, user = c_void_p(), c_uint32(), ctypes.create_string_buffer(256)
+    token = c_void_p()
+    size = c_uint32()
+    user = ctypes.create_string_buffer(256)
     # The handle -1 is this process.
     _call("advapi32", "OpenProcessToken", c_void_p(-1), _TOKEN_QUERY, byref(token))
     try:

@@ -30,10 +30,14 @@ from paramserver.system.parent_death import EVENT_VARIABLE
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
 _kernel.CreateJobObjectW.restype = _kernel.CreateEventW.restype = HANDLE
 
-#: JOBOBJECT_EXTENDED_LIMIT_INFORMATION on 64 bits with JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE, and the number of its class.
-_KILL_ON_CLOSE, _EXTENDED_LIMITS = struct.pack("=16xI124x", 0x2000), 9
+#: A 64-bit JOBOBJECT_EXTENDED_LIMIT_INFORMATION with the flag JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE.
+_KILL_ON_CLOSE = struct.pack("=16xI124x", 0x2000)
+#: The information class JobObjectExtendedLimitInformation.
+_EXTENDED_LIMITS = 9
 
-_SIGKILL, _SIGSEGV, _SIGTERM = 9, 11, 15
+_SIGKILL = 9
+_SIGSEGV = 11
+_SIGTERM = 15
 _ACCESS_VIOLATION = 0xC0000005
 
 _POLL_S = 0.005
@@ -53,10 +57,12 @@ class Child(subprocess.Popen[bytes]):
         pass_fds: Sequence[int] = (),
         **options: Any,
     ) -> None:
-        environment, program = dict(env), shutil.which(command[0]) or command[0]
+        environment = dict(env)
+        program = shutil.which(command[0]) or command[0]
         if command[0] == sys.executable and sys.prefix != sys.base_prefix:
             # The python.exe of a virtual environment would start the real one as another process.
-            program, environment["__PYVENV_LAUNCHER__"] = vars(sys)["_base_executable"], sys.executable
+            program = vars(sys)["_base_executable"]
+            environment["__PYVENV_LAUNCHER__"] = sys.executable
         self._job = self._owned(_kernel.CreateJobObjectW(None, None))
         _checked(_kernel.SetInformationJobObject(self._job, _EXTENDED_LIMITS, _KILL_ON_CLOSE, len(_KILL_ON_CLOSE)))
         self._event = None

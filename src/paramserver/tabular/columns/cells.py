@@ -22,7 +22,7 @@ NA_VALUES = "", "NA", "N/A", "#N/A", "<NA>", "n/a", "na", "NaN", "nan", "-nan", 
 
 
 def _strings(*strings: str) -> Any:
-    """Return an Arrow array of text, without `pa.array`, see `to_numpy`."""
+    """Return an Arrow array of text. `pa.array` would import pandas, which is slow."""
     ends = np.cumsum([0, *map(len, strings)], dtype=np.int32)
     return pa.StringArray.from_buffers(len(strings), pa.py_buffer(ends), pa.py_buffer("".join(strings).encode()))
 

@@ -48,8 +48,9 @@ class ColumnChoice:
 class TrainingColumns:
     """The columns of the training data."""
 
-    #: `Source.columns` and `Source.label`.
+    #: The names of the features.
     columns: Sequence[str]
+    #: The name of the label.
     label: str
     #: The kind of each feature that is not a number, by its index.
     kinds: dict[int, Kind]
@@ -72,7 +73,7 @@ class Columns:
 
     Args:
         origin: the source, for error messages.
-        names: their names, see `cleaned`.
+        names: the names of the columns, as `cleaned` returns them.
         choice: what to read.
         index: the columns that were the index of a pandas table. Like those without a name, they are left out unless
             `choice` asks for them.
@@ -88,7 +89,9 @@ class Columns:
         *,
         has_header: bool = True,
     ) -> None:
-        self.origin, self.choice, self.has_header = origin, choice, has_header
+        self.origin = origin
+        self.choice = choice
+        self.has_header = has_header
         known = () if choice.known is None else (*choice.known.columns, choice.known.label)
         named = {*map(_clean, (choice.label, choice.weight, *choice.features)), *known}
         self.left_out = [name for name in names if name not in named and (name in index or UNNAMED.fullmatch(name))]
@@ -100,7 +103,8 @@ class Columns:
         Raises:
             DataError: if there is no such column; `use` is the key that names it.
         """
-        name, count = _clean(wanted), len(self.names)
+        name = _clean(wanted)
+        count = len(self.names)
         if name not in self.names and name.removeprefix("-").isdigit() and -count <= int(name) < count:
             name = self.names[int(name)]
         if name not in self.names:
@@ -113,39 +117,41 @@ class Columns:
         Raises:
             DataError: if a column is missing, has two uses, or has the name of another one, or if there is no feature.
         """
-        choice, known = self.choice, self.choice.known
+        choice = self.choice
+        known = self.choice.known
         if known is not None and known.columns and self.has_header:
-            chosen = self._as_known(known)
+            roles = self._as_known(known)
         elif known is not None and not choice.has_label and len(self.names) == known.features:
             # New rows in an array have the columns of the training data, except those that training left out.
-            chosen = Roles(tuple(self.names), None)
+            roles = Roles(tuple(self.names), None)
         else:
-            chosen = self._chosen()
+            roles = self._chosen()
         for name, count in Counter(self.names).items():
-            if count > 1 and name in (*chosen.features, chosen.label):
+            if count > 1 and name in (*roles.features, roles.label):
                 raise DataError(
                     f"{self.origin}: {count} columns have the name {name!r}: give each its own, or leave them out: "
                     f"ignore = [{name!r}]"
                 )
-        return chosen
+        return roles
 
     def _chosen(self) -> Roles:
         choice = self.choice
         weight = self.find("weight", choice.weight) if choice.weight else None
         ignored = [self.find("ignore", name) for name in choice.ignore]
         chosen = [self.find("features", name) for name in choice.features]
-        left = [name for name in self.names if name not in ignored and name != weight]
-        known, number = choice.known, ""
+        remaining = [name for name in self.names if name not in ignored and name != weight]
+        known = choice.known
+        number = ""
         if known is not None and known.label.startswith(UNNAMED_LABEL):
             number = known.label.removeprefix(UNNAMED_LABEL)
         label = None
         # New rows may still include the label column, which is then ignored.
-        if choice.has_label or (number and known is not None and len(left) == known.features + 1):
-            free = [name for name in left if name not in chosen] or self.names
+        if choice.has_label or (number and known is not None and len(remaining) == known.features + 1):
+            free = [name for name in remaining if name not in chosen] or self.names
             wanted = choice.label or number
             label = self.find("label", wanted) if wanted else free[-1]
         _refuse_both(self.origin, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen})
-        features = tuple(chosen or [name for name in left if name != label])
+        features = tuple(chosen or [name for name in remaining if name != label])
         if not features:
             raise DataError(
                 f"{self.origin}: there is no feature besides the label {label!r}. Columns without a name do not count"

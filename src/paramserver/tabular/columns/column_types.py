@@ -46,8 +46,11 @@ class ColumnConverter:
     """
 
     def __init__(self, origin: str, name: str, kind: Kind | None = None, decimal: str = "") -> None:
-        self.name, self.kind = name, kind
-        self._origin, self._decimal, self._is_typed = origin, decimal, not decimal
+        self.name = name
+        self.kind = kind
+        self._origin = origin
+        self._decimal = decimal
+        self._is_typed = not decimal
         #: The code of each category. Codes count up in the order in which the categories were read.
         self.categories: dict[str, int] = {}
         #: Whether all cells so far were whole numbers. `reader` updates this only for the columns in `data.hash`.
@@ -68,15 +71,16 @@ class ColumnConverter:
         cells = plain(cells)
         if pa.types.is_integer(cells.type):
             return True
-        is_free = is_text(cells.type) and not self._is_typed
-        return is_free and bool(pc.all(pc.match_substring_regex(cells, r"^(0|-?[1-9]\d*)$")).as_py())
+        is_csv_text = is_text(cells.type) and not self._is_typed
+        return is_csv_text and bool(pc.all(pc.match_substring_regex(cells, r"^(0|-?[1-9]\d*)$")).as_py())
 
     def read_labels(self, cells: Any, place: Callable[[int], str]) -> NDArray[Any]:
         """Read labels like `read`, but keep integers as integers, because a float may lose digits."""
         if pa.types.is_dictionary(cells.type) and not is_text(cells.type.value_type):
             # For a categorical of numbers, the labels are the numbers themselves.
             cells = plain(cells)
-        cells, types = plain(self._converted(cells, place)), pa.types
+        cells = plain(self._converted(cells, place))
+        types = pa.types
         if self.kind == "date":
             raise DataError(
                 f"{self._origin}: the label {self.name!r} holds dates: convert them to numbers, or to text for classes"
@@ -88,7 +92,10 @@ class ColumnConverter:
             raise DataError(
                 f"{self._origin}: the label {self.name!r} has numbers of 2**63 or more: convert them to text"
             )
-        self.label_types.add("bool" if types.is_boolean(cells.type) else "integer" if is_whole else "float")
+        if types.is_boolean(cells.type):
+            self.label_types.add("bool")
+        else:
+            self.label_types.add("integer" if is_whole else "float")
         return to_numpy(cells) if is_whole and not cells.null_count else numbers(cells)
 
     def _numbers(self, cells: Any, *, is_label: bool = False) -> NDArray[np.float64]:
@@ -100,7 +107,8 @@ class ColumnConverter:
             # pandas writes 1.0 for a 1 if another cell of the column is empty.
             categories = pc.replace_substring_regex(categories, r"^(-?\d+)\.0+$", r"\1")
         # The last code is for missing values.
-        names, known = [*categories.to_pylist(), ""], self.categories
+        names = [*categories.to_pylist(), ""]
+        known = self.categories
         codes = np.array([known.setdefault(name, len(known)) if name else np.nan for name in names])
         return np.asarray(codes[to_numpy(encoded.indices, -1)])
 
@@ -131,7 +139,9 @@ class ColumnConverter:
         if pa.types.is_integer(cells.type) and pc.any(pc.match_substring_regex(strings, r"^\s*0\d")).as_py():
             # Keep integers with leading zeros, such as zip codes, as text.
             return strings
-        for kind, pattern in LOOKS.items() if is_text(cells.type) else ():
+        if not is_text(cells.type):
+            return cells
+        for kind, pattern in LOOKS.items():
             if pc.mean(pc.match_substring_regex(with_nulls(strings), pattern).cast(pa.int8())).as_py() > 0.5:
                 self.kind = kind
                 raise self._wrong_cell(strings, place)

@@ -20,11 +20,15 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.statistics.labels import MAX_CATEGORIES, common_type
 
 #: Usual names of columns that only identify the rows; `df.reset_index()` creates "index".
-NAMING = re.compile(r"index|level_0|(.*[_ ])?id|row|(row[_ ]?)?(number|num|no|nr)", re.IGNORECASE)
-#: A column is useless if more than this share of its values are distinct. The check needs `_FEW_ROWS` rows or more.
-_MOSTLY, _FEW_ROWS = 0.9, 50
-#: A decimal that looks like a measurement. Fewer than `_FEW_NUMBERS` distinct ones may just be names of sizes.
-_DECIMAL, _FEW_NUMBERS = re.compile(r"-?\d+[.,]\d+"), 10
+_ID_NAME = re.compile(r"index|level_0|(.*[_ ])?id|row|(row[_ ]?)?(number|num|no|nr)", re.IGNORECASE)
+#: A text column is useless if more than this share of its values are distinct.
+_MAX_DISTINCT_SHARE = 0.9
+#: With fewer rows than this, the share of distinct values is not checked.
+_FEW_ROWS = 50
+#: A decimal that looks like a measurement.
+_DECIMAL = re.compile(r"-?\d+[.,]\d+")
+#: A column with fewer distinct decimals than this may just hold the names of sizes.
+_FEW_NUMBERS = 10
 
 
 def describe_labels(source: Source, column: ColumnConverter) -> None:
@@ -41,16 +45,20 @@ class TableReader:
     Args:
         columns: the columns of the tables.
         place: returns where a row is, for error messages.
-        decimal: see `ColumnConverter`.
+        decimal: the decimal mark of a csv file; empty for typed tables.
 
     Raises:
         DataError: if a column that `choice` names does not exist.
     """
 
     def __init__(self, columns: Columns, place: Callable[[int], str], decimal: str = "") -> None:
-        origin, choice = columns.origin, columns.choice
-        self._origin, self._place, self._allow_missing = origin, place, choice.allow_missing
-        self._is_new, self._left_out = choice.known is None, columns.left_out
+        origin = columns.origin
+        choice = columns.choice
+        self._origin = origin
+        self._place = place
+        self._allow_missing = choice.allow_missing
+        self._is_new = choice.known is None
+        self._left_out = columns.left_out
         features, label, weight = columns.roles()
 
         def named(use: str, wanted: Sequence[str]) -> list[str]:
@@ -75,9 +83,12 @@ class TableReader:
         self._hashed = [features.index(name) for name in keyed]
         #: The names of the columns that are read.
         self.names = [each.name for each in (*self._features, self._label, self._weight) if each is not None]
-        #: See `Source.columns` and `Source.label`.
+        #: The names of the features; empty if the table has no header and no hashed columns.
         self.columns = features if columns.has_header or keyed else ()
-        self.label = "" if label is None else label if columns.has_header else f"{UNNAMED_LABEL}{label}"
+        #: The name of the label; empty if there is none.
+        self.label = ""
+        if label is not None:
+            self.label = label if columns.has_header else f"{UNNAMED_LABEL}{label}"
 
     def read(self, table: Mapping[str, Any], start: int = 0) -> Rows:
         """Return rows as arrays.
@@ -123,7 +134,7 @@ class TableReader:
         column.is_whole &= column.holds_whole_numbers(cells)
         if len(column.categories) <= MAX_CATEGORIES:
             # Missing values have a key too.
-            empty = [""] * bool(np.isnan(codes).any())
+            empty = [""] if np.isnan(codes).any() else []
             column.categories |= dict.fromkeys([*empty, *block.categories][: MAX_CATEGORIES + 1], 0)
         return hashed(column.name, [*block.categories], np.where(np.isnan(codes), -1, codes).astype(np.int64))
 
@@ -167,7 +178,7 @@ class TableReader:
                     f"{origin}: column {column.name!r} has a different text in almost every row, so nothing can be "
                     f"learnt from it: leave it out, with ignore = [{column.name!r}], or make features of it first"
                 )
-            if column.kind == "number" and NAMING.fullmatch(column.name):
+            if column.kind == "number" and _ID_NAME.fullmatch(column.name):
                 yield (
                     f"{origin}: column {column.name!r} is used as a number, but its name looks like that of an id. If "
                     f"it only names the rows, leave it out: ignore = [{column.name!r}]"
@@ -176,7 +187,7 @@ class TableReader:
 
 def are_unique_texts(categories: Collection[str], rows: int) -> bool:
     """Return whether almost every row of a column has a different text, which is neither a date nor a number."""
-    are_unique = rows >= _FEW_ROWS and len(categories) > _MOSTLY * rows
+    are_unique = rows >= _FEW_ROWS and len(categories) > _MAX_DISTINCT_SHARE * rows
     return are_unique and not _are_dates(categories) and not _are_measured(categories)
 
 

@@ -34,8 +34,12 @@ class _LinearModel(Penalty, ABC):
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""
         loss, labels = self._loss_and_labels(params, batch)
-        x, weights, w, b = batch.flat, batch.weights, params["w"], params["b"]
-        total, grad = 0.0, {"w": np.zeros_like(w), "b": np.zeros_like(b)}
+        x = batch.flat
+        weights = batch.weights
+        w = params["w"]
+        b = params["b"]
+        total = 0.0
+        grad = {"w": np.zeros_like(w), "b": np.zeros_like(b)}
         # Sparse x is not split, because its gradient may be much larger than a block.
         rows = max(1, BLOCK_VALUES // x.shape[1]) if isinstance(x, np.ndarray) else batch.n
         for start in range(0, batch.n, rows):
@@ -58,15 +62,17 @@ class _LinearModel(Penalty, ABC):
 
     def curvature(self, params: Params, batch: Batch) -> Params:
         """Return the second derivative of the loss with respect to each parameter."""
-        x, weights, factor = batch.flat, batch.weights, self._curvature_of_score(params) / batch.n
-        each = np.ones(batch.n, batch.y.dtype) if weights is None else weights
+        x = batch.flat
+        weights = batch.weights
+        factor = self._curvature_of_score(params) / batch.n
+        row_weights = np.ones(batch.n, batch.y.dtype) if weights is None else weights
         if isinstance(x, np.ndarray):
-            squares = np.einsum("ij,ij,i->j", x, x, each)
+            squares = np.einsum("ij,ij,i->j", x, x, row_weights)
         else:
-            squares = np.bincount(x.indices, np.square(x.data) * np.repeat(each, np.diff(x.indptr)), x.shape[1])
-        of_weights = np.empty_like(params["w"])
-        of_weights.T[:] = factor * squares + 2 * self._strength(batch)
-        return {"w": of_weights, "b": np.full_like(params["b"], factor * float(each.sum()))}
+            squares = np.bincount(x.indices, np.square(x.data) * np.repeat(row_weights, np.diff(x.indptr)), x.shape[1])
+        w_curvature = np.empty_like(params["w"])
+        w_curvature.T[:] = factor * squares + 2 * self._strength(batch)
+        return {"w": w_curvature, "b": np.full_like(params["b"], factor * float(row_weights.sum()))}
 
 
 def _scores(params: Params, batch: Batch) -> NDArray[Any]:
@@ -120,7 +126,8 @@ class LogisticRegression(_LinearModel):
                 f"logistic_regression needs classes as labels; found {describe_classes(batch)}: use linear_regression "
                 "to predict values"
             )
-        outputs, dtype = (batch.classes,) if batch.classes > 2 else (), batch.y.dtype
+        outputs = (batch.classes,) if batch.classes > 2 else ()
+        dtype = batch.y.dtype
         return {"w": np.zeros((batch.flat.shape[1], *outputs), dtype), "b": np.zeros(outputs or 1, dtype)}
 
     def _loss_and_labels(self, params: Params, batch: Batch) -> tuple[Loss, NDArray[Any]]:

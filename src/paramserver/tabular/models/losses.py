@@ -105,7 +105,8 @@ def log_loss(
     scores: NDArray[Any], labels: NDArray[np.int64], weights: NDArray[Any] | None = None
 ) -> tuple[float, NDArray[Any]]:
     """Return the mean log loss of scores, shape (n,), for class numbers 0 and 1, and the gradient of this loss."""
-    total, slopes = 0.0, np.empty_like(scores)
+    total = 0.0
+    slopes = np.empty_like(scores)
     for start in range(0, len(scores), _BLOCK):
         block = slice(start, start + _BLOCK)
         # 1 for class 0 and −1 for class 1, so that `signed` is above 0 for a wrong prediction.

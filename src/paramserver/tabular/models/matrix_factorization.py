@@ -66,25 +66,29 @@ class MatrixFactorization(Penalised):
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
         """Return the mean and the deviation of the labels."""
-        mean, weights = batch.mean_label, batch.weights
-        each = None if weights is None or not weights.any() else weights
-        deviation = float(np.average(np.square(batch.y - mean), weights=each)) ** 0.5
+        mean = batch.mean_label
+        weights = batch.weights
+        row_weights = None if weights is None or not weights.any() else weights
+        deviation = float(np.average(np.square(batch.y - mean), weights=row_weights)) ** 0.5
         return {"mean": mean, "deviation": np.array([deviation or 1], batch.y.dtype)}
 
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""
-        rows, deviation, scores = params["factors"], params["deviation"], _scores(params["factors"])
+        rows = params["factors"]
+        deviation = params["deviation"]
+        scores = _scores(params["factors"])
         loss, delta = squared_loss(params["mean"] + deviation * scores, batch.y, batch.weights)
         # The derivative of the product with respect to one side's factors is the other side's factors.
         grad = (deviation * delta)[:, None, None] * rows[:, ::-1]
         grad[:, :, 0] = (deviation * delta)[:, None]
-        of_deviation = np.sum(delta * scores, keepdims=True)
+        deviation_grad = np.sum(delta * scores, keepdims=True)
         if self.l2:
-            l2, squares = self.l2 / batch.n, np.sum(np.square(rows))
+            l2 = self.l2 / batch.n
+            squares = np.sum(np.square(rows))
             loss += float(l2 * deviation[0] ** 2 * squares)
             grad += 2 * l2 * deviation**2 * rows
-            of_deviation += 2 * l2 * deviation * squares
-        return loss, {"factors": grad, "mean": delta.sum(keepdims=True), "deviation": of_deviation}
+            deviation_grad += 2 * l2 * deviation * squares
+        return loss, {"factors": grad, "mean": delta.sum(keepdims=True), "deviation": deviation_grad}
 
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
         """Learn example by example, see `online_learning`, and return the mean loss. Mean and deviation stay fixed."""

@@ -67,9 +67,9 @@ class Mlp(LossOptions):
         sizes = [batch.flat.shape[1], *self.hidden, batch.classes if self.classifies(batch) else 1]
         params: Params = {}
         for layer, (inputs, outputs) in enumerate(pairwise(sizes)):
-            deviation = (2 / (inputs + outputs)) ** 0.5
             # Without hidden layers the loss is convex, and random weights would only have to be unlearnt.
-            weights = deviation * rng.standard_normal((inputs, outputs)) * bool(self.hidden)
+            deviation = (2 / (inputs + outputs)) ** 0.5 if self.hidden else 0.0
+            weights = deviation * rng.standard_normal((inputs, outputs))
             params[f"w{layer}"] = weights.astype(batch.y.dtype)
             params[f"b{layer}"] = np.zeros(outputs, batch.y.dtype)
         if not self.classifies(batch):

@@ -42,7 +42,8 @@ def learn_scores(
         is_logistic: whether the loss is the log loss of two classes. Otherwise it is the squared error.
         l2: strength of the L2 penalty on the rows that an example uses.
     """
-    x, dtype = batch.x, params["b"].dtype
+    x = batch.x
+    dtype = params["b"].dtype
     weights = np.empty(0, dtype) if batch.weights is None else batch.weights
     target = batch.labels.astype(dtype) if is_logistic else batch.y
     factors = params.get("v", np.empty((0, 1), dtype))
@@ -68,17 +69,20 @@ def learn_pairs(rows: NDArray[Any], places: NDArray[np.int32], batch: Batch, rat
 def _loop(name: str, dtype: np.dtype[Any]) -> Callable[..., Any]:
     import numba  # an extra, and slow to import
 
-    def given(scalar: Any, dimensions: int = 1) -> Any:
+    def read_only(scalar: Any, dimensions: int = 1) -> Any:
         return numba.types.Array(scalar, dimensions, "C", readonly=True)
 
-    real, place, number = numba.from_dtype(dtype), numba.int32, numba.float64
+    real = numba.from_dtype(dtype)
+    place = numba.int32
+    number = numba.float64
     match name:
         case "pairs":
-            examples = given(place, 2), given(real), given(real)
+            examples = read_only(place, 2), read_only(real), read_only(real)
             return kernels.compiled(_learn_pairs, real[:, ::1], *examples, number, number)
         case _:
-            tables = real[:, ::1], real[:, ::1], given(place)
-            x, labels = (given(real), given(numba.int64)), (given(real), given(real))
+            tables = real[:, ::1], real[:, ::1], read_only(place)
+            x = (read_only(real), read_only(numba.int64))
+            labels = (read_only(real), read_only(real))
             return kernels.compiled(_learn_scores, *tables, *x, *labels, real[::1], number, number, numba.boolean)
 
 
@@ -95,9 +99,13 @@ def _learn_scores(
     l2: float,
     is_logistic: bool,
 ) -> float:
-    rank, rows = v.shape[1] - 1, starts.size - 1
-    has_factors, total = v.shape[0] > 0, np.zeros(rank)
-    intercept, squares, loss = float(b[0]), 1.0, 0.0
+    rank = v.shape[1] - 1
+    rows = starts.size - 1
+    has_factors = v.shape[0] > 0
+    total = np.zeros(rank)
+    intercept = float(b[0])
+    squares = 1.0
+    loss = 0.0
     for row in range(rows):
         begin, end = starts[row], starts[row + 1]
         score = intercept
@@ -123,7 +131,8 @@ def _learn_scores(
         squares += slope * slope
         intercept -= rate * slope / math.sqrt(squares)
         for entry in range(begin, end):
-            place, value = places[entry], x[entry]
+            place = places[entry]
+            value = x[entry]
             gradient = slope * value + 2 * l2 * w[place, 0]
             w[place, 1] += gradient * gradient
             w[place, 0] -= rate * gradient / math.sqrt(1 + w[place, 1])
@@ -133,36 +142,42 @@ def _learn_scores(
                     gradient = slope * value * (total[f] - v[place, f] * value) + 2 * l2 * v[place, f]
                     summed += gradient * gradient
                 v[place, rank] += summed / rank
-                own = rate / math.sqrt(1 + v[place, rank])
+                factor_rate = rate / math.sqrt(1 + v[place, rank])
                 for f in range(rank):
-                    v[place, f] -= own * (slope * value * (total[f] - v[place, f] * value) + 2 * l2 * v[place, f])
+                    v[place, f] -= factor_rate * (
+                        slope * value * (total[f] - v[place, f] * value) + 2 * l2 * v[place, f]
+                    )
     b[0] = intercept
     return float(loss / rows)
 
 
 def _learn_pairs(rows: Any, places: Any, target: Any, weights: Any, rate: float, l2: float) -> float:
-    rank, loss = rows.shape[1] - 3, 0.0
+    rank = rows.shape[1] - 3
+    loss = 0.0
     for i in range(target.size):
-        one, other = places[i, 0], places[i, 1]
-        error = rows[one, 0] + rows[other, 0] - target[i]
+        user = places[i, 0]
+        item = places[i, 1]
+        error = rows[user, 0] + rows[item, 0] - target[i]
         for f in range(1, rank + 1):
-            error += rows[one, f] * rows[other, f]
+            error += rows[user, f] * rows[item, f]
         weight = float(weights[i]) if weights.size else 1.0
         loss += weight * error * error
         slope = weight * 2 * error
-        for place in (one, other):
+        for place in (user, item):
             gradient = slope + 2 * l2 * rows[place, 0]
             rows[place, rank + 1] += gradient * gradient
             rows[place, 0] -= rate * gradient / math.sqrt(1 + rows[place, rank + 1])
-        first, second = 0.0, 0.0
+        user_squares = 0.0
+        item_squares = 0.0
         for f in range(1, rank + 1):
-            first += (slope * rows[other, f] + 2 * l2 * rows[one, f]) ** 2
-            second += (slope * rows[one, f] + 2 * l2 * rows[other, f]) ** 2
-        rows[one, rank + 2] += first / rank
-        rows[other, rank + 2] += second / rank
-        own, theirs = rate / math.sqrt(1 + rows[one, rank + 2]), rate / math.sqrt(1 + rows[other, rank + 2])
+            user_squares += (slope * rows[item, f] + 2 * l2 * rows[user, f]) ** 2
+            item_squares += (slope * rows[user, f] + 2 * l2 * rows[item, f]) ** 2
+        rows[user, rank + 2] += user_squares / rank
+        rows[item, rank + 2] += item_squares / rank
+        user_rate = rate / math.sqrt(1 + rows[user, rank + 2])
+        item_rate = rate / math.sqrt(1 + rows[item, rank + 2])
         for f in range(1, rank + 1):
-            before = rows[one, f]
-            rows[one, f] -= own * (slope * rows[other, f] + 2 * l2 * before)
-            rows[other, f] -= theirs * (slope * before + 2 * l2 * rows[other, f])
+            before = rows[user, f]
+            rows[user, f] -= user_rate * (slope * rows[item, f] + 2 * l2 * before)
+            rows[item, f] -= item_rate * (slope * before + 2 * l2 * rows[item, f])
     return float(loss / target.size)

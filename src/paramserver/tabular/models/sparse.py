@@ -99,8 +99,8 @@ class SparseLogisticRegression(_SparseModel):
     def loss_and_grad(self, params: Params, batch: Batch) -> tuple[float, Params]:
         """Return the loss and its gradient."""
         loss, delta = log_loss(self._scores(params, batch), batch.labels, batch.weights)
-        each = batch.x.data * np.repeat(delta, np.diff(batch.x.indptr))
-        return loss, {"w": each[:, None], "b": delta.sum(keepdims=True)}
+        entry_grad = batch.x.data * np.repeat(delta, np.diff(batch.x.indptr))
+        return loss, {"w": entry_grad[:, None], "b": delta.sum(keepdims=True)}
 
 
 @dataclass(frozen=True)
@@ -141,8 +141,8 @@ class FactorizationMachine(_SparseModel, Penalised):
         else:
             loss, delta = squared_loss(score, batch.y, batch.weights)
         counts = np.diff(x.indptr)
-        each = (x.data * np.repeat(delta, counts))[:, None]
-        grad = {"w": each.copy(), "v": each * (np.repeat(totals, counts, axis=0) - weighted)}
+        entry_grad = (x.data * np.repeat(delta, counts))[:, None]
+        grad = {"w": entry_grad.copy(), "v": entry_grad * (np.repeat(totals, counts, axis=0) - weighted)}
         if self.l2:
             for name, rows in (("w", w), ("v", v)):
                 loss += self.l2 * float(np.sum(np.square(rows), dtype=np.float64)) / batch.n

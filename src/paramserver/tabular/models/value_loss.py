@@ -86,7 +86,8 @@ def poisson_loss(
     losses = means - y - y * (scores - np.log(np.where(y > 0, y, 1)))
     slopes -= y
     if weights is not None:
-        losses, slopes = losses * weights, slopes * weights
+        losses = losses * weights
+        slopes = slopes * weights
     return float(np.mean(losses, dtype=np.float64)), slopes / len(scores)
 
 

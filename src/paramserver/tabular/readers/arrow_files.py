@@ -36,10 +36,12 @@ class ArrowFile(TableFile):
         with _opened(path) as file:
             if self._is_feather:
                 reader = ipc.open_file(file)
-                self._schema, self.is_empty = reader.schema, not reader.num_record_batches
+                self._schema = reader.schema
+                self.is_empty = not reader.num_record_batches
             else:
                 reader = parquet.ParquetFile(file)
-                self._schema, self.is_empty = reader.schema_arrow, not reader.metadata.num_rows
+                self._schema = reader.schema_arrow
+                self.is_empty = not reader.metadata.num_rows
         super().__init__(table, path, cleaned(self._schema.names))
         written = self._schema.pandas_metadata or {}
         self.index = [name for name in written.get("index_columns", []) if isinstance(name, str)]

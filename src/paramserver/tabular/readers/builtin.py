@@ -61,10 +61,10 @@ def open_builtin(source: str, choice: ColumnChoice) -> Source:
         DataError: if there is no such set or part, or scikit-learn is missing.
     """
     name, _, part = source.removeprefix("builtin:").partition("/")
-    for given, what, allowed in ((name, "set", [*DATASETS]), (part or "train", "part", ["train", "test"])):
-        if given not in allowed:
+    for value, noun, allowed in ((name, "set", [*DATASETS]), (part or "train", "part", ["train", "test"])):
+        if value not in allowed:
             raise DataError(
-                f"{source!r}: no such {what}{did_you_mean(given, allowed) or '.'} Allowed: {', '.join(allowed)}"
+                f"{source!r}: no such {noun}{did_you_mean(value, allowed) or '.'} Allowed: {', '.join(allowed)}"
             )
     x, y = DATASETS[name]()
     if part:

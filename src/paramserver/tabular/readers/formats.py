@@ -71,11 +71,13 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
         if path.is_file():
             return _open_files(path, [path], access, wanted)
         is_saved = (path / DESCRIPTION).is_file()
-        if parts := [*path.iterdir()] if is_saved else list_files(path):
+        parts = [*path.iterdir()] if is_saved else list_files(path)
+        if parts:
             # A file of a folder may be a link to somewhere else. Downloaded files are no links.
-            for part in [] if is_url(source) else parts:
-                if not access.data_path(str(part.absolute())).is_file():
-                    raise DataError(f"{part}: a broken link, or a link to a folder; a file is expected")
+            if not is_url(source):
+                for part in parts:
+                    if not access.data_path(str(part.absolute())).is_file():
+                        raise DataError(f"{part}: a broken link, or a link to a folder; a file is expected")
             return open_saved(path.name, path, wanted) if is_saved else _open_files(path, parts, access, wanted)
     except PermissionError as error:
         raise DataError(f"{path}: cannot be read: {error.strerror}") from None

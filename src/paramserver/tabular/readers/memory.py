@@ -56,7 +56,8 @@ def as_source(origin: str, data: Any, choice: ColumnChoice) -> Source:
     x, y, weights = (*data, None)[:3] if isinstance(data, tuple) and len(data) in (2, 3) else (data, None, None)
     of_x = choice
     if y is not None:
-        of_x = replace(choice, label="", has_label=False, known=choice.known and replace(choice.known, label=""))
+        known = None if choice.known is None else replace(choice.known, label="")
+        of_x = replace(choice, label="", has_label=False, known=known)
     names, columns = columns_of(x)
     source = _from_columns(origin, names, columns, of_x) if columns else _from_array(origin, x, of_x)
     if y is not None and choice.has_label:
@@ -92,7 +93,8 @@ def _from_array(origin: str, x: Any, choice: ColumnChoice) -> Source:
     if x.ndim == 2 and not is_sparse and (needs_table or x.dtype.kind == "O"):
         return _from_columns(origin, (), [*x.T], choice)
     y: NDArray[Any] = np.zeros(x.shape[0])
-    label, weights = "", None
+    label = ""
+    weights = None
     has_more = choice.known is not None and x.ndim == 2 and x.shape[1] != choice.known.features
     if (
         x.ndim == 2
@@ -102,7 +104,8 @@ def _from_array(origin: str, x: Any, choice: ColumnChoice) -> Source:
         roles = Columns(origin, [*map(str, range(x.shape[1]))], choice, has_header=False).roles()
         features = tuple(map(int, roles.features))
         if roles.label is not None:
-            y, label = x[:, int(roles.label)], f"{UNNAMED_LABEL}{roles.label}"
+            y = x[:, int(roles.label)]
+            label = f"{UNNAMED_LABEL}{roles.label}"
         weights = None if roles.weight is None else x[:, int(roles.weight)]
         # A slice is a view, so a memory-mapped file is not copied.
         is_range = features == tuple(range(features[0], features[-1] + 1))
@@ -120,7 +123,8 @@ def _add_labels(origin: str, source: Source, y: Any, known: TrainingColumns | No
     array = as_array(origin, y)
     is_column = len(columns) == 1 or array.shape[1:] == (1,)
     if array.shape[1:] == (1,):
-        y, array = np.asanyarray(y)[:, 0], array[:, 0]
+        y = np.asanyarray(y)[:, 0]
+        array = array[:, 0]
     if array.ndim > 1:
         source.set_labels(array, name)
         return

@@ -38,7 +38,8 @@ def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], Source
     files: dict[str, IO[bytes]] = {}
     #: The headers of the files. Numpy leaves space in them, so that the number of rows can grow.
     headers: dict[str, dict[str, Any]] = {}
-    first, stored = None, 0
+    first = None
+    stored = 0
     with ExitStack() as stack:
         for rows in blocks:
             first = first or rows
@@ -87,9 +88,9 @@ def open_saved(name: str, folder: Path, choice: ColumnChoice) -> Source:
             _check_sparse(*sparse)
             x = mapped_csr(*sparse)
         source = Source(name, x, arrays["y"], weights=arrays.get("weights"), allow_missing=choice.allow_missing)
-        for each in COLUMN_ATTRIBUTES:
-            value = saved["about"][each]
-            setattr(source, each, tuple(value) if isinstance(value, list) else value)
+        for attribute in COLUMN_ATTRIBUTES:
+            value = saved["about"][attribute]
+            setattr(source, attribute, tuple(value) if isinstance(value, list) else value)
         source.categories = {int(column): categories for column, categories in source.categories.items()}
     except (OSError, LookupError, ValueError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
         raise DataError(f"{name}: {DESCRIPTION} or an array is damaged: {detail(error)}") from None

@@ -30,7 +30,7 @@ def have_missing_values(x: Features) -> NDArray[np.bool_]:
 
 
 def usable_rows(rows: SelectedRows, missing: str, where: str) -> tuple[SelectedRows, int]:
-    """Return the rows that `data.missing` keeps, and the number of the others."""
+    """Return the rows that `data.missing` keeps, and the number of rows that it leaves out."""
     if missing == "error":
         return rows, 0
     is_left_out = np.isnan(rows.y.reshape(len(rows.y), -1)).any(axis=1)
@@ -99,8 +99,8 @@ def weighted_by_class(
     weights: NDArray[Any] | None, factors: NDArray[np.float64], y: NDArray[Any], numbers: NDArray[np.int64] | None
 ) -> NDArray[np.float64]:
     """Return the weights of rows times the factors of their classes; `y` and `numbers` as in `Batch`."""
-    of_rows = factors[y.astype(np.int64) if numbers is None else numbers]
-    return of_rows if weights is None else of_rows * weights
+    row_factors = factors[y.astype(np.int64) if numbers is None else numbers]
+    return row_factors if weights is None else row_factors * weights
 
 
 def normalised_weights(weights: NDArray[Any], rows: int, total: float, dtype: np.dtype[Any]) -> NDArray[Any]:

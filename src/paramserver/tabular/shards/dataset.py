@@ -1,4 +1,4 @@
-"""A table as the data of a job: what a worker reads its shards with."""
+"""The dataset through which a worker reads the shards of a table."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ class TableDataset:
     """
 
     def __init__(self, job: Job, model: Model, access: Access, earlier: pb.DatasetStats | None) -> None:
-        self._job, self._model, self._access = job, model, access
+        self._job = job
+        self._model = model
+        self._access = access
         with private_advice(job):
             self._source = open_data(job, access, earlier)
         self._encoding: Encoding | None = None
@@ -69,7 +71,8 @@ class TableDataset:
 
     def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> Batch:
         """Return `data.validation` or `data.test` as one batch, encoded like the training data."""
-        job, encoding = self._job, self._encoding_of(stats, moments)
+        job = self._job
+        encoding = self._encoding_of(stats, moments)
         if not job.data.share_of(key):
             return open_test(job, encoding, self._access, key, self._model)
         rows = split_rows(job.data, job.train.seed, self._source.rows)[key]
@@ -83,7 +86,8 @@ class TableDataset:
 
     def initial_parameters(self, rng: np.random.Generator, batch: Batch, stats: pb.DatasetStats) -> Params:
         """Return the model's initial parameters, or raise a `ModelError` if a built-in model does not suit the data."""
-        model, use = self._model, self._job.task.use
+        model = self._model
+        use = self._job.task.use
         if type(model).__module__.startswith("paramserver.tabular."):
             _check_shapes(model, batch)
         initial = initial_parameters(model, rng, batch)
@@ -161,11 +165,11 @@ def _row_hashes(source: Source) -> Iterator[NDArray[np.uint64]]:
                 values[:, column] = _looked_up(values[:, column], hashes)
             has_names = len(source.columns) == source.features
             columns = _name_hashes(source.columns)[:-1] if has_names else np.arange(source.features)
-            of_features = value_hashes(values, columns).sum(axis=1)
+            feature_hashes = value_hashes(values, columns).sum(axis=1)
         else:
             sums = np.cumsum(np.insert(value_hashes(block.data, block.indices), 0, 0))
-            of_features = np.diff(sums[block.indptr])
-        yield of_features + value_hashes(others[rows], -2 - np.arange(others.shape[1])).sum(axis=1)
+            feature_hashes = np.diff(sums[block.indptr])
+        yield feature_hashes + value_hashes(others[rows], -2 - np.arange(others.shape[1])).sum(axis=1)
 
 
 def _by_name(codes: NDArray[Any], names: Sequence[str]) -> NDArray[np.float64]:

@@ -45,7 +45,8 @@ def moments(x: Features | Selection, weights: NDArray[Any] | None = None, column
             part = _of_block(wanted, None if weights is None else weights[rows])
             total = part if total is None else combine([total, part])
     assert total is not None
-    if (bad := total.overflown).size:
+    bad = total.overflown
+    if bad.size:
         raise DataError(f"feature {bad[0]} has NaN, infinite or very large values, so it has no mean and deviation")
     return total
 
@@ -54,7 +55,8 @@ def _of_block(x: Features, weights: NDArray[Any] | None) -> Moments:
     if weights is not None and not weights.all():
         # A row of weight 0 counts like an absent one.
         chosen = np.flatnonzero(weights)
-        x, weights = copy_rows(x, chosen), weights[chosen]
+        x = copy_rows(x, chosen)
+        weights = weights[chosen]
         if not len(chosen):
             return Moments(*np.zeros((3, x.shape[1])))
     if not isinstance(x, np.ndarray):
@@ -64,18 +66,19 @@ def _of_block(x: Features, weights: NDArray[Any] | None) -> Moments:
 
 
 def _dense(x: NDArray[Any], weights: NDArray[Any] | None) -> Moments:
-    has_value, each = ~np.isnan(x), None
+    has_value = ~np.isnan(x)
+    cell_weights = None
     if weights is not None or not has_value.all():
-        each = has_value * (1.0 if weights is None else weights.astype(np.float64)[:, None])
+        cell_weights = has_value * (1.0 if weights is None else weights.astype(np.float64)[:, None])
         x = np.where(has_value, x, 0.0)
 
     def total(values: NDArray[Any]) -> Any:
-        return (values if each is None else each * values).sum(axis=0)
+        return (values if cell_weights is None else cell_weights * values).sum(axis=0)
 
     # Subtract the first value, so that a constant feature has a deviation of exactly 0.
     shift = x[has_value.argmax(axis=0), np.arange(x.shape[1])].astype(np.float64)
     shifted = x - shift
-    count = len(x) if each is None else each.sum(axis=0)
+    count = len(x) if cell_weights is None else cell_weights.sum(axis=0)
     mean = total(shifted) / np.where(count == 0, 1, count)
     return Moments(count, shift + mean, total(np.square(shifted - mean)))
 
@@ -84,19 +87,22 @@ def _sparse(x: Features, weights: NDArray[Any] | None) -> Moments:
     """Return the moments of csr rows. The implicit zeros take no memory."""
     rows, features = x.shape
     total = partial(np.bincount, minlength=features)
-    columns, values = x.indices, x.data.astype(np.float64)
-    each = np.ones(rows) if weights is None else weights.astype(np.float64)
-    of_value = np.repeat(each, np.diff(x.indptr))
+    columns = x.indices
+    values = x.data.astype(np.float64)
+    row_weights = np.ones(rows) if weights is None else weights.astype(np.float64)
+    entry_weights = np.repeat(row_weights, np.diff(x.indptr))
     has_zeros = total(columns) < rows
-    zeros = np.where(has_zeros, np.maximum(each.sum() - total(columns, of_value), 0), 0)
+    zeros = np.where(has_zeros, np.maximum(row_weights.sum() - total(columns, entry_weights), 0), 0)
     is_empty = np.isnan(values)
     if has_missing := is_empty.any():
-        columns, values, of_value = columns[~is_empty], values[~is_empty], of_value[~is_empty]
-    counts: NDArray[np.float64] = zeros + total(columns, of_value)
+        columns = columns[~is_empty]
+        values = values[~is_empty]
+        entry_weights = entry_weights[~is_empty]
+    counts: NDArray[np.float64] = zeros + total(columns, entry_weights)
     # Shift as in `_dense`, but only features without zeros. If an index is repeated, numpy assigns the last value.
     shift = np.zeros(features)
     shift[columns[::-1]] = values[::-1]
     shift[has_zeros] = 0
-    mean = shift + total(columns, of_value * (values - shift[columns])) / np.where(counts == 0, 1, counts)
-    m2 = total(columns, of_value * np.square(values - mean[columns])) + zeros * np.square(mean)
+    mean = shift + total(columns, entry_weights * (values - shift[columns])) / np.where(counts == 0, 1, counts)
+    m2 = total(columns, entry_weights * np.square(values - mean[columns])) + zeros * np.square(mean)
     return Moments(rows if weights is None and not has_missing else counts, mean, m2)

@@ -29,11 +29,12 @@ def add_label_moments(stats: pb.ShardStats, y: NDArray[Any], weights: NDArray[An
     except DataError:
         raise DataError(f"the label has values up to {np.abs(y).max():g}, which is too large: scale it down") from None
     count = float(np.sum(total.count))
-    stats.label_mean, stats.label_variance = float(total.mean[0]), float(total.m2[0]) / count if count else 0.0
+    stats.label_mean = float(total.mean[0])
+    stats.label_variance = float(total.m2[0]) / count if count else 0.0
 
 
 def label_scaling(stats: pb.DatasetStats) -> tuple[float, float] | None:
-    """Return `Batch.label_scaling`."""
+    """Return the mean and the deviation by which labels are standardised; None if they are not."""
     return (stats.label_mean, stats.label_deviation) if stats.label_deviation else None
 
 
@@ -63,15 +64,16 @@ def class_factors(data: DataSection, stats: pb.DatasetStats) -> tuple[NDArray[np
     by_label = {each.label: each.weight for each in stats.class_sizes}
     sizes = np.array([by_label.get(label, 0.0) for label in labels])
     if isinstance(data.class_weight, dict):
-        given = data.class_weight
+        factor_by_label = data.class_weight
         if stats.label_type == "bool":
-            given = {_BOOLEANS.get(label.lower(), label): factor for label, factor in given.items()}
-        if unknown := sorted(given.keys() - {*labels}):
+            factor_by_label = {_BOOLEANS.get(label.lower(), label): factor for label, factor in factor_by_label.items()}
+        if unknown := sorted(factor_by_label.keys() - {*labels}):
+            more = ", …" if len(labels) > 10 else ""
             raise DataError(
                 f"class_weight names the label {unknown[0]!r}, but the classes are {', '.join(map(repr, labels[:10]))}"
-                f"{', …' * (len(labels) > 10)}: correct it, or leave it out"
+                f"{more}: correct it, or leave it out"
             )
-        factors = np.array([given.get(label, 1.0) for label in labels])
+        factors = np.array([factor_by_label.get(label, 1.0) for label in labels])
     else:
         factors = sizes.sum() / max(1, np.count_nonzero(sizes)) / np.where(sizes == 0, 1, sizes)
     return factors, float(np.add.reduce(factors * sizes))

@@ -45,12 +45,14 @@ def check_and_hide_labels(job: Job, stats: pb.ShardStats, model: Model) -> None:
     classes = job.privacy.classes
     if not classes:
         if stats.names or _may_classify(model, stats):
-            values = ', or set output="value" to predict numbers' * isinstance(model, Mlp)
+            hint = ', or set output="value" to predict numbers' if isinstance(model, Mlp) else ""
             raise DataError(
                 "a private job cannot read its classes from the data: list all possible labels in privacy.classes, "
-                f"such as [0, 1] or ['no', 'yes']{values}"
+                f"such as [0, 1] or ['no', 'yes']{hint}"
             )
-        stats.classes, stats.labels[:], stats.label_type = 0, (), "float"
+        stats.classes = 0
+        stats.labels[:] = ()
+        stats.label_type = "float"
         return
     labels = stats.names or stats.labels or range(stats.classes)
     if not labels or not {*labels} <= {*classes}:

@@ -59,7 +59,8 @@ def open_test(
     Raises:
         DataError: if the job has no such data, or they do not match the training data.
     """
-    name, stats = job.data.file_of(key), encoding.stats
+    name = job.data.file_of(key)
+    stats = encoding.stats
     if not name:
         raise DataError(f"the job has no data.{key} to evaluate on")
     model = model or load_model(job.task.use, job.task.options, access)
@@ -86,17 +87,21 @@ def read_test(
     Raises:
         DataError: if they do not match the training data; `name` is what the message calls them.
     """
-    stats, dtype = encoding.stats, np.dtype(job.train.dtype)
+    stats = encoding.stats
+    dtype = np.dtype(job.train.dtype)
     with private_advice(job):
-        kept = _with_weight(source.select(np.arange(source.rows) if rows is None else rows), name)
+        selected = _with_weight(source.select(np.arange(source.rows) if rows is None else rows), name)
     notes = []
-    if kept.weights is None and job.data.weight:
+    if selected.weights is None and job.data.weight:
         notes.append(f"there is no column {job.data.weight!r} with weights, so all rows count alike")
-    kept, count = usable_rows(kept, job.data.missing, name)
-    x, labels, weights = kept.x.read(), kept.y, kept.weights
+    selected, count = usable_rows(selected, job.data.missing, name)
+    x = selected.x.read()
+    labels = selected.y
+    weights = selected.weights
     if count:
         notes.append(left_out_note(job.data.missing, count))
-    for note in (notes := [f"{Path(name).name}: {note}" for note in notes]):
+    notes = [f"{Path(name).name}: {note}" for note in notes]
+    for note in notes:
         warn_once(log, note)
     log_unknown(encoding.unknown(x, source.categories))
     known = () if stats.names else labels_of(stats)
@@ -120,22 +125,27 @@ def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: J
     Raises:
         DataError: if they have another number of columns than the training data.
     """
-    stats, count, dtype = encoding.stats, encoding.stats.features, np.dtype(job.train.dtype)
+    stats = encoding.stats
+    count = encoding.stats.features
+    dtype = np.dtype(job.train.dtype)
     if not isinstance(x, np.ndarray):
         x = with_features(x, count)
     elif x.shape[1] != count:
         raise DataError(f"{name}: {x.shape[1]} features, but training has {count}")
     x = in_source_shape(in_dtype(encoding.apply(x, source.categories), dtype), source)
-    y, kind = np.zeros(x.shape[0], dtype), kind_of_labels(stats)
+    y = np.zeros(x.shape[0], dtype)
+    kind = kind_of_labels(stats)
     return Batch(x, y, stats.classes, kind=kind, total=total_weight(stats), label_scaling=label_scaling(stats))
 
 
 def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, stats: pb.DatasetStats) -> DataError:
     first = y[unseen[0]]
     if source.label_categories is not None:
-        example, known = repr(source.label_categories[int(first)]), ", ".join(map(repr, stats.names[:10]))
+        example = repr(source.label_categories[int(first)])
+        known = ", ".join(map(repr, stats.names[:10]))
     else:
-        example, known = f"{first:g}", format_labels(labels_of(stats))
+        example = f"{first:g}"
+        known = format_labels(labels_of(stats))
     return DataError(
         f"{name}: training has the classes {known}, but {unseen.size} rows have others, such as {example}: leave out "
         "these rows, or add such rows to the training data"
@@ -144,7 +154,8 @@ def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, st
 
 def _test_label(job: Job, key: str) -> str:
     """Return the label setting for the test data: `data.label`, or empty if that names a file."""
-    label, name = job.data.label, job.data.file_of(key)
+    label = job.data.label
+    name = job.data.file_of(key)
     if label.endswith(".npy") and name.endswith(".npy"):
         raise DataError(
             f"data.label = {label!r} labels the training rows; data.{key} = {name!r} has "

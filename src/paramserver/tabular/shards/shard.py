@@ -48,43 +48,52 @@ class Shard:
         DataError: if the rows are malformed, or the shard would be empty.
     """
 
-    #: Made by `prepare`, since it may depend on the number of rows in all shards.
+    #: The order of the batches. `prepare` sets it, since it may depend on the number of rows in all shards.
     order: BatchOrder
 
     def __init__(self, job: Job, shard: int, source: Source) -> None:
         rows = source.select(dealt_rows(job.data, job.train.seed, shard, source.rows))
         rows, self._left_out = usable_rows(rows, job.data.missing, _name_of(job, shard))
         self.rows = len(rows.x)
-        self._job, self._data, self._source = job, job.data, source
+        self._job = job
+        self._data = job.data
+        self._source = source
         self._dtype = np.dtype(job.train.dtype)
-        self._place = job.train.seed, shard
-        self._x, self._weights = rows.x, rows.weights
+        self._seed = job.train.seed
+        self._number = shard
+        self._x = rows.x
+        self._weights = rows.weights
         #: The file that x is mapped from; None if x is in memory.
         self.file = mapped_file(rows.x.matrix)
         #: The labels as the source has them, until the classes are known; then in the job's dtype.
         self._y = rows.y
-        self._classes, self._kind, self._total = 0, "classes", 0.0
+        self._classes = 0
+        self._kind = "classes"
+        self._total = 0.0
         self._label_scaling: tuple[float, float] | None = None
-        #: See `Batch.numbers`.
+        #: The class number of each row, if `_y` does not hold it; see `Batch.numbers`.
         self._numbers: NDArray[np.int64] | None = None
-        #: See `Source.categories`.
+        #: The categories of each text column, by its column number in x.
         self._categories = source.categories
-        #: Applied batch by batch; None if x is already encoded.
+        #: The encoding that is applied to each batch; None if x is already encoded.
         self._encoding: Encoding | None = None
 
     def stats(self, is_for_framework: bool = False) -> tuple[pb.ShardStats, Moments | None]:
         """Return the statistics and the moments of the shard, see `statistics_of`. Call this before `prepare`."""
         rows = SelectedRows(self._x, self._y, self._weights)
         stats, moments = statistics_of(self._job, self._source, rows, is_for_framework)
-        stats.shard, stats.left_out_rows = self._place[1], self._left_out
+        stats.shard = self._number
+        stats.left_out_rows = self._left_out
         return stats, moments
 
     def prepare(self, encoding: Encoding) -> None:
         """Apply the statistics of all shards. Must be called once, before the first batch."""
         stats = encoding.stats
         total = stats.rows or self._source.rows
-        self.order = BatchOrder(*self._place, batches_of(self._data, self._place[1], self.rows, total))
-        self._classes, self._kind, self._total = stats.classes, kind_of_labels(stats), total_weight(stats)
+        self.order = BatchOrder(self._seed, self._number, batches_of(self._data, self._number, self.rows, total))
+        self._classes = stats.classes
+        self._kind = kind_of_labels(stats)
+        self._total = total_weight(stats)
         self._label_scaling = label_scaling(stats)
         self._y, self._numbers = batch_labels(self._y, self._source, stats, stats.labels, self._dtype)
         weight = stats.weight
@@ -106,10 +115,10 @@ class Shard:
 
     def _reorder_columns(self, names: Sequence[str]) -> None:
         """Bring the columns into the order that they have at the first site."""
-        own = self._source.columns
-        if own == tuple(names) or sorted(own) != sorted(names) or not self._x.is_dense:
+        local_names = self._source.columns
+        if local_names == tuple(names) or sorted(local_names) != sorted(names) or not self._x.is_dense:
             return
-        order = [own.index(name) for name in names]
+        order = [local_names.index(name) for name in names]
         self._x = Selection(self._x.read()[:, order])
         self._categories = {new: self._categories[old] for new, old in enumerate(order) if old in self._categories}
 
@@ -124,7 +133,7 @@ class Shard:
             None if self._numbers is None else self._numbers[rows],
             self._kind,
             None if self._weights is None else RowWeights(self._weights[rows]),
-            (*self._place, step),
+            (self._seed, self._number, step),
             self._total,
             label_scaling=self._label_scaling,
         )

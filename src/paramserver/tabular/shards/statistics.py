@@ -30,8 +30,10 @@ MAX_COLUMNS = 10_000
 SCALE_ROWS = 10_000
 #: A private model starts at zero and takes bounded steps, so it may never reach labels larger than this.
 LARGE_PRIVATE_LABEL = 5.0
-#: A column identifies rows if its distinct values exceed both this number and this share of the rows.
-FEW_IDENTIFIERS, IDENTIFYING_SHARE = 8, 0.75
+#: A column with at most this many distinct values never counts as identifying rows.
+FEW_IDENTIFIERS = 8
+#: A column identifies rows if its number of distinct values exceeds this share of the rows.
+IDENTIFYING_SHARE = 0.75
 
 
 def statistics_of(
@@ -52,9 +54,11 @@ def statistics_of(
             f"{how_to_set('data.standardize', False)}"
         )
     names = _class_names(source, rows)
-    label_type, labels = source.label_type, () if names else distinct_labels(rows.y)
+    label_type = source.label_type
+    labels = () if names else distinct_labels(rows.y)
     if is_for_framework:
-        label_type, labels = "float" if label_type == "float" else "whole", ()
+        label_type = "float" if label_type == "float" else "whole"
+        labels = ()
     has_classes = bool(names) or label_type == "whole"
     feature_moments = _moments(source, rows) if has_moments else None
     stats = pb.ShardStats(
@@ -101,11 +105,13 @@ def _class_names(source: Source, rows: SelectedRows) -> list[str]:
 
 
 def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Categories]:
-    by_column, x = [], rows.x
+    by_column = []
+    x = rows.x
     for column, categories in sorted(source.categories.items()):
         is_withheld = _identifies_rows(job, source, column)
         if not x.is_dense:
-            many, whole = is_withheld or len(categories) > job.data.max_categories, column in source.whole
+            many = is_withheld or len(categories) > job.data.max_categories
+            whole = column in source.whole
             by_column.append(
                 pb.Categories(column=column, values=() if many else sorted(categories), many=many, whole=whole)
             )
@@ -138,7 +144,8 @@ def _withheld(job: Job, source: Source, rows: SelectedRows) -> list[str]:
 def _moments(source: Source, rows: SelectedRows) -> Moments:
     if rows.x.matrix.shape[1] == HASHED_FEATURES:
         return moments(rows.x, rows.weights, len(source.columns))
-    total, columns = moments(rows.x, rows.weights), list(source.categories)
+    total = moments(rows.x, rows.weights)
+    columns = list(source.categories)
     # Categories have no mean, and an empty cell is a category too.
     total.mean[columns] = total.m2[columns] = 0
     if not isinstance(total.count, int):
@@ -179,7 +186,8 @@ def _unscaled_label(job: Job, source: Source, rows: SelectedRows) -> tuple[str, 
 
 def _needs_usual_labels(job: Job, label_type: str) -> bool:
     """Return whether the model predicts values, and learns large ones slowly."""
-    use, options = job.task.use, job.task.options
+    use = job.task.use
+    options = job.task.options
     adapts = job.optimizer.uses_line_search or (use, job.optimizer.name) == ("linear_regression", "sgd")
     if job.data.standardize_label or adapts or options.get("loss") == "poisson":
         return False

@@ -13,53 +13,60 @@ from paramserver.wire.statistics.labels import kind_of_labels, labels_of
 from paramserver.wire.statistics.moments import Moments
 
 
-def adopt_labels(now: pb.ShardStats, earlier: pb.DatasetStats, model: Model) -> list[str]:
+def adopt_labels(stats: pb.ShardStats, earlier: pb.DatasetStats, model: Model) -> list[str]:
     """Copy the earlier classes and label scaling into a shard's statistics, and name the classes that are new.
 
     Raises:
         DataError: if the labels are of another kind than the earlier ones.
     """
-    if bool(now.names) != bool(earlier.names):
-        here, before = ("text", "numbers") if now.names else ("numbers", "text")
-        raise DataError(f"the label {now.label!r} is {here}, but {before} in the earlier data")
-    new = [f"class {name!r}" for name in sorted({*now.names} - {*earlier.names})]
+    if bool(stats.names) != bool(earlier.names):
+        here, before = ("text", "numbers") if stats.names else ("numbers", "text")
+        raise DataError(f"the label {stats.label!r} is {here}, but {before} in the earlier data")
+    new = [f"class {name!r}" for name in sorted({*stats.names} - {*earlier.names})]
     # Numbers may be values. If a model uses them as classes without saying so, `Batch.labels` detects new ones.
     no_rows = Batch(np.empty(0), np.empty(0), earlier.classes, kind=kind_of_labels(earlier))
     if earlier.classes and not earlier.names and classifies(model, no_rows):
-        if not now.classes:
-            raise DataError(f"the label {now.label!r} is values, but classes in the earlier data: train without start")
-        new = [f"class {label}" for label in sorted({*labels_of(now)} - {*labels_of(earlier)})]
-    now.classes, now.labels[:], now.names[:] = earlier.classes, earlier.labels, earlier.names
-    now.label_type = earlier.label_type or now.label_type
-    if earlier.label_deviation or now.HasField("label_variance"):
+        if not stats.classes:
+            raise DataError(
+                f"the label {stats.label!r} is values, but classes in the earlier data: train without start"
+            )
+        new = [f"class {label}" for label in sorted({*labels_of(stats)} - {*labels_of(earlier)})]
+    stats.classes = earlier.classes
+    stats.labels[:] = earlier.labels
+    stats.names[:] = earlier.names
+    stats.label_type = earlier.label_type or stats.label_type
+    if earlier.label_deviation or stats.HasField("label_variance"):
         # The earlier parameters predict labels that are scaled in the earlier way.
-        now.label_mean, now.label_variance = earlier.label_mean, (earlier.label_deviation or 1) ** 2
+        stats.label_mean = earlier.label_mean
+        stats.label_variance = (earlier.label_deviation or 1) ** 2
     return new
 
 
-def adopt_categories(now: pb.ShardStats, earlier: pb.DatasetStats) -> list[str]:
+def adopt_categories(stats: pb.ShardStats, earlier: pb.DatasetStats) -> list[str]:
     """Copy the earlier categories into a shard's statistics, and name new categories that have no feature."""
-    own, new = {each.column: each for each in now.categories}, []
+    by_column = {current.column: current for current in stats.categories}
+    new = []
     adopted = [*earlier.categories]
     for place, known in enumerate(earlier.categories):
-        each = own.get(known.column, known)
+        current = by_column.get(known.column, known)
         if not earlier.features:
             # The column is hashed, so any category has a key, and the list is only for display.
-            many, whole = each.many or known.many, each.whole and known.whole
-            values = () if many else sorted({*each.values, *known.values})
+            many = current.many or known.many
+            whole = current.whole and known.whole
+            values = () if many else sorted({*current.values, *known.values})
             adopted[place] = pb.Categories(column=known.column, values=values, many=many, whole=whole)
         elif not known.rest:
-            name = now.columns[known.column] if now.columns else known.column
-            new += [f"{value!r} in column {name!r}" for value in sorted({*each.values} - {*known.values})]
-    del now.categories[:]
-    now.categories.extend(adopted)
+            name = stats.columns[known.column] if stats.columns else known.column
+            new += [f"{value!r} in column {name!r}" for value in sorted({*current.values} - {*known.values})]
+    del stats.categories[:]
+    stats.categories.extend(adopted)
     return new
 
 
-def with_earlier_scaling(own: Moments, rows: int, earlier: Standardizer) -> Moments:
+def with_earlier_scaling(moments: Moments, rows: int, earlier: Standardizer) -> Moments:
     """Return the moments of a shard, with the earlier mean and deviation of every feature that has one."""
     mean, std = earlier.mean, earlier.std
     # Only sparse data can have more features than the earlier data.
-    if own.mean.size > mean.size:
-        mean, std = np.append(mean, own.mean[mean.size :]), np.append(std, own.std[std.size :])
+    if moments.mean.size > mean.size:
+        mean, std = np.append(mean, moments.mean[mean.size :]), np.append(std, moments.std[std.size :])
     return Moments(rows, mean, rows * np.square(std))

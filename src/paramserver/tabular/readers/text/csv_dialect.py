@@ -65,7 +65,8 @@ def sniff(text: str, named: Collection[str] | None = ()) -> Dialect | None:
     if not splits[delimiter]:
         return None
     if len(splits[delimiter][0][1]) == 1 and (spaced := _split_at_spaces(lines[above:], named)):
-        delimiter, splits = " ", {" ": spaced}
+        delimiter = " "
+        splits = {" ": spaced}
     header_lines, first = splits[delimiter][0]
     rows = [cells for _, cells in splits[delimiter] if len(cells) == len(first)]
     has_header = _has_header(first, rows[1:], named)
@@ -125,7 +126,8 @@ def _has_header(first: Sequence[str], below: Sequence[Sequence[str]], named: Col
         return named is not None and any(all(row[index] != first[index] for row in below) for index in words)
     headings = [first[index].strip() for index in numbers]
     if headings == [*map(str, range(len(headings)))]:
-        return len(headings) > 2 - bool(words or not first[0])
+        min_headings = 2 if words or not first[0] else 3
+        return len(headings) >= min_headings
     return all(map(is_year, headings)) and not any(is_year(row[index]) for row in below for index in numbers)
 
 

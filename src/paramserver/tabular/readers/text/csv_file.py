@@ -54,7 +54,8 @@ class CsvFile(TableFile):
             raise DataError(f"{path}: the file is empty; at least one row is expected")
         if dialect.is_foreign:
             raise unsupported(path, "its first line does not look like a row of a csv file")
-        self._dialect, self.decimal = dialect, dialect.decimal
+        self._dialect = dialect
+        self.decimal = dialect.decimal
         super().__init__(table, path, cleaned(dialect.names) or [*map(str, range(dialect.width))])
         self.has_header = bool(dialect.names) or len(self.names) > dialect.width
         self.notes: tuple[str, ...] = ()
@@ -122,9 +123,11 @@ class CsvFile(TableFile):
     def _explained(self, error: Exception) -> DataError:
         """Turn a pyarrow error into one with the line number, which pyarrow does not report."""
         for place, cells in self.rows():
-            count, expected = len(cells), self._dialect.width
+            count = len(cells)
+            expected = self._dialect.width
             if count != expected:
-                return DataError(f"{place}: {count} cell{'s' * (count != 1)} found, {expected} expected")
+                noun = "cell" if count == 1 else "cells"
+                return DataError(f"{place}: {count} {noun} found, {expected} expected")
             if any("\udc80" <= char <= "\udcff" for char in "".join(cells)):
                 return _not_utf8(place)
         return DataError(f"{self.path}: {detail(error)}")

@@ -73,8 +73,10 @@ class _File:
         self._must_count_from_1 = known == "1"
         self._index: Any = np.int32
         self._value: Any = np.float32
-        #: The largest index, and whether all labels are whole numbers.
-        self._last, self._is_whole = 0, True
+        #: The largest feature index so far.
+        self._last = 0
+        #: Whether all labels so far are whole numbers.
+        self._is_whole = True
 
     def blocks(self) -> Iterator[Rows]:
         """Yield the rows of the file."""
@@ -115,7 +117,8 @@ class _File:
 
 def _parsed_blocks(path: Path) -> Iterator[Rows]:
     """Parse several blocks at once. The other workers of this machine only wait for the cache meanwhile."""
-    line, threads = 1, min(usable_cores(), _MAX_THREADS)
+    line = 1
+    threads = min(usable_cores(), _MAX_THREADS)
     with open_decompressed(path) as file, ThreadPoolExecutor(threads) as pool:
         blocks = read_lines(file, path, BLOCK_BYTES)
         texts = (UNUSED.sub(b"", block) if b"#" in block or b"q" in block else block for block in blocks)
