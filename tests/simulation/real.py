@@ -12,11 +12,14 @@ from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from paramserver.server.controller import checkpointer, controller, followers, program_jobs
+from paramserver.server.controller import controller
 from paramserver.server.controller.remote import remote_partition as links
 from paramserver.server.engine.engine import Engine
 from paramserver.server.follower import follower as following
+from paramserver.server.jobs import followers
 from paramserver.server.jobs import job_manager as jobs
+from paramserver.server.jobs.durability import checkpointer
+from paramserver.server.jobs.programs import program_jobs
 from paramserver.server.partition import first_parameters, store
 from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.rpc import control_service as control

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.controller import job_list, job_queue
+from paramserver.server.jobs import job_list, job_queue
 from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.status import describe, describe_waiting, list_jobs
