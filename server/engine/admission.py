@@ -1,4 +1,4 @@
-"""Which gradients and other messages about a shard are accepted.
+"""Which gradients and other messages about a shard are accepted. `check_step` refuses a repeated push.
 
 Pure functions of leases, clocks and the policy. This module imports no grpc, no threading, no time and no random.
 """
@@ -9,26 +9,20 @@ import math
 from collections.abc import Sequence
 
 from paramserver.server.engine.events import Code, GradientHeader, Refuse
-from paramserver.server.engine.leases import ShardState
-from paramserver.server.engine.policies import Policy
+from paramserver.server.engine.view import TrainingView
 from paramserver.wire.limits import PROGRAM_SAMPLES
-from paramserver.wire.tensors.sum_tree import SumTree, name_of
+from paramserver.wire.tensors.sum_tree import name_of, sum_tree
 
 
-def check_step(
-    worker: str, shard: int, term: int, step: int, state: ShardState, clock: int, in_round: bool, policy: Policy
-) -> Refuse | None:
-    """Return why a message about (shard, step) is refused; None if it is accepted.
-
-    Args:
-        term: the lease term under which the worker sends.
-        clock: the next step expected of the shard.
-        in_round: whether the open round holds a gradient of the shard.
-    """
-    applied = clock - in_round
+def check_step(engine: TrainingView, worker: str, shard: int, term: int, step: int) -> Refuse | None:
+    """Return why a message about (shard, step), sent under the lease `term`, is refused; None if it is accepted."""
+    state = engine.leases.shards[shard]
+    clock = engine.clocks[shard]
+    applied = engine.barrier.applied_steps(shard)
     if applied - state.missed <= step < applied:
         reason = f"the round of step {step} closed without shard {shard}; step {clock} is expected"
         return Refuse(worker, shard, step, Code.SUPERSEDED, reason)
+    # A repeated push ends here, because its first copy has advanced the shard's clock.
     if step < clock:
         reason = f"step {step} of shard {shard} was already counted; step {clock} is expected"
         return Refuse(worker, shard, step, Code.DUPLICATE, reason)
@@ -42,6 +36,7 @@ def check_step(
         reason = f"step {step} of shard {shard} is too early; step {clock} is expected"
         return Refuse(worker, shard, step, Code.GAP, reason)
     if state.recalled:
+        policy = engine.policy
         reason = f"step {step} of shard {shard} was assigned before the policy became {policy.name}: compute it again"
         return Refuse(worker, shard, step, Code.STALE, reason)
     if not state.busy or step != state.assigned_step:
@@ -52,45 +47,58 @@ def check_step(
     return None
 
 
-def check_numbers(c: GradientHeader, version: int, most: int | None, policy: Policy) -> Refuse | None:
-    """Return why the gradient of an accepted step is refused; None if it counts.
-
-    Args:
-        version: the current version of θ.
-        most: the highest number of examples in one step of the shard; None for a program. A program may also leave
-            out the loss, which is NaN then, and may have no examples for a round.
-    """
-    if most is None:
-        least = 0 if policy.rounds else 1
-        if not least <= c.samples <= PROGRAM_SAMPLES or math.isinf(c.loss):
-            reason = f"samples = {c.samples} is not between {least} and {PROGRAM_SAMPLES:,}, or the loss is infinite"
-            return Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
-    elif not 1 <= c.samples <= most or not math.isfinite(c.loss):
-        reason = f"samples = {c.samples} and loss = {c.loss}; 1 to {most} samples and a finite loss are needed"
-        return Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
-    if not 0 <= c.weight < math.inf:
-        reason = f"denominator = {c.denominator}; a finite number of 0 or more is needed"
-        return Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
-    if c.version > version or (policy.rounds and c.version != version):
-        reason = f"computed at version {c.version}, θ is at version {version}"
-        return Refuse(c.worker, c.shard, c.step, Code.INVALID, reason, "numbers")
-    delay, limit = version - c.version, policy.max_delay
+def check_header(engine: TrainingView, header: GradientHeader) -> Refuse | None:
+    """Return why a gradient that has passed `check_step` is refused; None if it counts."""
+    worker, shard, step = header.worker, header.shard, header.step
+    if engine.is_finishing:
+        return Refuse(worker, shard, step, Code.SUPERSEDED, f"training is over: {engine.reason}")
+    if reason := _why_invalid(engine, header):
+        return Refuse(worker, shard, step, Code.INVALID, reason, "numbers")
+    delay = engine.version - header.version
+    limit = engine.policy.max_delay
     if 0 < limit < delay:
-        reason = f"the gradient of shard {c.shard} is {delay} versions old, max_delay is {limit}: compute it again"
-        return Refuse(c.worker, c.shard, c.step, Code.STALE, reason)
+        reason = f"the gradient of shard {shard} is {delay} versions old, max_delay is {limit}: compute it again"
+        return Refuse(worker, shard, step, Code.STALE, reason)
     return None
 
 
-def check_sum(c: GradientHeader, refusals: Sequence[Refuse | None], policy: Policy, tree: SumTree) -> Refuse | None:
+def _why_invalid(engine: TrainingView, header: GradientHeader) -> str:
+    """Return why no correct worker could have sent this header; empty if one could."""
+    if engine.phase != "train":
+        return f"the job is in its {engine.phase} phase, not training"
+    samples, loss = header.samples, header.loss
+    if engine.job.program is not None:
+        # A program may leave out the loss, which is NaN then, and may have no examples for a round.
+        min_samples = 0 if engine.policy.has_rounds else 1
+        if not min_samples <= samples <= PROGRAM_SAMPLES or math.isinf(loss):
+            return f"samples = {samples} is not between {min_samples} and {PROGRAM_SAMPLES:,}, or the loss is infinite"
+    else:
+        max_samples = engine.leases.shards[header.shard].rows * engine.job.train.local_steps
+        if not 1 <= samples <= max_samples or not math.isfinite(loss):
+            return f"samples = {samples} and loss = {loss}; 1 to {max_samples} samples and a finite loss are needed"
+    if not 0 <= header.weight < math.inf:
+        return f"denominator = {header.denominator}; a finite number of 0 or more is needed"
+    if header.version > engine.version or (engine.policy.has_rounds and header.version != engine.version):
+        return f"computed at version {header.version}, θ is at version {engine.version}"
+    return ""
+
+
+def check_sum(engine: TrainingView, header: GradientHeader, answers: Sequence[Refuse | None]) -> Refuse | None:
     """Return why a sum is refused, given the answer for each of its gradients; None if it counts."""
-    refused = [each for each in refusals if each is not None]
-    if not refused:
-        if policy.sums and c.node in tree:
-            return None
-        cause = "they are not a subtree of the sum tree" if policy.sums else "the job needs each gradient separately"
-        return Refuse(c.worker, c.shard, c.step, Code.INVALID, f"{name_of(c.node)} came as a sum, but {cause}", "sum")
-    first = refused[0]
-    # A worker ignores DUPLICATE, but it has to compute the rest of this sum again.
-    is_partly_counted = first.code is Code.DUPLICATE and sum(r.code is Code.DUPLICATE for r in refused) < len(refusals)
-    code = Code.STALE if is_partly_counted else first.code
-    return first._replace(shard=c.shard, code=code, reason=f"the sum of {name_of(c.node)}: {first.reason}")
+    refusals = [answer for answer in answers if answer is not None]
+    if refusals:
+        first = refusals[0]
+        duplicates = [refusal for refusal in refusals if refusal.code is Code.DUPLICATE]
+        # A worker ignores DUPLICATE, but it has to compute the rest of this sum again.
+        is_partly_counted = first.code is Code.DUPLICATE and len(duplicates) < len(answers)
+        code = Code.STALE if is_partly_counted else first.code
+        reason = f"the sum of {name_of(header.node)}: {first.reason}"
+        return first._replace(shard=header.shard, code=code, reason=reason)
+    if not engine.policy.allows_sums:
+        cause = "the job needs each gradient separately"
+    elif header.node not in sum_tree(engine.job.data.shards):
+        cause = "they are not a subtree of the sum tree"
+    else:
+        return None
+    reason = f"{name_of(header.node)} came as a sum, but {cause}"
+    return Refuse(header.worker, header.shard, header.step, Code.INVALID, reason, "sum")

@@ -38,7 +38,7 @@ CHECK_EVERY_S = 1.0
 
 
 class Deadlines:
-    """The deadlines of one phase of a job, derived from the measured step time."""
+    """The deadlines of a job, derived from the step times that are measured in its current phase."""
 
     def __init__(self, server: ServerSection, is_program: bool = False) -> None:
         self._is_program = is_program
@@ -52,6 +52,22 @@ class Deadlines:
         #: Longest time from the assignment of a validation to the next pull; 0 before the first.
         self.validation_s = 0.0
         self.checked_at = -math.inf
+
+    def reset(self, workers: Iterable[WorkerState]) -> None:
+        """Forget all measurements, because the steps of a new phase take different times."""
+        self.heartbeat_s = self.longest_heartbeat_s
+        self.step_s = math.nan
+        self.validation_s = 0.0
+        self.checked_at = -math.inf
+        for worker in workers:
+            worker.step_s = 0.0
+            worker.assigned = 0
+
+    def next_check(self, workers: Iterable[WorkerState]) -> float:
+        """Return when the workers have to be checked next."""
+        silent_at = [worker.last_seen + self.silence_s(worker) for worker in workers if worker.alive]
+        # Stuck workers and shards without a worker are found at the regular check.
+        return min([self.checked_at + CHECK_EVERY_S, *silent_at])
 
     def measure(self, workers: Iterable[WorkerState], now: float) -> None:
         """Adapt the heartbeat to the slowest worker's step.
@@ -121,7 +137,7 @@ class Deadlines:
     def why_silent(self, name: str, worker: WorkerState, now: float) -> str:
         """Return why a worker counts as dead; empty if it does not."""
         limit_s = self.silence_s(worker)
-        # Use the same sum as `Engine.next_deadline`: a difference could round down, and the tick would repeat at once.
+        # Use the same sum as `next_check`: a difference could round down, and the tick would repeat at once.
         if not worker.alive or now < worker.last_seen + limit_s:
             return ""
         return f"worker {name} was silent for {now - worker.last_seen:.1f} s; a lease ends after {limit_s:g} s"
@@ -138,3 +154,10 @@ class Deadlines:
         usual_s = self.validation_s if worker.validates else self.step_s
         usually = f"a {what} takes {usual_s:.2g} s" if usual_s > 0 else f"this is its first {what}"
         return f"worker {name} is stuck: it has computed for {took_s:.1f} s, and {usually}"
+
+    def why_hanging(self, name: str, worker: WorkerState, now: float) -> str:
+        """Return why the process of a worker should be restarted; empty unless it is overdue with a step."""
+        if worker.failure or worker.loads_data or not worker.assigned or not self.is_overdue(worker, now):
+            return ""
+        took_s = now - worker.assigned_at
+        return f"worker {name} hangs: it has computed for {took_s:.1f} s (if it needs this long, raise server.stuck_s)"

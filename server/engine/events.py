@@ -65,6 +65,11 @@ class GradientHeader(NamedTuple):
     rest: tuple[GradientHeader, ...] = ()
 
     @property
+    def addends(self) -> tuple[GradientHeader, ...]:
+        """One header for each shard in this gradient or sum."""
+        return self, *self.rest
+
+    @property
     def node(self) -> Node:
         """Its place in the sum tree."""
         return self.shard, 1 + len(self.rest)
@@ -77,7 +82,7 @@ class GradientHeader(NamedTuple):
 
 def addends(headers: Iterable[GradientHeader]) -> list[GradientHeader]:
     """Return one header for each shard in these gradients and sums."""
-    return [each for c in headers for each in (c, *c.rest)]
+    return [addend for header in headers for addend in header.addends]
 
 
 class Timing(NamedTuple):
@@ -181,6 +186,11 @@ class Pushed(NamedTuple):
     pull: bool = False
     timing: Timing | None = None
 
+    @property
+    def worker(self) -> str:
+        """The name of the worker that has pushed."""
+        return self.gradients[0].worker
+
 
 class Replayed(NamedTuple):
     """After a restart, a gradient from the write-ahead log is counted again, in the original order."""
@@ -272,6 +282,9 @@ class Unusable(NamedTuple):
 class Tick(NamedTuple):
     """Time has passed."""
 
+
+#: The events that show that their worker is alive.
+WorkerMessage = Pushed | Pulled | Heartbeat | Identified | StatsReceived | Initialised | Scored | Misbehaved
 
 Event = (
     Joined

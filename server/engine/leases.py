@@ -1,7 +1,7 @@
 """Leases: which worker holds which data shard, in proportion to the weights of the workers that can read it.
 
 `deadlines` decides when a worker is dead, and `balance` sets the weights. This module imports no grpc, no threading, no
-time and no random, and knows nothing of steps and versions.
+time and no random.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
+from paramserver.server.engine.times import DECAY
 from paramserver.wire.job.timing import Seconds
 
 #: Number of departed workers kept by name; older ones are only counted.
@@ -60,6 +61,37 @@ class ShardState:
     #: Number of consecutive workers that died while computing its current step.
     deaths: int = 0
 
+    def assign(self, step: int) -> None:
+        """Note that the holder begins to work on a step."""
+        self.busy = True
+        self.recalled = False
+        self.assigned_step = step
+
+    def record_rows(self, rows: int) -> None:
+        """Note that the holder has sent the shard's statistics."""
+        self._complete_assignment()
+        self.rows = rows
+
+    def record_gradient(self, header: ev.GradientHeader, now: float) -> None:
+        """Note that a gradient of the shard was accepted."""
+        self._complete_assignment()
+        self.since = now
+        self.loss = header.loss
+        self.samples = header.samples
+        self.denominator = header.denominator
+
+    def record_missed_round(self) -> None:
+        """Note that a round has closed without the shard."""
+        self.missed += 1
+        self.loss = math.nan
+        self.samples = 0
+        self.deaths = 0
+
+    def _complete_assignment(self) -> None:
+        self.busy = False
+        self.is_loaded = True
+        self.deaths = 0
+
 
 @dataclass(slots=True)
 class WorkerState:
@@ -94,8 +126,9 @@ class WorkerState:
     waiting_since: float = 0.0
     #: Number of assignments that it was last given, for each process; 0 before the first.
     assigned: int = 0
-    #: Number of pushes in its current turn, and how long it waited before that turn.
-    sums: int = 0
+    #: Number of pushes in its current turn; a sum counts once.
+    pushes_in_turn: int = 0
+    #: How long it waited before its current turn.
     waited_s: float = 0.0
     #: Length of its last turn.
     turn_s: float = 0.0
@@ -139,6 +172,24 @@ class WorkerState:
     def is_left_out(self) -> bool:
         """Whether rounds are shorter without it."""
         return self.weight == NO_SHARE
+
+    def begin_turn(self, assigned: int, now: float) -> None:
+        """Note that the worker's pull is answered with `assigned` assignments for each of its processes."""
+        self.is_waiting = False
+        self.assigned_at = now
+        self.assigned = assigned
+        self.pushes_in_turn = 0
+
+    def record_push(self, header: ev.GradientHeader) -> None:
+        """Count a gradient or a sum that was accepted."""
+        self.pushes += len(header.addends)
+        self.pushes_in_turn += 1
+
+    def record_turn(self, turn: Seconds, turn_s: float) -> None:
+        """Add the times of a turn in training, which has lasted `turn_s` seconds."""
+        self.turn_s = turn_s
+        self.seconds.add(turn)
+        self.recent.add(turn, DECAY)
 
 
 class Leases:
@@ -191,6 +242,37 @@ class Leases:
         state = self.workers.get(name)
         if state is not None and state.alive:
             state.last_seen, state.transferred_at = max(state.last_seen, until), max(state.transferred_at, until)
+
+    def mark_waiting(self, worker: WorkerState, now: float) -> None:
+        """Note that a worker has pulled. It has pushed or given up its assignments, and waits for new ones."""
+        if worker.stuck:
+            worker.stuck = False
+            self.unbalanced = True
+        if not worker.is_waiting:
+            worker.is_waiting = True
+            worker.waiting_since = now
+        for shard in worker.shards:
+            self.shards[shard].busy = False
+
+    def mark_stuck(self, name: str, reason: str, effects: list[Effect], now: float) -> None:
+        """End the leases of a worker that is alive but too slow. It gets no work until it pulls again."""
+        self.revoke_all(name, reason, effects, now)
+        self.workers[name].alive = True
+        self.workers[name].stuck = True
+
+    def mark_failed(self, name: str, reason: str, effects: list[Effect], now: float) -> None:
+        """End the leases of a worker that is alive but cannot compute the job. It gets no more work."""
+        self.revoke_all(name, f"worker {name} failed: {reason}", effects, now)
+        self.workers[name].alive = True
+        self.workers[name].failure = reason
+
+    def start_training(self, now: float) -> None:
+        """Make all shards ready for their first step."""
+        for shard in self.shards:
+            shard.busy = False
+            shard.is_reserved = False
+            shard.since = now
+            shard.deaths = 0
 
     def leave(self, name: str, reason: str, effects: list[Effect], now: float, died: bool = False) -> None:
         """Remove a worker, and end its leases."""

@@ -1,4 +1,4 @@
-"""The consistency policies: when a shard may start its next step, which gradients count, and when a round closes.
+"""The consistency policies: when a shard may start its next step, and which gradients count.
 
 This module imports no grpc, no threading and no time. Its functions only decide; the engine acts.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from paramserver.server.engine.barrier import Barrier
 from paramserver.wire.job.methods import Consistency, Methods, policy_allows_start
 from paramserver.wire.job.schema import TrainSection
 
@@ -18,12 +19,12 @@ class Policy(NamedTuple):
     name: str
     #: `may_start(shard, clocks, slowest)` decides whether a shard gets θ for its next step; `slowest` is `min(clocks)`.
     may_start: Callable[[int, Sequence[int], int], bool]
-    #: Whether the gradients of all shards for one step are applied together.
-    rounds: bool
+    #: Whether the gradients of all shards for one step wait at the barrier and are applied together.
+    has_rounds: bool
     #: Number of gradients that close a round; later ones are superseded. 0 means one from every shard.
-    enough: int = 0
-    #: Number of shards per site. Only complete sites count towards `enough`.
-    group: int = 1
+    quorum: int = 0
+    #: 1 if the job has no sites. Only complete sites count towards `quorum`.
+    shards_per_site: int = 1
     #: A gradient is refused if it is more than this many versions old; 0 means no limit.
     max_delay: int = 0
     #: Describes the rule that makes a shard wait; empty if shards wait only for their round, or never.
@@ -31,7 +32,7 @@ class Policy(NamedTuple):
     #: Whether `may_start` depends on clocks other than the shard's own and the slowest.
     compares_all: bool = False
     #: Whether workers may send sums: every round adds all its gradients, and nothing looks at a single one.
-    sums: bool = False
+    allows_sums: bool = False
 
 
 def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int = 0) -> Policy:
@@ -56,32 +57,30 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
         bound = f"mode = {train.mode!r} does not let it start"
         return Policy(
             train.mode,
-            _rule_of_user(methods.consistency, train),
-            rounds=False,
+            _custom_rule(methods.consistency, train),
+            has_rounds=False,
             max_delay=train.max_delay,
             bound=bound,
             compares_all=True,
         )
     match train.mode:
         case "sync":
-            group = shards // (sites or shards)
-            enough = shards - group * train.backup_workers if train.backup_workers else 0
-            needs_single = enough or train.is_robust or train.refuse_norm or methods.compressor is not None
-            return Policy("sync", _within(0), rounds=True, enough=enough, group=group, sums=not needs_single)
+            shards_per_site = shards // (sites or shards)
+            quorum = shards - shards_per_site * train.backup_workers if train.backup_workers else 0
+            needs_single = quorum or train.is_robust or train.refuse_norm or methods.compressor is not None
+            return Policy(
+                "sync",
+                Barrier.may_pass,
+                has_rounds=True,
+                quorum=quorum,
+                shards_per_site=shards_per_site,
+                allows_sums=not needs_single,
+            )
         case "ssp":
             bound = f"staleness bound {train.staleness}"
-            return Policy("ssp", _within(train.staleness), rounds=False, max_delay=train.max_delay, bound=bound)
+            return Policy("ssp", _within(train.staleness), has_rounds=False, max_delay=train.max_delay, bound=bound)
         case "async":
-            return Policy("async", lambda _shard, _clocks, _slowest: True, rounds=False, max_delay=train.max_delay)
-
-
-def closes_round(policy: Policy, clocks: Sequence[int], step: int, gradients: int) -> bool:
-    """Return whether the round of `step` closes: no shard is missing, or enough gradients have arrived."""
-    if not 0 < policy.enough <= gradients:
-        return step not in clocks
-    # Otherwise the round would always close without the last shard of each site, whose rows would never count.
-    late_groups = {shard // policy.group for shard, clock in enumerate(clocks) if clock == step}
-    return policy.group == 1 or len(clocks) - policy.group * len(late_groups) >= policy.enough
+            return Policy("async", lambda _shard, _clocks, _slowest: True, has_rounds=False, max_delay=train.max_delay)
 
 
 def slowest_shards(clocks: Sequence[int]) -> list[int]:
@@ -95,8 +94,8 @@ def why_it_waits(policy: Policy, clocks: Sequence[int], shard: int, slowest: Seq
     step = clocks[slowest[0]]
     if policy.may_start(shard, clocks, step):
         return ""
-    if policy.rounds:
-        return f"shard {shard} at step {clocks[shard]} waits: round {step} misses {_shards(slowest)}"
+    if policy.has_rounds:
+        return f"shard {shard} at step {clocks[shard]} waits: round {step} misses {_name_shards(slowest)}"
     return f"shard {shard} at step {clocks[shard]} waits: slowest shard {slowest[0]} is at {step}, {policy.bound}"
 
 
@@ -105,7 +104,7 @@ def _within(lead: int) -> Callable[[int, Sequence[int], int], bool]:
     return lambda shard, clocks, slowest: clocks[shard] - slowest <= lead
 
 
-def _rule_of_user(policy: Consistency, train: TrainSection) -> Callable[[int, Sequence[int], int], bool]:
+def _custom_rule(policy: Consistency, train: TrainSection) -> Callable[[int, Sequence[int], int], bool]:
     def may_start(shard: int, clocks: Sequence[int], slowest: int) -> bool:
         # The slowest shard may always start, or the job would never end.
         return clocks[shard] == slowest or policy_allows_start(policy, shard, clocks, train)
@@ -113,6 +112,6 @@ def _rule_of_user(policy: Consistency, train: TrainSection) -> Callable[[int, Se
     return may_start
 
 
-def _shards(shards: Sequence[int]) -> str:
+def _name_shards(shards: Sequence[int]) -> str:
     named = ", ".join(map(str, shards[:8])) + (", …" if len(shards) > 8 else "")
     return f"shard {named}" if len(shards) == 1 else f"shards {named}"

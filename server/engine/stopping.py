@@ -25,16 +25,16 @@ class StopRule:
         #: Updates in a row whose gradient was below the tolerance.
         self.small_gradients = small_gradients
 
-    def after_step(
-        self, steps: int, total_steps: int, before: float, loss: float, uses_line_search: bool
-    ) -> Ending | None:
-        """Return why training is over after `steps` steps; None if it continues. `before` is the last step's loss."""
+    def after_step(self, job: Job, steps: int, total_steps: int, previous_loss: float, loss: float) -> Ending | None:
+        """Return why training is over after `steps` steps; None if it continues."""
         if tolerance := self._stop.tolerance:
-            change = abs(loss - before) / max(abs(before), abs(loss), math.ulp(0.0))
+            change = abs(loss - previous_loss) / max(abs(previous_loss), abs(loss), math.ulp(0.0))
             self.flat_losses = self.flat_losses + 1 if change < tolerance else 0
-        return self._why_loss_ends(loss) or (
-            all_complete(total_steps, uses_line_search) if steps >= total_steps else None
-        )
+        if ending := self._why_loss_ends(loss):
+            return ending
+        if steps >= total_steps:
+            return all_complete(total_steps, job.optimizer.uses_line_search)
+        return None
 
     def why_over(self, loss: float) -> Ending | None:
         """Return why training ends regardless of the steps left; None if it continues. `loss` is the last step's."""

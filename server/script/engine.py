@@ -24,19 +24,21 @@ class ScriptEngine(Engine):
     def __init__(self, job: Job, term: int, round: int, now: float) -> None:
         super().__init__(job, BUILT_IN, term)
         self.version = self._finished_steps = round
-        self.clocks, self.total_steps = [round] * job.data.shards, MAX_STEPS
-        self._start_training(now)
+        self.clocks[:], self.total_steps = [round] * job.data.shards, MAX_STEPS
+        self.phase = "train"
+        self.train_started = now
+        self.leases.start_training(now)
         #: The length of the round that has just closed; infinite once the next has begun.
         self._round_s = math.inf
 
-    def _give_work(self, _sender: str | None, event: ev.Event, effects: list[ev.Effect], now: float) -> None:
+    def _give_work(self, event: ev.Event, effects: list[ev.Effect], now: float) -> None:
         if isinstance(event, ev.Planned):
             self._begin_round(event, effects, now)
         elif isinstance(event, ev.Summed):
             self._measure_round({each.worker for each in event.gradients}, now)
             for each in event.gradients:
                 self.workers[each.worker].pushes += 1
-                self._count(each, effects, now)
+                self._accept(each, effects, now)
 
     def _begin_round(self, planned: ev.Planned, effects: list[ev.Effect], now: float) -> None:
         for name, shards in planned.deal.items():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from paramserver.server.engine.health.no_progress import MAX_DEATHS
+from paramserver.server.engine.health.failures import MAX_DEATHS
 from tests.support.processes.cluster import Cluster, until
 from tests.support.workloads.regression import data, job
 

@@ -52,7 +52,7 @@ class Situations:
     def _before(self, engine: Engine, event: ev.Event) -> None:
         match event:
             case ev.PolicyChanged():
-                self.counts["a switch takes a sum back"] += sum(bool(c.rest) for c in engine._pushes)
+                self.counts["a switch takes a sum back"] += sum(bool(c.rest) for c in engine.barrier.pushes)
             case ev.Pushed(gradients):
                 self.counts["several sums come in one message"] += len(gradients) > 1 and bool(gradients[0].rest)
                 for c in gradients:

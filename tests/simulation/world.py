@@ -377,9 +377,9 @@ class World:
             behind = run.wal._promised - run.wal.durable
             if behind > AHEAD_VERSIONS + len(engine.shards):
                 raise Violation(f"training is {behind} versions ahead of the disk, allowed are {AHEAD_VERSIONS}")
-        if len(engine._round) > len(engine.shards):
-            raise Violation(f"{len(engine._round)} gradients are in a round of {len(engine.shards)} shards")
-        if self._switch_in_round and engine._round:
+        if len(engine.barrier.arrived) > len(engine.shards):
+            raise Violation(f"{len(engine.barrier.arrived)} gradients are in a round of {len(engine.shards)} shards")
+        if self._switch_in_round and engine.barrier.arrived:
             number, self._switch_in_round = self._switch_in_round, 0
             self._by_client(self._switch(number))
 

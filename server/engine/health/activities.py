@@ -8,9 +8,9 @@ from __future__ import annotations
 from heapq import nsmallest
 from typing import NamedTuple
 
-from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.health.waiting import name_of_work
 from paramserver.server.engine.policies import slowest_shards, why_it_waits
+from paramserver.server.engine.view import EngineView, TrainingView
 
 #: Maximum number of workers listed in `Activity.waits_for`.
 _MOST_NAMED = 4
@@ -28,11 +28,12 @@ class Activity(NamedTuple):
     waits_for: tuple[str, ...] = ()
 
 
-def activities(engine: Engine) -> dict[str, Activity]:
+def activities(engine: EngineView) -> dict[str, Activity]:
     """Return the activity of each worker of a running job, by name. Workers that get no work are left out."""
     if engine.ended:
         return {}
-    phase, workers, shards, clocks = engine.phase, engine.workers, engine.shards, engine.clocks
+    phase, clocks = engine.phase, engine.clocks
+    workers, shards = engine.leases.workers, engine.leases.shards
     late = engine.late_shards()
     # Everyone waits for the same shards, so they are looked up once.
     holders = {holder for shard in late if (holder := shards[shard].holder) is not None}
@@ -52,10 +53,10 @@ def activities(engine: Engine) -> dict[str, Activity]:
     return by_worker
 
 
-def why_they_wait(engine: Engine) -> dict[str, str]:
+def why_they_wait(engine: TrainingView) -> dict[str, str]:
     """Return why the policy holds each worker back, by name. Workers that it does not hold back are left out."""
     slowest, reasons = slowest_shards(engine.clocks), {}
-    for name, worker in engine.workers.items():
+    for name, worker in engine.leases.workers.items():
         if engine.phase == "train" and worker.is_waiting and worker.shards:
             nearest = min(worker.shards, key=lambda s: (engine.clocks[s], s))
             if reason := why_it_waits(engine.policy, engine.clocks, nearest, slowest):

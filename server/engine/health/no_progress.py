@@ -1,11 +1,6 @@
-"""Decides when a job fails because a shard makes no progress.
+"""Reports what a job waits for, and decides when it has waited too long.
 
-There are three causes: the shard has no worker, its worker hangs and cannot be replaced, or its step kills every
-worker. A process that crashes or runs out of memory cannot report a failure. Restarted workers get the same step and
-die too, so without a limit the job would block the server forever.
-
-Only consecutive deaths at the same step of the same shard count. If workers die at random, for example because spot
-instances end, they reach the limit only if a step takes longer than most workers live. Such a job cannot progress.
+A shard makes no progress if it has no worker, or if its worker hangs and cannot be replaced.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -13,57 +8,90 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
-from paramserver.server.engine.deadlines import Deadlines
-from paramserver.server.engine.health.waiting import Outlook, missing_worker, way_on
-from paramserver.server.engine.leases import Leases
-from paramserver.server.engine.placement.sites import Sites
-
-#: The job fails after this many consecutive deaths at one step of a shard. If workers die at random in half of their
-#: steps, one step in a thousand reaches this limit.
-MAX_DEATHS = 10
+from paramserver.server.engine.events import Broken
+from paramserver.server.engine.health import waiting
+from paramserver.server.engine.placement import ranks
+from paramserver.server.engine.placement.sites import how_to_continue
+from paramserver.server.engine.view import TrainingView
+from paramserver.v1.paramserver_pb2 import Wait
 
 
-def explain_deaths(what: str, shard: int, worker: str, reason: str) -> str:
-    """Explain why the job fails. `what` names the work that killed the workers; `reason` explains the last death."""
-    return (
-        f"{MAX_DEATHS} workers in a row died at {what} of shard {shard}, the last was worker {worker}: {reason}. The "
-        "model or the data probably kills the process, for example because memory runs out or a C library crashes"
-    )
+def explain_waits(engine: TrainingView, now: float) -> list[Wait]:
+    """Explain the longest waits of a running job."""
+    leases, sites = engine.leases, engine.sites
+    work = waiting.name_of_work(engine.phase, min(engine.clocks), engine.is_finishing, engine.sites_are_scoring)
+    if engine.phase == "train" and engine.policy.quorum and not _waits_for_scores(engine):
+        work += f" ({len(engine.barrier.arrived)} gradients have arrived, {engine.policy.quorum} close the round)"
+    shards = waiting.longest_waits(leases, sites, engine.late_shards())
+    if engine.job.program is not None:
+        waits = [ranks.explain_wait(engine.job, leases, shard, work, now) for shard in shards]
+        # Without ranks, several shards can wait for the same worker.
+        return list({wait.reason: wait for wait in waits}.values())
+    outlook = _outlook(engine, now, is_running=True)
+    return [waiting.explain_wait(leases, sites, engine.deadlines, shard, work, outlook, now) for shard in shards]
 
 
-def stalled_s(leases: Leases, deadlines: Deadlines, shards: Sequence[int], enough: int, now: float) -> float:
-    """Return how long fewer than `enough` of these shards have had a worker that is on time; see `Outlook`."""
-    if not enough:
-        return math.inf
-    return sorted(waited_s(leases, deadlines, shard, now) for shard in shards)[:enough][-1]
-
-
-def why_give_up(
-    leases: Leases, sites: Sites, deadlines: Deadlines, needed: Iterable[int], outlook: Outlook, now: float
-) -> str:
-    """Return why a job fails because one of the `needed` shards has waited too long; empty if it may continue."""
-    if not (absent_s := outlook.absent_s) or outlook.stalled_s < absent_s:
-        return ""
-    waited = [waited_s(leases, deadlines, shard, now) for shard in range(len(leases.shards))]
-    shard = next((shard for shard in needed if waited[shard] >= absent_s), None)
-    if shard is None:
-        return ""
+def why_give_up(engine: TrainingView, now: float) -> Broken | None:
+    """Return why a job fails because a shard that it needs has waited too long; None if it may continue."""
+    leases, sites = engine.leases, engine.sites
+    outlook = _outlook(engine, now, is_running=False)
+    if not outlook.absent_s or outlook.stalled_s < outlook.absent_s:
+        return None
+    overdue = [shard for shard in _needed_shards(engine) if _waited_s(engine, shard, now) >= outlook.absent_s]
+    if not overdue:
+        return None
+    shard = overdue[0]
     holder = leases.shards[shard].holder
     if holder is None:
-        who = "the job" if sites.chosen or sites.are_incomplete else f"shard {shard}"
-        missing = missing_worker(leases, sites, shard)
-        return f"{who} waited {waited[shard]:.1f} s for {missing}{way_on(outlook.without_site)}"
+        subject = "the job" if sites.chosen or sites.are_incomplete else f"shard {shard}"
+        missing = waiting.missing_worker(leases, sites, shard)
+        return Broken(f"{subject} waited {_waited_s(engine, shard, now):.1f} s for {missing}{outlook.advice}")
     worker = leases.workers[holder]
-    what = "validated" if worker.validates else f"computed shard {shard}"
-    return (
-        f"worker {holder} has {what} for {now - worker.assigned_at:.1f} s, and no other worker can replace it: it "
+    activity = "validated" if worker.validates else f"computed shard {shard}"
+    return Broken(
+        f"worker {holder} has {activity} for {now - worker.assigned_at:.1f} s, and no other worker can replace it: it "
         "probably hangs. If it needs this long, set a higher server.stuck_s"
     )
 
 
-def waited_s(leases: Leases, deadlines: Deadlines, shard: int, now: float) -> float:
+def _waits_for_scores(engine: TrainingView) -> bool:
+    return engine.is_finishing or engine.sites_are_scoring
+
+
+def _needed_shards(engine: TrainingView) -> Sequence[int]:
+    """Return the shards that still have work to do."""
+    if _waits_for_scores(engine):
+        return engine.late_shards()
+    if engine.phase == "train":
+        return [shard for shard, clock in enumerate(engine.clocks) if clock < engine.total_steps]
+    return range(len(engine.clocks))
+
+
+def _outlook(engine: TrainingView, now: float, is_running: bool) -> waiting.Outlook:
+    shards = range(len(engine.clocks))
+    # Without sites, the last validation has only one shard, which cannot be left out.
+    backups_help = engine.phase == "train" and (not engine.is_finishing or engine.job.data.sites > 0)
+    # After a switch to sync, shards that are ahead cannot stand in for the others.
+    slowest = min(engine.clocks)
+    in_round = [shard for shard in shards if engine.barrier.applied_steps(shard) == slowest]
+    stalled_s = math.inf
+    if backups_help and engine.policy.quorum:
+        candidates = shards if _waits_for_scores(engine) else in_round
+        waits_s = sorted(_waited_s(engine, shard, now) for shard in candidates)
+        stalled_s = max(waits_s[: engine.policy.quorum])
+    without_site = ""
+    if engine.sites.chosen:
+        gone = {engine.sites.name_of(shard) for shard in shards if _waited_s(engine, shard, now) >= 0}
+        has_full_rounds = backups_help and len(in_round) == len(shards)
+        without_site = how_to_continue(engine.job, len(gone), is_running, has_full_rounds)
+    return waiting.Outlook(engine.job.server.absent_s, stalled_s, without_site)
+
+
+def _waited_s(engine: TrainingView, shard: int, now: float) -> float:
     """Return how long a shard has had no worker, or how late its worker is; negative if the worker is on time."""
-    state = leases.shards[shard]
-    return now - state.since if state.holder is None else deadlines.late_s(leases.workers[state.holder], now)
+    state = engine.leases.shards[shard]
+    if state.holder is None:
+        return now - state.since
+    return engine.deadlines.late_s(engine.leases.workers[state.holder], now)

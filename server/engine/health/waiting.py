@@ -71,6 +71,11 @@ class Outlook(NamedTuple):
     #: How to continue without the sites that are gone, see `sites.how_to_continue`.
     without_site: str
 
+    @property
+    def advice(self) -> str:
+        """The sentence that ends a message about a site that is gone; empty if there is no way to continue."""
+        return f". To continue without it, {self.without_site}" if self.without_site else ""
+
 
 def explain_wait(
     leases: Leases, sites: Sites, deadlines: Deadlines, shard: int, what: str, outlook: Outlook, now: float
@@ -90,7 +95,7 @@ def explain_wait(
             reason = f"the job waits for {missing}; {then}{_in(due_s)}"
         else:
             of_shard = "" if sites.chosen else f" of shard {shard}"
-            reason = f"{what}{of_shard} waits for {missing}; {then}{_in(due_s)}{way_on(outlook.without_site)}"
+            reason = f"{what}{of_shard} waits for {missing}; {then}{_in(due_s)}{outlook.advice}"
         return Wait(shard=shard, since_s=since_s, reason=reason, then=then, due_s=due_s)
     worker = leases.workers[state.holder]
     heard_s = now - worker.last_seen
@@ -117,11 +122,6 @@ def explain_wait(
     return Wait(
         shard=shard, worker=state.holder, since_s=since_s, reason=reason, heard_s=heard_s, then=then, due_s=due_s
     )
-
-
-def way_on(without_site: str) -> str:
-    """Return the sentence that ends a message about a site that is gone; see `Outlook.without_site`."""
-    return without_site and f". To continue without it, {without_site}"
 
 
 def _name_of(sites: Sites, shard: int) -> str:

@@ -60,7 +60,7 @@ class Balance:
         self._tree = sum_tree(job.data.shards)
         self._by_speed = job.server.balance == "speed"
         #: The lease term when the workers last traded shards.
-        self.traded_at = -1
+        self._traded_at = -1
         self._planned_at = math.nan
         #: Seconds that the present deal has lost against a faster one.
         self._lost_s = 0.0
@@ -76,7 +76,7 @@ class Balance:
             self._load_s = each_s if self._load_s is None else min(each_s, self._load_s)
         if not is_training or not worker.alive:
             return
-        worker.transfers.append(turn.transfer / (1 + worker.sums))
+        worker.transfers.append(turn.transfer / (1 + worker.pushes_in_turn))
         if not (worker.loads_data or worker.validates):
             worker.computations.append(each_s)
         if not worker.stuck:
@@ -95,7 +95,18 @@ class Balance:
             leases.move(0, nearest, "which has a faster link", effects, now)
             leases.shards[0].is_reserved = True
 
-    def trade(self, effects: list[Effect], now: float) -> None:
+    def redistribute(self, may_trade: bool, effects: list[Effect], now: float) -> bool:
+        """Lease out free shards, and apply rule 1 if workers `may_trade`. Return whether anything may have changed."""
+        leases = self._leases
+        previous_term = leases.term
+        was_unbalanced = leases.unbalanced
+        if was_unbalanced:
+            leases.distribute(effects, now)
+        if may_trade and leases.term != self._traded_at:
+            self._trade(effects, now)
+        return was_unbalanced or leases.term != previous_term
+
+    def _trade(self, effects: list[Effect], now: float) -> None:
         """Apply rule 1, if no shard is being computed."""
         leases = self._leases
         if any(shard.busy for shard in leases.shards):
@@ -106,7 +117,7 @@ class Balance:
             moves = [(shard, name) for name in deal for shard in better[name] if shard not in deal[name]]
             for shard, name in moves:
                 leases.move(shard, name, "which can add it to its other shards", effects, now)
-        self.traded_at = leases.term
+        self._traded_at = leases.term
 
     def plan(self, effects: list[Effect], now: float) -> None:
         """Apply rules 2 and 4. Called after every round, and at the ticks within a long one."""
@@ -166,8 +177,7 @@ class Balance:
         for name, worker in late.items():
             if (took_s := now - worker.assigned_at) > limit_s:
                 reason = f"worker {name} has taken {took_s:.1f} s for what the others can do in {others_s:.2g} s"
-                self._leases.revoke_all(name, reason, effects, now)
-                worker.alive = worker.stuck = True
+                self._leases.mark_stuck(name, reason, effects, now)
                 # A slow start, before its first work, says nothing about its steps.
                 worker.overtaken, worker.overtaken_after_s = worker.overtaken + bool(worker.assigned), took_s
                 self._overtaken_in = version

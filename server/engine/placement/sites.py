@@ -108,6 +108,13 @@ class Sites:
                 return ev.Broken(f"site {name}: {self._leases.workers[worker].failure}", self._failures[worker])
         return None
 
+    def warn_of_absences(self, effects: list[Effect]) -> None:
+        """At the end of the job, warn of each site that has missed the last steps and has not come back."""
+        for number, site in enumerate(self.chosen):
+            shard = self._leases.shards[number * self._size]
+            if shard.missed and shard.holder is None:
+                effects.append(ev.Warn(f"site {site.name} was away for the last {shard.missed} steps"))
+
     def describe_incomplete(self) -> str:
         """Describe the sites that the job waits for, and those that have joined."""
         present = self._present()

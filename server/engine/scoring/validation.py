@@ -28,14 +28,18 @@ class SiteScores(NamedTuple):
     losses: dict[int, float]
 
 
+def scoring_shards(job: Job) -> range:
+    """Return the shards whose holders score θ: shard 0, or the first shard of each site."""
+    return range(0, job.data.shards, job.data.shards_per_site)
+
+
 class Validation:
     """The validations of one job, which may have none; `steps_per_epoch` may be a fraction."""
 
     def __init__(self, job: Job, steps_per_epoch: float, state: ValidationState | None = None) -> None:
         self._is_wanted = job.is_scored_by_workers
         self._interval = job.data.validate_every * steps_per_epoch if job.data.validation else math.inf
-        #: The holders of these shards score θ: shard 0, or the first shard of each site.
-        self.shards = range(0, job.data.shards, job.data.shards_per_site)
+        self.shards = scoring_shards(job)
         self._patience = job.stop.early_stopping
         self._steps_per_epoch = steps_per_epoch
         self._watched = Watched.parse(job.stop.watch)
@@ -81,6 +85,12 @@ class Validation:
             changes |= {"best_test": test, "best_losses": losses, "worse": 0}
         self.state = before.model_copy(update=changes | {"before_extra": before if is_extra else None})
         return is_best
+
+    def test_scores(self, version: int, returns_best: bool) -> dict[str, float]:
+        """Return the sites' test scores for the result of a job that ends at `version`; empty if there are none."""
+        if returns_best and self.state.best_version:
+            return self.state.best_test
+        return self.state.test if self.state.version == version else {}
 
     def forget_best(self) -> None:
         """Forget the best validation, because its θ is lost. The next one becomes the best."""

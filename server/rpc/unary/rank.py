@@ -90,7 +90,7 @@ class UnaryRank:
         if refusal.code is not ev.Code.INVALID:
             # The status counts refusals.
             self._controller.feed(ev.Pushed((header,)))
-        elif engine.policy.rounds:
+        elif engine.policy.has_rounds:
             # In other modes, a version from the future is the normal result of a crash.
             raise RequestError(f"the gradient is refused: {refusal.reason}. Send the step and version of your Pull")
         return refusal.reason

@@ -299,7 +299,7 @@ class SimulatedClient(InProcessClient):
             for number, (worker, seed) in enumerate(zip(workers, seeds, strict=True))
         ]
         self._time.on_standstill = lambda: self.stop("no simulated worker can go on")
-        if training.controller.job.server.balance == "speed" and training.controller.engine.policy.sums:
+        if training.controller.job.server.balance == "speed" and training.controller.engine.policy.allows_sums:
             tasks.append(asyncio.create_task(self._tick(training)))
         await training.wait(tasks)
 

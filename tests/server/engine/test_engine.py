@@ -196,7 +196,7 @@ def test_unread_shards_go_to_a_worker_that_joins_while_others_are_read() -> None
     # The same holds when a restarted server continues a job.
     state = cluster.engine.state(cluster.now)
     assert state is not None
-    cluster.engine = Engine.restored(cluster.engine._job, BUILT_IN, state, cluster.engine.term, cluster.now)
+    cluster.engine = Engine.restored(cluster.engine.job, BUILT_IN, state, cluster.engine.term, cluster.now)
     cluster.granted.clear()
     read: list[tuple[str, int]] = []
     cluster.join("a")

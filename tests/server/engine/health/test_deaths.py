@@ -9,7 +9,7 @@ import pytest
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
-from paramserver.server.engine.health.no_progress import MAX_DEATHS
+from paramserver.server.engine.health.failures import MAX_DEATHS
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job
 

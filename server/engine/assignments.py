@@ -1,0 +1,63 @@
+"""Which work a worker gets when it pulls.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from paramserver.server.engine.events import Assignment, Grant, Kind
+from paramserver.server.engine.leases import WorkerState
+from paramserver.server.engine.placement import ranks
+from paramserver.server.engine.view import TrainingView
+
+
+def next_work(engine: TrainingView, worker: WorkerState) -> list[Assignment]:
+    """Return a worker's next assignments, apart from scoring; empty if it has to wait."""
+    shards = engine.leases.shards
+    if engine.phase == "train":
+        return _next_steps(engine, worker)
+    if engine.phase == "statistics":
+        unknown = [shard for shard in sorted(worker.shards) if not shards[shard].rows]
+        return [Assignment(Kind.STATISTICS, shard, shards[shard].term, 0) for shard in unknown[: worker.processes]]
+    shard = ranks.initialising_shard(engine.job, engine.leases, worker)
+    if shard is None:
+        return []
+    return [Assignment(Kind.INITIAL, shard, shards[shard].term, 0)]
+
+
+def _next_steps(engine: TrainingView, worker: WorkerState) -> list[Assignment]:
+    if engine.is_finishing or engine.sites_are_scoring:
+        return []
+    shards, clocks = engine.leases.shards, engine.clocks
+    ready = []
+    for shard in worker.shards:
+        # In sync, `may_start` is `Barrier.may_pass`. In ssp it is the staleness bound, and in async it is always true.
+        if clocks[shard] < engine.total_steps and engine.policy.may_start(shard, clocks, engine.slowest_clock):
+            ready.append(shard)
+    ready.sort(key=lambda shard: (clocks[shard], shard))
+    if engine.policy.has_rounds:
+        # Loading can take long. Shards that are not loaded yet can still move to a worker that joins meanwhile.
+        to_load = [shard for shard in ready if not shards[shard].is_loaded][: worker.processes]
+        ready = [shard for shard in ready if shards[shard].is_loaded or shard in to_load]
+    else:
+        # Each process gets only one step, so that every step uses the newest θ.
+        ready = ready[: worker.processes]
+    return [Assignment(Kind.GRADIENT, shard, shards[shard].term, clocks[shard]) for shard in ready]
+
+
+def grant(engine: TrainingView, name: str, work: Sequence[Assignment], now: float) -> Grant:
+    """Record in the leases that a worker begins this work, and return the answer to its pull."""
+    shards = engine.leases.shards
+    worker = engine.leases.workers[name]
+    worker.waited_s = now - max(worker.waiting_since, engine.train_started) if engine.phase == "train" else 0.0
+    worker.begin_turn(math.ceil(len(work) / worker.processes), now)
+    worker.loads_data = not all(shards[assignment.shard].is_loaded for assignment in work)
+    for assignment in work:
+        shards[assignment.shard].assign(assignment.step)
+    heartbeat_s = engine.deadlines.heartbeat_of(worker)
+    new_heartbeat_s = None if heartbeat_s == worker.heartbeat_s else heartbeat_s
+    worker.heartbeat_s = heartbeat_s
+    return Grant(name, engine.version, tuple(work), new_heartbeat_s, engine.policy.allows_sums)

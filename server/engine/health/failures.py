@@ -1,0 +1,118 @@
+"""Handles workers that die, hang, fail or break the protocol.
+
+These functions end leases, but never the job. If the job cannot continue, they return `Broken` with the explanation.
+
+A process that crashes or runs out of memory cannot report a failure. Restarted workers get the same step and die too,
+so without a limit the job would block the server forever. Only consecutive deaths at the same step of the same shard
+count. If workers die at random, for example because spot instances end, they reach the limit only if a step takes
+longer than most workers live. Such a job cannot progress.
+
+This module imports no grpc, no threading, no time and no random.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.events import Code, Effect
+from paramserver.server.engine.health.waiting import name_of_work
+from paramserver.server.engine.scoring.validation import scoring_shards
+from paramserver.server.engine.stopping import explain_divergence
+from paramserver.server.engine.view import EngineView, TrainingView
+
+#: The job fails after this many consecutive deaths at one step of a shard. If workers die at random in half of their
+#: steps, one step in a thousand reaches this limit.
+MAX_DEATHS = 10
+
+
+def expire_leases(engine: EngineView, effects: list[Effect], now: float) -> Iterator[ev.Broken]:
+    """End the leases of silent and stuck workers. A death that fails the job is yielded before its leases end."""
+    leases, deadlines = engine.leases, engine.deadlines
+    deadlines.measure(leases.workers.values(), now)
+    punctual = deadlines.punctual(leases.workers, now)
+    for name, worker in leases.workers.items():
+        if reason := deadlines.why_silent(name, worker, now):
+            if broken := record_death(engine, name, reason):
+                yield broken
+            leases.revoke_all(name, reason, effects, now)
+        elif reason := deadlines.why_stuck(name, leases, punctual, now):
+            leases.mark_stuck(name, reason, effects, now)
+    for shard in leases.shards:
+        # The first tick starts the timeout for shards without a worker.
+        shard.since = shard.since or now
+
+
+def record_death(engine: EngineView, name: str, reason: str) -> ev.Broken | None:
+    """Count a death against the shards that the worker was computing. The job fails if a step has killed too many."""
+    worker = engine.leases.workers.get(name)
+    if worker is None:
+        return None
+    # A program is restarted by its user, who sees why it has died.
+    may_fail = engine.job.program is None and not engine.ended
+    broken = None
+    for shard in sorted(worker.shards):
+        state = engine.leases.shards[shard]
+        if not state.busy:
+            continue
+        state.deaths += 1
+        validates = worker.validates and shard in scoring_shards(engine.job)
+        work = name_of_work(engine.phase, engine.clocks[shard], engine.is_finishing, validates)
+        worker.lost_at = worker.lost_at or work
+        if may_fail and broken is None and state.deaths >= MAX_DEATHS:
+            broken = ev.Broken(
+                f"{MAX_DEATHS} workers in a row died at {work} of shard {shard}, the last was worker {name}: {reason}. "
+                "The model or the data probably kills the process, for example because memory runs out or a C library "
+                "crashes"
+            )
+    return broken
+
+
+def refuse(engine: TrainingView, refusal: ev.Refuse, effects: list[Effect], now: float) -> ev.Broken | None:
+    """Refuse a worker's message, and bar the worker if it has broken the protocol too often."""
+    effects.append(refusal)
+    worker = engine.leases.workers.get(refusal.worker)
+    # An earlier gradient in the same message may have ended the job.
+    if worker is None or engine.ended:
+        return None
+    worker.rejected[refusal.fault or refusal.code.value] += 1
+    if refusal.code is not Code.INVALID:
+        return None
+    if refusal.shard in worker.shards:
+        engine.leases.shards[refusal.shard].busy = False
+    worker.faults += 1
+    if worker.faults < engine.job.server.max_bad_pushes:
+        return None
+    kind = "not_finite" if refusal.fault == "not_finite" else ""
+    failed = ev.Failed(refusal.worker, f"{worker.faults} bad pushes, the last: {refusal.reason}", kind)
+    return bar_worker(engine, failed, effects, now)
+
+
+def bar_worker(engine: TrainingView, failed: ev.Failed, effects: list[Effect], now: float) -> ev.Broken | None:
+    """Bar a worker from this job. The job fails if the other workers cannot complete it."""
+    leases = engine.leases
+    worker = leases.workers.get(failed.worker)
+    if worker is None:
+        return None
+    leases.mark_failed(failed.worker, failed.reason, effects, now)
+    if engine.job.data.sites and not worker.accepts:
+        # The worker belongs to no site yet. A site whose disk is not mounted after a reboot must not end the job.
+        engine.sites.note_failure(failed.worker, failed.kind)
+        return None
+    unreadable = leases.unreadable()
+    needed = len(leases.shards)
+    # Backup workers do not help before training.
+    if engine.phase == "train" and engine.policy.quorum:
+        needed = engine.policy.quorum
+    has_workers = any(other.usable for other in leases.workers.values())
+    if has_workers and len(leases.shards) - len(unreadable) >= needed:
+        return None
+    reason = f"worker {failed.worker}: {failed.reason}" if engine.names_workers else failed.reason
+    if failed.kind == "not_finite":
+        # If all workers find values that are not finite, the shard is not the cause.
+        reason = explain_divergence(engine.job, engine.version, reason)
+    elif engine.sites.chosen and worker.accepts:
+        reason = f"site {engine.sites.name_of(min(worker.accepts))}, {reason}"
+    elif has_workers:
+        reason = f"every worker that can read shard {unreadable[0]} has failed; {reason}"
+    return ev.Broken(reason, failed.kind)

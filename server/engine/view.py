@@ -1,0 +1,53 @@
+"""The attributes of an engine that the modules around it may read. `Engine` documents them, and alone assigns them."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from paramserver.server.engine.barrier import Barrier
+from paramserver.server.engine.deadlines import Deadlines
+from paramserver.server.engine.leases import Leases
+from paramserver.server.engine.placement.sites import Sites
+from paramserver.server.engine.policies import Policy
+from paramserver.wire.job.schema import Job
+from paramserver.wire.job.states import Cause
+
+
+class EngineView(Protocol):
+    """The part of an engine that is needed to supervise its workers."""
+
+    job: Job
+    phase: str
+    clocks: list[int]
+    total_steps: int
+    leases: Leases
+    deadlines: Deadlines
+
+    @property
+    def ended(self) -> bool:
+        """Whether the job is over."""
+
+    @property
+    def is_finishing(self) -> bool:
+        """Whether training is over, and the job ends once the last θ is validated."""
+
+    def late_shards(self) -> list[int]:
+        """Return the shards that hold the job up."""
+
+
+class TrainingView(EngineView, Protocol):
+    """The part of an engine that is needed to admit gradients, assign work and score θ."""
+
+    version: int
+    slowest_clock: int
+    policy: Policy
+    barrier: Barrier
+    sites: Sites
+    reason: str
+    cause: Cause
+    train_started: float
+    names_workers: bool
+
+    @property
+    def sites_are_scoring(self) -> bool:
+        """Whether training pauses until all sites have scored θ."""
