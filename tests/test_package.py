@@ -39,8 +39,8 @@ def test_the_wheel_from_the_source_archive_has_every_file(clone: Path, tmp_path:
 
 
 def test_a_wheel_without_a_module_is_noticed(clone: Path) -> None:
-    (clone / "worker/turn.py").unlink()
-    assert differences(build_wheel(clone)) == ["paramserver/worker/turn.py"]
+    (clone / "worker/runner.py").unlink()
+    assert differences(build_wheel(clone)) == ["paramserver/worker/runner.py"]
 
 
 @pytest.mark.parametrize("has_links", [True, False], ids=["links", "a file system without links"])
@@ -53,12 +53,12 @@ def test_an_editable_install_imports_from_the_real_folders(
     with zipfile.ZipFile(build_wheel(clone, "editable")) as wheel:
         (folder,) = (wheel.read(name).decode() for name in wheel.namelist() if name.endswith(".pth"))
     program = (
-        f"import sys; sys.path.insert(0, {folder!r}); import pathlib, paramserver.worker.turn as turn\n"
+        f"import sys; sys.path.insert(0, {folder!r}); import pathlib, paramserver.worker.runner as runner\n"
         "from paramserver.models.loading.import_path import is_installed\n"
-        "for file in pathlib.Path(turn.__file__).resolve(), pathlib.Path('model.py'): print(file, is_installed(file))"
+        "for file in pathlib.Path(runner.__file__).resolve(), pathlib.Path('model.py'): print(file, is_installed(file))"
     )
     found = subprocess.check_output([sys.executable, "-P", "-c", program], cwd=clone, text=True)
-    assert found.splitlines() == [f"{clone}/worker/turn.py True", "model.py False"]
+    assert found.splitlines() == [f"{clone}/worker/runner.py True", "model.py False"]
     assert (clone / "src/paramserver/worker").is_symlink() == has_links
 
 
@@ -75,7 +75,7 @@ def test_a_copy_in_the_place_of_a_link_is_refused_and_kept(clone: Path) -> None:
     shutil.copytree(clone / "worker", clone / "src/paramserver/worker")
     with pytest.raises(RuntimeError, match="must be a link to the top-level folder worker"):
         build_wheel(clone, "editable")
-    assert (clone / "src/paramserver/worker/turn.py").exists()
+    assert (clone / "src/paramserver/worker/runner.py").exists()
 
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="Git is not installed")
@@ -98,5 +98,5 @@ def test_the_version_tells_commits_and_edits_apart(clone: Path, tmp_path: Path) 
     shutil.unpack_archive(build_wheel(clone, "editable"), clone / "src", "zip")
     second = commit()
     assert version_in(clone / "src") == (of_clone := of_wheel.replace(first, second))
-    (clone / "worker/turn.py").write_text("", encoding="utf-8")
+    (clone / "worker/runner.py").write_text("", encoding="utf-8")
     assert version_in(clone / "src") != of_clone

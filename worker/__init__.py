@@ -1,1 +1,1 @@
-"""Reads data shards, computes gradients and pushes them to the server."""
+"""Reads data shards, computes gradients and pushes them to the server. Start with training_loop.py."""

@@ -88,8 +88,8 @@ class _OneJob(WorkerSession):
         if self._options.once:
             self._end(status_after(ended))
 
-    def _on_end(self, ended: pb.JobEnded) -> None:
-        super()._on_end(ended)
+    def _on_job_ended(self, ended: pb.JobEnded) -> None:
+        super()._on_job_ended(ended)
         # The successor of a process that has failed or was refused would meet the same job, unless that has ended.
         has_successor = self._options.is_supervised and not self._options.once
         if has_successor and self._has_begun and ended.status != pb.JOB_STATE_REFUSED:

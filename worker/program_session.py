@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -21,12 +20,11 @@ from paramserver.worker.exchange.buffers import Buffer
 from paramserver.worker.exchange.embedding_rows import Wanted, pull_rows
 from paramserver.worker.exchange.exchange import Exchange
 from paramserver.worker.exchange.initial import send_initial
-from paramserver.worker.exchange.sent import SentPushes
 from paramserver.worker.exchange.server import WorkGivenUp
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.exchange.stream import Stream
+from paramserver.worker.heartbeats import Heartbeats
 from paramserver.worker.identity import WorkerIdentity
-from paramserver.worker.runner import Heartbeats
 
 
 class PullRows(NamedTuple):
@@ -121,29 +119,21 @@ class ProgramSession:
         self._identity, self._init, self._program, self._transport = identity, init, program, transport
         #: True once the first server has welcomed the worker on the current stream.
         self.joined = False
-        self._sent = SentPushes()
         #: None until the first server describes θ on the current stream.
         self._exchange: Exchange | None = None
 
     async def attach(self, streams: Sequence[Stream]) -> None:
-        """Keep the streams from polling, which would take the interpreter lock from the program."""
-        for stream in streams:
-            stream.stop_polling()
+        """Do nothing, because a program does not measure its link."""
 
     async def follow(self, *streams: Stream) -> None:
         """Join the servers, and work until the first one ends its stream; see `WorkerSession.follow`."""
-        self.joined, self._sent, self._exchange = False, SentPushes(), None
+        self.joined, self._exchange = False, None
         self._servers = Servers(streams, self._handle)
         await self._servers.join(self._identity.join())
         self._heartbeats = Heartbeats(streams[0])
-        heartbeats = asyncio.create_task(self._heartbeats.run())
-        # If the stream breaks, the loop below reports it.
-        heartbeats.add_done_callback(lambda task: task.cancelled() or task.exception())
-        try:
+        with self._heartbeats.running():
             while (received := await self._servers.receive()) is not None:
                 await self._handle(*received)
-        finally:
-            heartbeats.cancel()
 
     async def _handle(self, message: pb.TrainResponse, payload: memoryview) -> None:
         match message.WhichOneof("kind"):
@@ -166,7 +156,7 @@ class ProgramSession:
                 self._program.tell(message.acknowledged)
             case "refusal":
                 if message.refusal.code != pb.Refusal.CODE_DUPLICATE:
-                    self._sent.refuse(message.refusal.shard, message.refusal.step)
+                    self._servers.sent.refuse(message.refusal.shard, message.refusal.step)
                     self._program.tell(message.refusal)
             case "ended":
                 self._program.tell(message.ended)
@@ -190,7 +180,7 @@ class ProgramSession:
         try:
             work.version = await exchange.pull(work)
             exchange.check_theta()
-            if not self._sent.remove_repeated(work):
+            if not self._servers.sent.remove_repeated(work):
                 await self._offer_steps(exchange, work)
         except WorkGivenUp as given_up:
             if given_up.asks_again:
@@ -213,7 +203,6 @@ class ProgramSession:
             push = await self._until_pushed(exchange, step)
             computing_s += push.computing_s
             total = await exchange.prepare(assignment, push.version, push.gradient, step.buffer, push.wanted)
-            self._sent.add(total)
             asks = is_in_round and count == len(work.assignments)
             await exchange.push(total, work.in_step, computing_s if asks else None)
         if not is_in_round:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Sequence
 
-import grpc
 import numpy as np
 
 from paramserver.models.loading.access import NO_CODE, Access
@@ -20,26 +18,24 @@ from paramserver.wire.errors import (
     PeerGone,
     ProtocolError,
     RequestError,
-    Unreachable,
     failure_kind,
 )
-from paramserver.wire.job.schema import HELD_OUT, HeldOut, Job
+from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_enum, to_word
 from paramserver.wire.limits import TEXT
-from paramserver.wire.statistics.message_size import check_statistics
 from paramserver.wire.statistics.moments import Moments
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import GradientComputation, exit_as_model_error
 from paramserver.worker.exchange.exchange import Exchange
-from paramserver.worker.exchange.initial import send_initial
 from paramserver.worker.exchange.link import Link
-from paramserver.worker.exchange.sent import SentPushes
 from paramserver.worker.exchange.server import WorkGivenUp
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.exchange.stream import Stream
+from paramserver.worker.heartbeats import Heartbeats
 from paramserver.worker.identity import WorkerIdentity
-from paramserver.worker.runner import Compute, Heartbeats, Runner
-from paramserver.worker.turn import Turn, send_warnings
+from paramserver.worker.reports import Reporter, scored_splits, send_warnings
+from paramserver.worker.runner import Compute, Runner, Stopwatch
+from paramserver.worker.training_loop import CONNECTION_ERRORS, Turn, train
 
 log = logging.getLogger(__name__)
 
@@ -50,12 +46,8 @@ class WorkerSession:
     Each server holds a range of θ, and the first one also hands out the work. The session joins two halves that do not
     know each other: an `Exchange` moves θ and gradients, and a `GradientComputation` has the model and the data.
 
-    One gradient takes this path:
-
-    1. `on_message` receives work: a version of θ, and assignments such as "shard 2, step 7".
-    2. `_on_work` lets the exchange pull that version from every server.
-    3. A `Turn` runs the model, and writes each gradient to a buffer. In plain `sync` it adds the gradients up.
-    4. It pushes each server its range of the sum. The last push also asks for the next work.
+    `follow` runs the loop in training_loop.py. The session provides that loop's pull, and handles all other messages
+    while the pull waits.
 
     Invariants:
 
@@ -101,7 +93,6 @@ class WorkerSession:
         #: True once the first server has welcomed the worker on the current stream.
         self.joined = False
         self.link = Link()
-        self.sent = SentPushes()
         #: None until the first server describes θ on the current stream.
         self._exchange: Exchange | None = None
 
@@ -128,32 +119,93 @@ class WorkerSession:
             PeerGone: if another server has ended its stream.
             ProtocolError: if a server breaks the protocol.
         """
-        self.joined, self.sent, self._exchange = False, SentPushes(), None
+        self.joined, self._exchange = False, None
         self.servers = Servers(streams, self.on_message)
         await self.servers.join(self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s))
         self.runner.heartbeats = Heartbeats(streams[0], self.link.meter)
-        heartbeats = asyncio.create_task(self.runner.heartbeats.run())
-        # If the stream breaks, the loop below reports it.
-        heartbeats.add_done_callback(lambda task: task.cancelled() or task.exception())
-        try:
-            with withheld(self._access.is_restricted, self._access.shows_errors):
-                while (received := await self.servers.receive()) is not None:
-                    await self.on_message(*received)
-        finally:
-            heartbeats.cancel()
+        with self.runner.heartbeats.running(), withheld(self._access.is_restricted, self._access.shows_errors):
+            await train(self._pull, self._on_error)
+
+    async def _pull(self) -> Turn | None:
+        """Wait until θ has arrived and gradients are assigned. Return None if the server ends the stream.
+
+        The request has already been sent, usually as part of the last push.
+        """
+        while (received := await self.servers.receive()) is not None:
+            message, payload = received
+            work = message.work
+            if not message.HasField("work"):
+                await self.on_message(message, payload)
+            elif self._fault is not None:
+                if work.last:
+                    await self._fail(self._fault)
+            elif await self._receive_theta(work, payload):
+                try:
+                    if (turn := await self._begin_turn(work)) is not None:
+                        return turn
+                except CONNECTION_ERRORS:
+                    raise
+                except (Exception, SystemExit) as error:
+                    await self._on_error(error, work)
+        return None
+
+    async def _receive_theta(self, work: pb.Work, payload: memoryview) -> bool:
+        """Store a chunk of θ; after the last one, pull the other servers' ranges. Return whether the work can begin."""
+        if self._exchange is not None:
+            self.servers.first.on_work(work, payload)
+        elif payload.nbytes:
+            raise ProtocolError("the server sent parameters without a layout")
+        if not work.last:
+            return False
+        if work.HasField("heartbeat_s"):
+            self.runner.heartbeats.set_interval(work.heartbeat_s)
+        if self._exchange is not None:
+            try:
+                work.version = await self._exchange.pull(work)
+            except WorkGivenUp:
+                return False
+        is_already_done = self.servers.sent.remove_repeated(work)
+        return not is_already_done
+
+    async def _begin_turn(self, work: pb.Work) -> Turn | None:
+        """Answer the assignments that are not gradients, and return the rest. If none remain, ask for more work."""
+        computation = self._current
+        exchange = self._exchange
+        stopwatch = Stopwatch(self.runner.clock)
+        self._forget_shards(work)
+        if exchange is not None:
+            exchange.check_theta()
+            if exchange.receives_large_messages:
+                await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(begins=True)))
+        gradients = [each for each in work.assignments if each.kind == pb.Assignment.KIND_GRADIENT]
+        if len(gradients) < len(work.assignments):
+            others = [each for each in work.assignments if each.kind != pb.Assignment.KIND_GRADIENT]
+            await Reporter(self.servers, exchange, computation, self.runner, stopwatch).answer(others, work.version)
+        if not gradients:
+            await self.servers.send(pb.TrainRequest(pull=pb.PullWork(computing_s=stopwatch.seconds)))
+            return None
+        if exchange is None:
+            raise ProtocolError("the server assigned a gradient without parameters")
+        return Turn(work, gradients, exchange, computation, self.runner, self._compute, stopwatch)
+
+    async def _on_error(self, error: Exception | SystemExit, work: pb.Work) -> None:
+        """Report an error that has interrupted the work. If the work was only obsolete, ask for new work."""
+        if not isinstance(error, WorkGivenUp):
+            # The process must survive: a replacement would only fail on the same job.
+            await self._fail(exit_as_model_error(error))
+        elif error.asks_again:
+            await self.servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version)))
 
     async def on_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
-        """Act on a message of the first server."""
+        """Handle any message of the first server except work."""
         match message.WhichOneof("kind"):
-            case "work":
-                await self._on_work(message.work, payload)
             case "welcome":
                 self.servers.on_welcome(message.welcome)
                 self.joined = True
                 await self.servers.connect(self._transport)
                 log.info("joined %s as %s", self.servers.first.stream.address, self._identity.name)
             case "job":
-                await self._on_job(message.job)
+                await self._on_job_started(message.job)
             case "stats":
                 with self._keeping_fault():
                     await self._on_stats(message.stats, payload)
@@ -162,103 +214,12 @@ class WorkerSession:
             case "refusal":
                 await self._on_refusal(message.refusal)
             case "ended":
-                self._on_end(message.ended)
+                self._on_job_ended(message.ended)
             case "rows" | "acknowledged":
                 # These rows belong to abandoned work, and nothing here waits for an acknowledgement.
                 pass
             case other:
                 raise ProtocolError(f"the server sent {other or 'an empty message'}, which this worker does not know")
-
-    async def _on_work(self, work: pb.Work, payload: memoryview) -> None:
-        if self._fault is not None:
-            if work.last:
-                await self._fail(self._fault)
-            return
-        if (exchange := self._exchange) is not None:
-            self.servers.first.on_work(work, payload)
-        elif payload.nbytes:
-            raise ProtocolError("the server sent parameters without a layout")
-        if not work.last:
-            return
-        if work.HasField("heartbeat_s"):
-            self.runner.heartbeats.set_interval(work.heartbeat_s)
-        try:
-            if exchange is not None:
-                work.version = await exchange.pull(work)
-        except WorkGivenUp:
-            return
-        if self.sent.remove_repeated(work):
-            return
-        try:
-            await self._do_assignments(work, exchange)
-        except WorkGivenUp as given_up:
-            if given_up.asks_again:
-                await self.servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version)))
-        except (grpc.RpcError, Unreachable, PeerGone):
-            raise
-        except (Exception, SystemExit) as error:
-            # The process must survive: a replacement would only fail on the same job.
-            await self._fail(exit_as_model_error(error))
-
-    async def _do_assignments(self, work: pb.Work, exchange: Exchange | None) -> None:
-        """Compute and send what the server has assigned, and ask for more."""
-        turn = Turn(self.runner, self._compute, self._current, work)
-        self._forget_shards(work)
-        gradients = [each for each in work.assignments if each.kind == pb.Assignment.KIND_GRADIENT]
-        if exchange is not None:
-            exchange.check_theta()
-            if exchange.receives_large_messages:
-                await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(begins=True)))
-        if len(gradients) < len(work.assignments):
-            await self._do_other_assignments(work, turn, exchange)
-        if not gradients:
-            await self.servers.send(pb.TrainRequest(pull=pb.PullWork(computing_s=turn.computing_s)))
-        elif exchange is None:
-            raise ProtocolError("the server assigned a gradient without parameters")
-        else:
-            await turn.push_gradients(exchange, gradients, self.sent)
-
-    async def _do_other_assignments(self, work: pb.Work, turn: Turn, exchange: Exchange | None) -> None:
-        """Do the assignments that are not gradients."""
-        computation, runner = self._current, self.runner
-        others = [each for each in work.assignments if each.kind != pb.Assignment.KIND_GRADIENT]
-        runner.place([each.shard for each in others])
-        unread = [each for each in others if each.kind == pb.Assignment.KIND_STATISTICS]
-        read = await turn.timed([runner.in_thread(computation.shard_stats, each.shard) for each in unread])
-        for assignment, (message, moments) in zip(unread, read, strict=True):
-            await self._send_shard_stats(assignment, message, moments)
-        for assignment in others:
-            match assignment.kind:
-                case pb.Assignment.KIND_VALIDATION if exchange is not None:
-                    await self._send_scores(turn, exchange, assignment, work.version)
-                case pb.Assignment.KIND_VALIDATION:
-                    raise ProtocolError("the server assigned a validation without parameters")
-                case pb.Assignment.KIND_INITIAL:
-                    arrays = await runner.in_thread(computation.initial, assignment.shard)
-                    await send_initial(self.servers, assignment, computation.job, computation.tables, arrays)
-                    del arrays
-                    release_free_memory()
-                case other if other != pb.Assignment.KIND_STATISTICS:
-                    raise ProtocolError(f"the server assigned work of an unknown kind {other}")
-
-    async def _send_scores(self, turn: Turn, exchange: Exchange, assignment: pb.Assignment, version: int) -> None:
-        computation = self._current
-        scores = pb.Scores(shard=assignment.shard, term=assignment.term, step=assignment.step)
-        for key in _scored_data(computation.job):
-            theta = exchange.theta
-            if exchange.tables:
-                keys = await self.runner.in_thread(computation.held_out_keys, key)
-                theta, _ = await exchange.with_rows(assignment, keys)
-            scores.MergeFromString(*await turn.timed([self.runner.in_thread(computation.scores, theta, key)]))
-        await send_warnings(self.servers)
-        scores.version = version
-        await self.servers.send(pb.TrainRequest(scores=scores))
-
-    async def _send_shard_stats(self, assignment: pb.Assignment, stats: pb.ShardStats, moments: Moments | None) -> None:
-        stats.term = assignment.term
-        flat = None if moments is None else moments.to_flat()
-        check_statistics(stats, 0 if flat is None else flat.nbytes)
-        await self.servers.send(pb.TrainRequest(shard_stats=stats), flat)
 
     def _forget_shards(self, work: pb.Work) -> None:
         """Free the memory of shards that now belong to other workers.
@@ -271,7 +232,7 @@ class WorkerSession:
             del self._last_steps[shard]
             self._current.forget(shard)
 
-    async def _on_job(self, started: pb.JobStarted) -> None:
+    async def _on_job_started(self, started: pb.JobStarted) -> None:
         last_id, kept = self._job_id, self._computation
         self._job_id, self._reported_end = started.job_id, ""
         self._computation = self._exchange = self._fault = None
@@ -301,12 +262,14 @@ class WorkerSession:
         moments = Moments.from_flat(stats.rows, np.frombuffer(payload, dtype="<f8")) if payload.nbytes else None
         # Start collecting only now, because the server stores warnings with the dataset statistics.
         user_warnings.collect(is_shown=self.logs_failures)
-        if (computation := self._computation) is not None:
-            await self.runner.in_thread(computation.prepare, stats, moments)
-            for key in _scored_data(computation.job) if self._identity.site else ():
-                if notes := await self.runner.in_thread(computation.read_held_out, key):
-                    named = [f"site {self._identity.site}, {note}" for note in notes]
-                    await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=named)))
+        if (computation := self._computation) is None:
+            return
+        await self.runner.in_thread(computation.prepare, stats, moments)
+        if self._identity.site:
+            for split in scored_splits(computation.job):
+                if notes := await self.runner.in_thread(computation.read_held_out, split):
+                    site_notes = [f"site {self._identity.site}, {note}" for note in notes]
+                    await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=site_notes)))
 
     async def _on_layout(self, layout: pb.Layout) -> None:
         if self._transport == "shm" and not layout.theta:
@@ -331,14 +294,14 @@ class WorkerSession:
         log.log(level, "shard %d, step %d was refused: %s", refusal.shard, refusal.step, refusal.reason)
         if refusal.code == pb.Refusal.CODE_DUPLICATE:
             return
-        was_last = self.sent.refuse(refusal.shard, refusal.step)
+        was_last = self.servers.sent.refuse(refusal.shard, refusal.step)
         if refusal.code == pb.Refusal.CODE_INVALID and was_last and self._exchange is not None:
             try:
                 self._exchange.check_last(refusal.shard, refusal.step)
             except ModelError as error:
                 await self._fail(error)
 
-    def _on_end(self, ended: pb.JobEnded) -> None:
+    def _on_job_ended(self, ended: pb.JobEnded) -> None:
         log.info("job %s is %s: %s", ended.job_id, to_word(pb.JobState, ended.status), ended.reason)
         self._job_id, self._computation, self._exchange = "", None, None
         self.servers.start_job("")
@@ -379,8 +342,3 @@ class WorkerSession:
         if ended.job_id != self._reported_end:
             self._reported_end = ended.job_id
             self._on_end(ended)
-
-
-def _scored_data(job: Job) -> list[HeldOut]:
-    """Return the data on which workers score θ. Without sites, the client scores the test data."""
-    return [key for key in HELD_OUT if getattr(job.data, key) and (job.data.sites or key == "validation")]

@@ -68,9 +68,9 @@ def test_an_editable_install_runs_the_files_of_the_clone(tmp_path: Path) -> None
     base.run("-m", "venv", "--system-site-packages", "--without-pip", "venv")
     python = OtherSystem([WINE / "wine", tmp_path / "venv/Scripts/python.exe"], environment, tmp_path)
     python.run("-m", "pip", "install", "--isolated", "--no-index", "--no-build-isolation", "--editable", "clone")
-    with (tmp_path / "clone/worker/turn.py").open("a", encoding="utf-8") as file:
+    with (tmp_path / "clone/worker/training_loop.py").open("a", encoding="utf-8") as file:
         file.write("print('edited')\n")
-    assert python.run("-c", "import paramserver.worker.turn") == "edited\n"
+    assert python.run("-c", "import paramserver.worker.training_loop") == "edited\n"
     python.run("checks.py", "killed_worker")
 
 

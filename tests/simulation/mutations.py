@@ -724,7 +724,7 @@ MUTATIONS = (
     ),
     Mutation(
         "add from left to right on a worker",
-        "worker.exchange.sums:Summation.take",
+        "worker.summation:Summation._insert",
         "while (node := total.node) not in self._partial.complete:",
         "if (left := vars(self).pop('left', None)) is not None:\n"
         "        total = await self._add(left, total)\n"

@@ -479,15 +479,12 @@ class Stream:
         data = await reading
         return None if data is None else decode_server_message(data)
 
-    async def arrives(self, done: asyncio.Future[Any], spins: bool = False) -> bool:  # noqa: ARG002
+    async def arrives(self, done: asyncio.Future[Any]) -> bool:
         if self._connection is None:
             raise failure("no connection")
         self._reading = self._reading or asyncio.ensure_future(self._connection.client.take())
         await asyncio.wait((self._reading, done), return_when=asyncio.FIRST_COMPLETED)
         return self._reading.done()
-
-    def stop_polling(self) -> None:
-        """Do nothing, because this stream never polls."""
 
     def _note_end(self) -> None:
         if not self.ended.done():

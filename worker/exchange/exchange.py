@@ -159,18 +159,20 @@ class Exchange:
                 outside = sum(view.size for name, view in buffer.views.items() if gradient.arrays[name] is not view)
                 self.adds_directly = 2 * outside > buffer.flat.size
             pack(gradient.arrays, buffer.views, scale=gradient.scale)
+        row_counts = await self._push_rows(assignment, gradient, buffer, wanted) if self.tables else []
+        return Sum([Addend(_header(assignment, version, gradient), row_counts)], buffer)
+
+    async def _push_rows(
+        self, assignment: pb.Assignment, gradient: Gradient, buffer: Buffer, wanted: Mapping[str, Wanted]
+    ) -> list[int]:
+        """Check the whole gradient, send its embedding rows, and return how many rows each server received."""
         where = f"shard {assignment.shard}, step {assignment.step}: "
-        if self.tables:
-            check_flat(buffer.flat, self._layout, where)
-        push = _header(assignment, version, gradient)
-        if not self.tables:
-            return Sum([Addend(push, ())], buffer)
+        check_flat(buffer.flat, self._layout, where)
         sums = gradient.arrays
         if not gradient.is_gathered:
             sums = {name: w.gather(gradient.arrays[name], gradient.scale) for name, w in wanted.items()}
         check_finite(sums, where)
-        rows = await push_rows(self.servers, assignment, {name: w.keys for name, w in wanted.items()}, sums)
-        return Sum([Addend(push, rows)], buffer)
+        return await push_rows(self.servers, assignment, {name: w.keys for name, w in wanted.items()}, sums)
 
     def ranges(self, count: int) -> list[slice]:
         """Return up to `count` ranges of the vector that can be added independently."""
@@ -222,6 +224,7 @@ class Exchange:
             in_step: from the current work.
             computing_s: if it is set, the push reports these seconds and asks for the next work.
         """
+        self.servers.sent.add(total)
         asks, servers, buffer = computing_s is not None, self.servers, total.buffer
         header, chunks = total.header(0), self._chunks(total)
         header.computing_s = computing_s or 0.0
@@ -271,6 +274,7 @@ class Exchange:
         headers[-1].pull, headers[-1].computing_s = True, computing_s
         values: list[Array] = []
         for total, header in zip(sums, headers, strict=True):
+            self.servers.sent.add(total)
             values += [chunk for _, chunk in self._chunks(total)[0]]
             if first.shares_memory:
                 header.shared, header.slot = True, total.buffer.number

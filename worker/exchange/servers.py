@@ -10,6 +10,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import PeerGone, ProtocolError, RequestError
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.shared_memory import MemorySocket
+from paramserver.worker.exchange.sent import SentPushes
 from paramserver.worker.exchange.server import OnMessage, Server
 from paramserver.worker.exchange.stream import Stream
 
@@ -26,6 +27,7 @@ class Servers:
     def __init__(self, streams: Sequence[Stream], on_message: OnMessage) -> None:
         self.first = Server(streams[0], on_message)
         self.others = [Server(stream) for stream in streams[1:]]
+        self.sent = SentPushes()
         self._all = [self.first, *self.others]
         #: Done when the stream to another server has ended; None if there is no other.
         self._lost: asyncio.Future[None] | None = None
@@ -47,7 +49,7 @@ class Servers:
             grpc.RpcError: if its stream breaks.
             PeerGone: if another stream has ended. A gradient may be lost with it, which the first server cannot know.
         """
-        if self._lost is not None and not await self.first.stream.arrives(self._lost, spins=True):
+        if self._lost is not None and not await self.first.stream.arrives(self._lost):
             gone = next(other for other in self.others if other.stream.ended.done())
             raise PeerGone(f"the stream to {gone.stream.address} has ended")
         return await self.first.stream.receive()

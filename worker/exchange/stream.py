@@ -13,7 +13,6 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
-from paramserver.system.cores import yield_core
 from paramserver.system.linux.progress import limit_unsent
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
@@ -52,13 +51,6 @@ OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
 )
-
-#: How long a worker polls for its next message before it sleeps. Waking up takes tens of microseconds.
-SPIN_S = 0.001
-#: If yielding the core takes longer than this, another process needs the core, and polling stops.
-YIELD_S = 2e-5
-#: How long a worker stops polling after an unsuccessful attempt.
-PAUSE_S = 0.1
 
 
 class Stream:
@@ -107,8 +99,6 @@ class Stream:
         self._waiting: asyncio.Future[None] | None = None
         #: Set when the data channel has sent everything.
         self._drained = asyncio.Event()
-        #: When polling may resume, on the monotonic clock.
-        self._polls_from = 0.0
         #: None unless the server is a process of this user on this machine.
         self.memory: MemorySocket | None = None
 
@@ -129,10 +119,6 @@ class Stream:
     def uses_data_channel(self) -> bool:
         """Whether messages have moved from gRPC to a data channel."""
         return self._data_channel is not None
-
-    def stop_polling(self) -> None:
-        """Always sleep until the next message arrives."""
-        self._polls_from = float("inf")
 
     async def send(self, message: pb.TrainRequest, payload: Array | None = None) -> None:
         """Send a message and its tensor bytes; wait if the server cannot keep up.
@@ -179,16 +165,11 @@ class Stream:
             return None
         return decode_server_message(data)
 
-    async def arrives(self, done: asyncio.Future[Any], spins: bool = False) -> bool:
-        """Wait for a message or for `done`; return whether `receive` has something to return.
-
-        With `spins`, busy-poll first. The process can do nothing else during that time.
-        """
+    async def arrives(self, done: asyncio.Future[Any]) -> bool:
+        """Wait for a message or for `done`; return whether `receive` has something to return."""
         if self._data_channel is not None:
-            if spins and not done.done():
-                await self._spin()
             return await self._arrives_on_data_channel(done)
-        self._reading = self._reading or _start(self._call.read())
+        self._reading = self._reading or start_task(self._call.read())
         await asyncio.wait((self._reading, done), return_when=asyncio.FIRST_COMPLETED)
         return self._reading.done()
 
@@ -226,7 +207,7 @@ class Stream:
         except OSError as error:
             await self._fall_back(port, error)
             return
-        self._moving = _start(self._move(connection, port))
+        self._moving = start_task(self._move(connection, port))
         await _result_of(self._moving)
         if self._data_channel is None:
             await self._fall_back(port)
@@ -240,7 +221,7 @@ class Stream:
                 return
             stack.pop_all()
         connection = Connection(connection.socket) if moved.plain else connection
-        self._ending = _start(self._call.read())
+        self._ending = start_task(self._call.read())
         self._ending.add_done_callback(self._on_ending)
         channel = DataChannel(connection, self._on_message, self._drained.set, self._on_failure)
         channel.allocate = self._allocate
@@ -302,7 +283,6 @@ class Stream:
         """Wait for the next message; EOF at the end of the stream."""
         if self._data_channel is None or self._ending is None:
             return await self._read_from_grpc()
-        await self._spin()
         while not self._arrived:
             if self._ending.done():
                 # The server's last messages may still be in the socket.
@@ -316,7 +296,7 @@ class Stream:
         return self._arrived.popleft()
 
     async def _read_from_grpc(self) -> Any:
-        reading = self._reading = self._reading or _start(self._call.read())
+        reading = self._reading = self._reading or start_task(self._call.read())
         await asyncio.wait([reading])
         self._reading = None
         return reading.result()
@@ -324,18 +304,6 @@ class Stream:
     async def _wait(self) -> None:
         self._waiting = asyncio.get_running_loop().create_future()
         await self._waiting
-
-    async def _spin(self) -> None:
-        """Poll briefly for a message, unless polling has failed recently."""
-        # Let other tasks run even if a message is always ready.
-        await asyncio.sleep(0)
-        began = now = time.monotonic()
-        while self._data_channel is not None and not self._arrived and now >= self._polls_from:
-            self._data_channel.read()
-            yield_core()
-            before, now = now, time.monotonic()
-            if not self._arrived and (now - before > YIELD_S or now - began > SPIN_S):
-                self._polls_from = now + PAUSE_S
 
     async def _send_on_grpc(self, messages: Sequence[Message]) -> None:
         async with self._write_lock:
@@ -345,7 +313,7 @@ class Stream:
                 if isinstance(message, SplitMessage) and not self._limits_unsent:
                     self._limits_unsent = True
                     limit_unsent(port_of(self.address))
-                self._writing = _start(self._call.write(whole(message)))
+                self._writing = start_task(self._call.write(whole(message)))
                 try:
                     await _result_of(self._writing)
                 except asyncio.InvalidStateError:
@@ -371,7 +339,7 @@ class Stream:
         return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details=details)
 
 
-def _start(operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def start_task(operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task whose error is not logged if nobody waits for it. The next use of the stream fails anyway."""
     task = asyncio.create_task(operation)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -1,12 +1,12 @@
-"""Adds the gradients of a worker's shards in the order of the sum tree, so that one push carries many."""
+"""A gradient or a sum of gradients in its send buffer, and the header with which it is pushed."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.tensors.sum_tree import Node, PartialSums, SumTree
+from paramserver.wire.tensors.sum_tree import Node
 from paramserver.worker.exchange.buffers import Buffer
 
 
@@ -52,28 +52,3 @@ class Sum(NamedTuple):
             if rows:
                 addend.rows = rows[server]
         return header
-
-
-class Summation:
-    """The sums of one piece of work.
-
-    Args:
-        shards: the assigned shards.
-        add: returns the sum of the left and the right half of a subtree.
-    """
-
-    def __init__(self, tree: SumTree, shards: Sequence[int], add: Callable[[Sum, Sum], Awaitable[Sum]]) -> None:
-        self._partial = PartialSums[Sum](tree, shards)
-        self._add = add
-
-    def take_left_of(self, shard: int) -> Sum | None:
-        """Return the sum that waits for a shard's gradient, if any. The caller adds both, and passes that to `take`."""
-        return self._partial.pop_left_of((shard, 1))
-
-    async def take(self, total: Sum) -> Sum | None:
-        """Add a gradient as far as possible. Return the sum that it completes, if that is ready to be pushed."""
-        while (node := total.node) not in self._partial.complete:
-            if (halves := self._partial.pair(node, total)) is None:
-                return None
-            total = await self._add(*halves)
-        return total

@@ -123,7 +123,7 @@ class LocalStream:
         if not self.ended.done():
             self.ended.set_result(None)
 
-    async def arrives(self, done: asyncio.Future[Any], spins: bool = False) -> bool:  # noqa: ARG002
+    async def arrives(self, done: asyncio.Future[Any]) -> bool:
         self._reading = self._reading or asyncio.ensure_future(self._read())
         await asyncio.wait((self._reading, done), return_when=asyncio.FIRST_COMPLETED)
         return self._reading.done()

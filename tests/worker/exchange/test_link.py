@@ -11,8 +11,8 @@ import grpc
 import pytest
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker import runner
 from paramserver.worker.exchange.link import measure
+from paramserver.worker.heartbeats import Heartbeats
 
 
 def failure(code: grpc.StatusCode) -> grpc.RpcError:
@@ -63,13 +63,13 @@ def test_without_an_answer_the_speed_is_unknown(code: grpc.StatusCode) -> None:
 
 
 def test_a_transfer_is_reported_long_before_a_heartbeat_is_due(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "TRANSFER_PAUSE_S", 0.001)
+    monkeypatch.setattr("paramserver.worker.heartbeats.TRANSFER_PAUSE_S", 0.001)
 
     async def first_message() -> pb.TrainRequest:
         sent: asyncio.Queue[pb.TrainRequest] = asyncio.Queue()
         stream: Any = SimpleNamespace(send=sent.put, last_sent=-math.inf)
         meter: Any = SimpleNamespace(has_moved=lambda: True)
-        heartbeats = runner.Heartbeats(stream, meter)
+        heartbeats = Heartbeats(stream, meter)
         heartbeats.set_interval(3600.0)
         running = asyncio.create_task(heartbeats.run())
         async with asyncio.timeout(60):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
-from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -160,62 +159,3 @@ def test_if_the_server_does_not_move_everything_stays_on_the_stream() -> None:
         assert "--data-port" in server.on_stream[1].heartbeat.fallback
 
     conversation(talk, ahead=(refusal(0), refusal(1)), moves=False)
-
-
-@pytest.mark.parametrize(
-    ("turn_s", "most"),
-    [(worker_stream.YIELD_S / 2, 101), (worker_stream.YIELD_S * 2, 1)],
-    ids=["alone", "shared core"],
-)
-def test_a_worker_polls_briefly_and_then_pauses_polling(
-    monkeypatch: pytest.MonkeyPatch, turn_s: float, most: int
-) -> None:
-    now, polls = 100.0, 0
-    monkeypatch.setattr(worker_stream, "time", SimpleNamespace(monotonic=lambda: now))
-
-    def yield_core() -> None:
-        nonlocal polls, now
-        polls += 1
-        now += turn_s
-
-    monkeypatch.setattr(worker_stream, "yield_core", yield_core)
-
-    async def talk(stream: Stream, server: Server) -> None:
-        nonlocal now, polls
-
-        async def receive() -> int:
-            """Return how often the worker polled for a message that comes only after that."""
-            nonlocal polls
-            polls = 0
-            waiting = asyncio.create_task(steps(stream, 1))
-            while stream._waiting is None or stream._waiting.done():
-                await asyncio.sleep(0)
-            server.say(refusal(1))
-            assert await waiting == [1]
-            return polls
-
-        assert most - 1 <= await receive() <= most
-        assert await receive() == 0
-        now += 2 * worker_stream.PAUSE_S
-        assert await receive() > 0
-        now += 2 * worker_stream.PAUSE_S
-        server.say(refusal(2))
-        polls = 0
-        assert await steps(stream, 1) == [2]
-        assert polls <= 1, "it has come"
-
-    conversation(talk)
-
-
-@pytest.mark.parametrize("spins", [False, True])
-def test_a_worker_that_computes_meanwhile_does_not_poll(monkeypatch: pytest.MonkeyPatch, spins: bool) -> None:
-    polls: list[int] = []
-    monkeypatch.setattr(worker_stream, "yield_core", lambda: polls.append(1))
-
-    async def talk(stream: Stream, _server: Server) -> None:
-        computed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        asyncio.get_running_loop().call_later(0.002, computed.set_result, None)
-        assert not await stream.arrives(computed, spins)
-        assert bool(polls) == spins
-
-    conversation(talk)

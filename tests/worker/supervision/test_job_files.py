@@ -111,8 +111,8 @@ def test_a_kill_during_the_exit_of_a_process_changes_nothing(cluster: Cluster, o
 
 def test_a_protocol_error_during_a_job_does_not_end_the_worker(cluster: Cluster) -> None:
     cluster.worker(control := cluster.server(), "w")
-    action = "import paramserver.worker.session as s; take = s.WorkerSession.on_message; "
-    action += "s.WorkerSession.on_message = lambda self, _, data: take(self, s.pb.TrainResponse(), data)"
+    action = "import paramserver.worker.session as s; "
+    action += "s.WorkerSession._receive_theta = lambda self, _, data: self.on_message(s.pb.TrainResponse(), data)"
     control.train(job(cluster, action))
     assert "the server sent an empty message" in cluster.logs()
 

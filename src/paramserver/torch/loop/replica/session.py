@@ -132,8 +132,6 @@ class ReplicaSession:
         self.joined = False
         self._outbox = asyncio.Queue()
         self._network.server = stream.address
-        # Polling would keep the GIL from the loop.
-        stream.stop_polling()
         join.platform.CopyFrom(self._platform)
         join.loop.CopyFrom(self._loop)
         join.loop.machine = self._network.machine

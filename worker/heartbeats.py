@@ -1,0 +1,109 @@
+"""Tells the server that the worker is alive. A worker that misses about three heartbeats loses its leases."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from paramserver.system.linux.progress import Meter
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.exchange.stream import Stream, start_task
+
+T = TypeVar("T")
+
+#: The thread checks at least this often whether a heartbeat is due, since the interval may shrink meanwhile.
+CHECK_S = 0.2
+
+#: Pause between heartbeats during a transfer. The server may have sent a shorter interval, which arrives only after θ.
+TRANSFER_PAUSE_S = 0.25
+
+
+class Heartbeats:
+    """Sends a heartbeat on a stream whenever nothing else was sent for half the interval.
+
+    Normally the event loop sends them. While a model step blocks the loop (see `run_step`), a thread takes over the
+    stream and sends them instead. If `meter` shows that tensors are travelling, heartbeats say so.
+    """
+
+    def __init__(self, stream: Stream, meter: Meter | None = None) -> None:
+        self._stream, self._meter = stream, meter
+        #: How long the worker may be silent before a heartbeat is due. None without a job, when the server expects no
+        #: heartbeats.
+        self._pause_s: float | None = None
+        self._changed = asyncio.Event()
+        #: Held by the current user of the stream: the event loop, or the thread while the loop runs a step.
+        self._owns_stream = threading.Lock()
+        self._owns_stream.acquire()
+        self._thread: threading.Thread | None = None
+        self._ended = threading.Event()
+
+    def set_interval(self, interval_s: float | None) -> None:
+        """Send heartbeats at least this often from now on; None: send none."""
+        self._pause_s = None if interval_s is None else interval_s / 2
+        self._changed.set()
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Send heartbeats in a background task until the block ends."""
+        task = start_task(self.run())
+        try:
+            yield
+        finally:
+            task.cancel()
+
+    async def run(self) -> None:
+        """Send heartbeats until cancelled."""
+        try:
+            while True:
+                self._changed.clear()
+                pause_s = self._pause_s
+                if pause_s is not None and self._meter is not None:
+                    pause_s = min(pause_s, TRANSFER_PAUSE_S)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await self._changed.wait()
+                    continue
+                is_transferring = self._is_transferring()
+                if is_transferring or self._is_due():
+                    await self._stream.send(pb.TrainRequest(heartbeat=pb.Heartbeat(transfers=is_transferring)))
+        finally:
+            self._ended.set()
+
+    @property
+    def can_run_steps(self) -> bool:
+        """Whether `run_step` may be called: a thread can send only on a data channel."""
+        return self._stream.uses_data_channel
+
+    def run_step(self, step: Callable[[], T]) -> T:
+        """Run a step that is probably short directly in the event loop, which saves a thread switch.
+
+        Heartbeats continue even if it takes long.
+        """
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run_thread, name="heartbeats", daemon=True)
+            self._thread.start()
+        self._owns_stream.release()
+        try:
+            return step()
+        finally:
+            self._owns_stream.acquire()
+
+    def _run_thread(self) -> None:
+        while not self._ended.wait(min(CHECK_S, self._pause_s or CHECK_S)):
+            if self._owns_stream.acquire(blocking=False):
+                try:
+                    if self._is_due():
+                        self._stream.send_soon(pb.TrainRequest(heartbeat=pb.Heartbeat()))
+                finally:
+                    self._owns_stream.release()
+
+    def _is_transferring(self) -> bool:
+        is_quiet = time.monotonic() - self._stream.last_sent >= TRANSFER_PAUSE_S or self._is_due()
+        return is_quiet and self._meter is not None and self._meter.has_moved()
+
+    def _is_due(self) -> bool:
+        return self._pause_s is not None and time.monotonic() - self._stream.last_sent > self._pause_s
