@@ -36,7 +36,7 @@ ALLOWED = {
     "jax": _BASE | {"models", "training", "api"},
     "estimators": _BASE | {"models", "tabular", "training", "api"},
     "lab": _CORE | {"client", "tabular", "launch", "training", "api"},
-    "cli": _BASE | {"models", "worker", "client", "tabular", "launch", "dashboard", "training", "api", "lab"},
+    "cli": _CORE | {"client", "tabular", "launch", "dashboard", "training", "api", "lab"},
 }
 
 #: The subpackages of the server from top to bottom. Each imports only from those below it.

@@ -37,6 +37,11 @@ class Client(ControlClient):
     submitted or that you name with `follow`, and otherwise to the server's current job. `status` describes the current
     job unless you name another.
 
+    Attributes:
+        absent_s: seconds to wait for a server that is known to exist; 10 minutes unless you set it.
+        sends_files: whether `submit` and `resume` send the code and the small data of a job file. Turn it off if
+            workers have a copy.
+
     Example:
         >>> import paramserver as ps
         >>> job = ps.Job.from_dict({
