@@ -1,4 +1,4 @@
-"""Decides when a worker counts as dead or stuck, and when a job stops waiting.
+"""Decides when a worker counts as dead or stuck.
 
 A worker loses its shards to other workers when
 
@@ -76,7 +76,8 @@ class Deadlines:
         of two, so that they rarely change.
         """
         self.checked_at = now
-        steps = [w.step_s for w in workers if w.alive and w.step_s and (w.shards or not w.is_left_out)]
+        active = [worker for worker in workers if worker.alive and (worker.shards or not worker.is_left_out)]
+        steps = [worker.step_s for worker in active if worker.step_s]
         if steps:
             self.step_s = max(steps)
             self.heartbeat_s = self._interval_s(self.step_s)
@@ -147,12 +148,13 @@ class Deadlines:
         worker = leases.workers[name]
         if not worker.usable or not self.is_overdue(worker, now):
             return ""
-        if not any(True for shard in worker.shards for _ in leases.candidates(shard, punctual)):
+        replacements = (other for shard in worker.shards for other in leases.candidates(shard, punctual))
+        if next(replacements, None) is None:
             return ""
         took_s = now - worker.assigned_at
-        what = "validation" if worker.validates else "step"
+        work = "validation" if worker.validates else "step"
         usual_s = self.validation_s if worker.validates else self.step_s
-        usually = f"a {what} takes {usual_s:.2g} s" if usual_s > 0 else f"this is its first {what}"
+        usually = f"a {work} takes {usual_s:.2g} s" if usual_s > 0 else f"this is its first {work}"
         return f"worker {name} is stuck: it has computed for {took_s:.1f} s, and {usually}"
 
     def why_hanging(self, name: str, worker: WorkerState, now: float) -> str:

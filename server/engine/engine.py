@@ -337,7 +337,7 @@ class Engine:
             self._begin_phase("initialise")
             effects.append(ev.SkipStats())
         elif self.sites.are_incomplete and isinstance(event, ev.Identified | ev.Failed | ev.Left | ev.Tick):
-            self._end_if(self.sites.gather(), effects, now)
+            self._end_if(self.sites.choose(), effects, now)
 
     def _on_statistics(self, event: ev.StatsReceived, effects: list[Effect], now: float) -> None:
         self.shards[event.shard].record_rows(event.rows)
@@ -347,7 +347,7 @@ class Engine:
             self.steps_per_epoch = steps_per_epoch(self.job, rows)
             self._scorer = Scorer(Validation(self.job, self.steps_per_epoch))
             self._begin_phase("initialise")
-            self._balance.choose_nearest(effects, now)
+            self._balance.choose_fastest_link(effects, now)
             effects.append(ev.CombineStats())
 
     def _begin_phase(self, phase: str) -> None:

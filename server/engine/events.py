@@ -29,7 +29,7 @@ class Code(enum.Enum):
     DUPLICATE = "duplicate"
     GAP = "gap"
     INVALID = "invalid"
-    #: Its round closed before it arrived.
+    #: The round closed before the gradient arrived.
     SUPERSEDED = "superseded"
     #: Too old to count; the worker computes the step again.
     STALE = "stale"
@@ -59,7 +59,7 @@ class GradientHeader(NamedTuple):
     samples: int
     #: Mean loss over its samples.
     loss: float
-    #: See `Push.denominator`; None if the loss is a mean over the samples.
+    #: What the summed loss was divided by (`Push.denominator`); None if the loss is a mean over the samples.
     denominator: float | None = None
     #: The gradients of the following shards, if the worker has added them to this one.
     rest: tuple[GradientHeader, ...] = ()
@@ -71,7 +71,7 @@ class GradientHeader(NamedTuple):
 
     @property
     def node(self) -> Node:
-        """Its place in the sum tree."""
+        """The place of this gradient or sum in the sum tree."""
         return self.shard, 1 + len(self.rest)
 
     @property
@@ -88,9 +88,9 @@ def addends(headers: Iterable[GradientHeader]) -> list[GradientHeader]:
 class Timing(NamedTuple):
     """What is known about a worker's turn, from the answer to its pull until its next pull."""
 
-    #: As the worker reports them; 0 if it does not.
+    #: The computing time that the worker reports; 0 if it reports none.
     computing_s: float
-    #: When it last said that θ had arrived.
+    #: When the worker last said that θ had arrived.
     began_at: float
 
 
@@ -100,11 +100,11 @@ class Joined(NamedTuple):
     worker: str
     accepts: frozenset[int] | None = None
     site: str = ""
-    #: Why it is barred from this job; empty if it is not.
+    #: Why the worker is barred from this job; empty if it is not.
     failure: str = ""
-    #: How many assignments it computes at the same time.
+    #: How many assignments the worker computes at the same time.
     processes: int = 1
-    #: The speed of its link; 0 if it is unknown.
+    #: The speed of the worker's link; 0 if it is unknown.
     bytes_per_s: float = 0.0
 
 
@@ -174,7 +174,7 @@ class Scored(NamedTuple):
     loss: float
     #: Other scores by name.
     metrics: tuple[tuple[str, float], ...] = ()
-    #: A site sends these instead of `loss` and `metrics`.
+    #: A site sends `validation` and `test` instead of `loss` and `metrics`.
     validation: ScoreSums | None = None
     test: ScoreSums | None = None
 
@@ -267,7 +267,7 @@ class Broken(NamedTuple):
     """The job cannot continue: the server itself failed, or the shards do not fit together."""
 
     reason: str
-    #: As in `Failed`.
+    #: A `states.FailureKind`.
     kind: str = ""
 
 
@@ -275,7 +275,7 @@ class Unusable(NamedTuple):
     """θ is unusable or can never be saved. The job fails, even if it is done or stopped already."""
 
     reason: str
-    #: As in `Failed`.
+    #: A `states.FailureKind`.
     kind: str = ""
 
 
@@ -395,7 +395,7 @@ class Warn(NamedTuple):
 class Progress(NamedTuple):
     """Every shard has completed `step` steps; `loss` is the sample-weighted mean of their last losses.
 
-    With a searching optimizer, `loss` is the lowest so far, because a trial step may raise it.
+    With a line search, `loss` is the lowest so far, because a trial step may raise it.
     """
 
     step: int

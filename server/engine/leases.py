@@ -26,7 +26,7 @@ NO_SHARE = 1e-9
 TURNS = 3
 
 #: Loads within this factor count as equal, whatever the rounding of the weights.
-_EQUAL = 1 + 1e-9
+_LOAD_TOLERANCE = 1 + 1e-9
 
 
 @dataclass(slots=True)
@@ -41,7 +41,7 @@ class ShardState:
     busy: bool = False
     #: The holder has loaded the data: it has sent the shard's statistics or pushed a step.
     is_loaded: bool = False
-    #: Its holder was chosen to send the first θ, and keeps it until then.
+    #: The holder was chosen to send the first θ, and keeps the shard until then.
     is_reserved: bool = False
     #: Step of the last assignment. No other step may be pushed.
     assigned_step: int = -1
@@ -50,7 +50,7 @@ class ShardState:
     #: Loss and samples of the last gradient; NaN and 0 before the first, and after a round without the shard.
     loss: float = math.nan
     samples: int = 0
-    #: The denominator of that loss, if it is not `samples`.
+    #: The denominator of `loss`, if it is not `samples`.
     denominator: float | None = None
     #: The policy has changed since the assignment, so its gradient will not count.
     recalled: bool = False
@@ -104,11 +104,11 @@ class WorkerState:
     last_seen: float
     #: Current interval of its heartbeats.
     heartbeat_s: float
-    #: When it joined or was last given work. The wait for its next pull is measured from this time.
+    #: When the worker joined or was last given work. The wait for its next pull is measured from this time.
     assigned_at: float
     #: How many assignments it computes at the same time; at most the number of shards.
     processes: int = 1
-    #: It gets shards in proportion to this.
+    #: The worker gets shards in proportion to its weight.
     weight: float = 1.0
     #: The speed of its link, as it has reported it; 0 if it is unknown.
     bytes_per_s: float = 0.0
@@ -116,13 +116,13 @@ class WorkerState:
     transferred_at: float = -math.inf
     #: Connected and not silent.
     alive: bool = True
-    #: It computed for too long and was replaced. Its next pull makes it usable again.
+    #: The worker computed for too long and was replaced. Its next pull makes it usable again.
     stuck: bool = False
     #: Why it is barred from this job; empty if it is not.
     failure: str = ""
-    #: It has asked for work and has no answer yet. This stays true if it goes silent.
+    #: The worker has asked for work and has no answer yet. This stays true if it goes silent.
     is_waiting: bool = False
-    #: When it last asked for work.
+    #: When the worker last asked for work.
     waiting_since: float = 0.0
     #: Number of assignments that it was last given, for each process; 0 before the first.
     assigned: int = 0
@@ -135,22 +135,23 @@ class WorkerState:
     #: Its times in training: the totals, and a sum in which earlier turns weigh less.
     seconds: Seconds = field(default_factory=Seconds)
     recent: Seconds = field(default_factory=Seconds)
-    #: The parts of `dealing.Speed` in its last turns.
+    #: Seconds per transfer and per computed shard in the last turns, from which `balance` estimates the speed.
     transfers: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
     computations: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
     #: Number of consecutive turns in which faster workers took its shards, and how long the last one had run.
     overtaken: int = 0
     overtaken_after_s: float = 0.0
-    #: When it gets shards again, if it `is_left_out`.
+    #: When the worker gets shards again, if it `is_left_out`.
     retry_at: float = 0.0
-    #: Its last assignments include a shard that it has to load first.
+    #: The worker's last assignments include a shard that it has to load first.
     loads_data: bool = False
-    #: Its last assignments include a validation, which can take much longer than a step.
+    #: The worker's last assignments include a validation, which can take much longer than a step.
     validates: bool = False
     #: Seconds per assignment, measured until the next pull; 0 before the first measurement in a phase.
     step_s: float = 0.0
     #: Disjoint from the shards of every other worker.
     shards: set[int] = field(default_factory=set)
+    #: Number of accepted gradients.
     pushes: int = 0
     #: Refused messages, by reason.
     rejected: Counter[str] = field(default_factory=Counter)
@@ -158,19 +159,19 @@ class WorkerState:
     faults: int = 0
     #: What it was computing when its process died or its connection broke; empty if that has not happened.
     lost_at: str = ""
-    #: It left without sending `Leave`: its process died or its connection broke.
+    #: The worker left without sending `Leave`: its process died or its connection broke.
     died: bool = False
-    #: When it left; 0 while it is connected.
+    #: When the worker left; 0 while it is connected.
     left_at: float = 0.0
 
     @property
     def usable(self) -> bool:
-        """Whether it may be given work."""
+        """Whether the worker may be given work."""
         return self.alive and not self.failure and not self.stuck
 
     @property
     def is_left_out(self) -> bool:
-        """Whether rounds are shorter without it."""
+        """Whether rounds are shorter without the worker."""
         return self.weight == NO_SHARE
 
     def begin_turn(self, assigned: int, now: float) -> None:
@@ -218,12 +219,14 @@ class Leases:
         accepts = frozenset() if event.site else event.accepts
         state = WorkerState(accepts, self._joined, now, heartbeat_s, assigned_at=now, failure=event.failure)
         # Further processes would have nothing to compute.
-        state.weight = state.processes = max(1, min(event.processes, len(self.shards)))
+        state.processes = max(1, min(event.processes, len(self.shards)))
+        state.weight = state.processes
         # The comparison also rules out NaN.
         state.bytes_per_s = event.bytes_per_s if event.bytes_per_s > 0 else 0.0
-        before = self.workers.pop(name, None) or self.left.pop(name, None)
-        if before is not None:
-            state.pushes, state.rejected = before.pushes, before.rejected
+        previous = self.workers.pop(name, None) or self.left.pop(name, None)
+        if previous is not None:
+            state.pushes = previous.pushes
+            state.rejected = previous.rejected
         self.workers[name] = state
         self.unbalanced = True
 
@@ -241,7 +244,8 @@ class Leases:
         """Postpone the deadlines of a worker whose tensors were in transit. Only a message revives a silent worker."""
         state = self.workers.get(name)
         if state is not None and state.alive:
-            state.last_seen, state.transferred_at = max(state.last_seen, until), max(state.transferred_at, until)
+            state.last_seen = max(state.last_seen, until)
+            state.transferred_at = max(state.transferred_at, until)
 
     def mark_waiting(self, worker: WorkerState, now: float) -> None:
         """Note that a worker has pulled. It has pushed or given up its assignments, and waits for new ones."""
@@ -279,7 +283,8 @@ class Leases:
         self.revoke_all(name, reason, effects, now)
         if name in self.workers:
             state = self.left[name] = self.workers.pop(name)
-            state.died, state.left_at = died, now
+            state.died = died
+            state.left_at = now
         while len(self.left) > MAX_LEFT:
             self.forgotten += self.left.pop(next(iter(self.left))).rejected
 
@@ -291,11 +296,11 @@ class Leases:
     def unreadable(self) -> list[int]:
         """Return the shards whose possible readers, present or departed, have all failed."""
         known = {**self.left, **self.workers}
-        of_any, of_shard = _readers(known)
-        if not all(known[name].failure for name in of_any):
+        unrestricted, by_shard = _readers(known)
+        if not all(known[name].failure for name in unrestricted):
             return []
-        readable = [shard for shard in range(len(self.shards)) if of_any or shard in of_shard]
-        return [shard for shard in readable if all(known[name].failure for name in of_shard.get(shard, ()))]
+        readable = [shard for shard in range(len(self.shards)) if unrestricted or shard in by_shard]
+        return [shard for shard in readable if all(known[name].failure for name in by_shard.get(shard, ()))]
 
     def distribute(self, effects: list[Effect], now: float) -> None:
         """Lease free shards to the least loaded workers, then rebalance. A busy shard moves only after its push."""
@@ -303,18 +308,18 @@ class Leases:
         if not usable:
             return
         if free := [shard for shard, state in enumerate(self.shards) if state.holder is None]:
-            of_any, of_shard = _readers(usable)
+            unrestricted, by_shard = _readers(usable)
             for shard in free:
-                if readers := of_any + of_shard.get(shard, []):
+                if readers := unrestricted + by_shard.get(shard, []):
                     self._lease(shard, min(readers, key=self._load), now)
-        for move in self._moves(usable, busy=False):
-            self.move(*move, "which has fewer shards", effects, now)
+        for shard, recipient in self._moves(usable, busy=False):
+            self.move(shard, recipient, "which has fewer shards", effects, now)
         self.unbalanced = any(self._moves(usable, busy=True))
 
-    def move(self, shard: int, taker: str, why: str, effects: list[Effect], now: float) -> None:
+    def move(self, shard: int, recipient: str, why: str, effects: list[Effect], now: float) -> None:
         """Lease a shard to another worker; `why` completes the reason, as in "which has fewer shards"."""
-        self.revoke(shard, f"shard {shard} moves to worker {taker}, {why}", effects, now)
-        self._lease(shard, taker, now)
+        self.revoke(shard, f"shard {shard} moves to worker {recipient}, {why}", effects, now)
+        self._lease(shard, recipient, now)
 
     def revoke(self, shard: int, reason: str, effects: list[Effect], now: float) -> None:
         """End the lease on a shard, if there is one."""
@@ -322,20 +327,24 @@ class Leases:
         if state.holder is not None:
             self.workers[state.holder].shards.discard(shard)
             effects.append(ev.Revoke(state.holder, shard, state.term, reason))
-        state.holder, state.busy, state.is_reserved, state.since = None, False, False, now
+        state.holder = None
+        state.busy = False
+        state.is_reserved = False
+        state.since = now
         self.unbalanced = True
 
     def mean_loss(self) -> float:
         """Return the mean of the last losses of all shards, weighted by their denominators; NaN if all are 0."""
-        total, summed = 0.0, 0.0
+        total_weight = 0.0
+        total_loss = 0.0
         # Avoid `sum`: the last bits of its result depend on the Python version.
         for shard in self.shards:
             # A program need not report its loss.
             if shard.samples and not math.isnan(shard.loss):
                 weight = shard.samples if shard.denominator is None else shard.denominator
-                total += weight
-                summed += weight * shard.loss
-        return summed / total if total else math.nan
+                total_weight += weight
+                total_loss += weight * shard.loss
+        return total_loss / total_weight if total_weight else math.nan
 
     def revoke_all(self, name: str, reason: str, effects: list[Effect], now: float) -> None:
         """Mark a worker as dead and end all its leases. `distribute` gives its shards to other workers."""
@@ -359,14 +368,14 @@ class Leases:
         return worker.accepts is None or shard in worker.accepts
 
     def _moves(self, usable: dict[str, WorkerState], busy: bool) -> Iterator[tuple[int, str]]:
-        """Yield the next shard to move and its taker, after each move. `busy` selects busy shards instead of idle ones.
+        """Yield the next shard to move and its recipient, after each move. `busy` selects busy shards, not idle ones.
 
-        A worker's load is its number of shards divided by its weight. The taker can read the shard, and even with it
-        has a lower load than the holder has now. The most loaded holders are tried first.
+        A worker's load is its number of shards divided by its weight. The recipient can read the shard, and even with
+        it has a lower load than the holder has now. The most loaded holders are tried first.
         """
         readers = None
         while True:
-            loads = {name: len(worker.shards) / worker.weight / _EQUAL for name, worker in usable.items()}
+            loads = {name: len(worker.shards) / worker.weight / _LOAD_TOLERANCE for name, worker in usable.items()}
             # Loads are usually about equal, and sorting takes ten times as long as this check.
             if min((len(worker.shards) + 1) / worker.weight for worker in usable.values()) >= max(loads.values()):
                 return
@@ -376,19 +385,20 @@ class Leases:
             yield move
 
     def _next_move(
-        self, loads: dict[str, float], of_any: list[str], of_shard: dict[int, list[str]], busy: bool
+        self, loads: dict[str, float], unrestricted: list[str], by_shard: dict[int, list[str]], busy: bool
     ) -> tuple[int, str] | None:
-        takers = sorted(loads, key=self._load)
-        rank = {name: place for place, name in enumerate(takers)}.__getitem__
-        of_any = sorted(of_any, key=rank)[:1]
+        recipients = sorted(loads, key=self._load)
+        rank = {name: place for place, name in enumerate(recipients)}
+        unrestricted = sorted(unrestricted, key=lambda name: rank[name])[:1]
         for holder in sorted(loads, key=lambda name: (loads[name], self.workers[name].order), reverse=True):
-            if self._load(takers[0])[0] >= loads[holder]:
+            if self._load(recipients[0])[0] >= loads[holder]:
                 break
             for shard in sorted(self.workers[holder].shards, reverse=True):
-                if ((state := self.shards[shard]).busy or state.is_reserved) == busy:
-                    taker = min(of_any + of_shard.get(shard, []), key=rank)
-                    if self._load(taker)[0] < loads[holder]:
-                        return shard, taker
+                state = self.shards[shard]
+                if (state.busy or state.is_reserved) == busy:
+                    recipient = min(unrestricted + by_shard.get(shard, []), key=lambda name: rank[name])
+                    if self._load(recipient)[0] < loads[holder]:
+                        return shard, recipient
         return None
 
     def _load(self, worker: str) -> tuple[float, int]:
@@ -399,7 +409,11 @@ class Leases:
     def _lease(self, shard: int, worker: str, now: float) -> None:
         self.term += 1
         state = self.shards[shard]
-        state.holder, state.term, state.busy, state.is_loaded, state.since = worker, self.term, False, False, now
+        state.holder = worker
+        state.term = self.term
+        state.busy = False
+        state.is_loaded = False
+        state.since = now
         self.workers[worker].shards.add(shard)
 
 
@@ -408,8 +422,8 @@ def _readers(workers: dict[str, WorkerState]) -> tuple[list[str], dict[int, list
 
     Trying all pairs of a shard and a worker would take seconds with a thousand sites.
     """
-    of_shard: dict[int, list[str]] = {}
+    by_shard: dict[int, list[str]] = {}
     for name, worker in workers.items():
         for shard in worker.accepts or ():
-            of_shard.setdefault(shard, []).append(name)
-    return [name for name, worker in workers.items() if worker.accepts is None], of_shard
+            by_shard.setdefault(shard, []).append(name)
+    return [name for name, worker in workers.items() if worker.accepts is None], by_shard

@@ -86,7 +86,7 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
 def slowest_shards(clocks: Sequence[int]) -> list[int]:
     """Return the shards that have completed the fewest steps."""
     slowest = min(clocks)
-    return [s for s, clock in enumerate(clocks) if clock == slowest]
+    return [shard for shard, clock in enumerate(clocks) if clock == slowest]
 
 
 def why_it_waits(policy: Policy, clocks: Sequence[int], shard: int, slowest: Sequence[int]) -> str:

@@ -78,7 +78,8 @@ def out_of_time(limit_s: float) -> Ending:
 
 def explain_divergence(job: Job, version: int, reason: str) -> str:
     """Explain values that are no longer finite, and name the settings that help."""
-    train, rate = job.train, f"learning_rate={job.optimizer.learning_rate:g}"
+    train = job.train
+    rate = f"learning_rate={job.optimizer.learning_rate:g}"
     if train.local_learning_rate is not None:
         rate = f"local_learning_rate={train.local_learning_rate:g}"
     can_standardize = not (job.data.standardize or job.data.hash or job.privacy or job.program)

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from paramserver.server.engine.events import Timing
 from paramserver.wire.job.timing import Seconds
 
-#: Each turn reduces the weight of the earlier ones in `Times.recent` to this share.
+#: Each turn reduces the weight of the earlier ones in `WorkerState.recent` to this share.
 DECAY = 0.9
 
 #: A worker holds the others up if their share of waiting time exceeds its own by at least this much.
@@ -39,12 +39,14 @@ def split_turn(waited_s: float, assigned_at: float, timing: Timing | None, now: 
 
 def bottleneck(recent: Mapping[str, Seconds]) -> str:
     """Describe the bottleneck of a job in a sentence, given its workers' times; empty if there are none yet."""
-    shares = {name: each.waiting / each.total for name, each in recent.items() if each.total > 0}
+    shares = {name: times.waiting / times.total for name, times in recent.items() if times.total > 0}
     if not shares:
         return ""
-    name = min(shares, key=shares.__getitem__)
-    slowest, others = recent[name], [share for other, share in shares.items() if other != name]
-    computing, transfer = slowest.computing / slowest.total, slowest.transfer / slowest.total
+    name = min(shares, key=lambda name: shares[name])
+    slowest = recent[name]
+    others = [share for other, share in shares.items() if other != name]
+    computing = slowest.computing / slowest.total
+    transfer = slowest.transfer / slowest.total
     if shares[name] > 0.5:
         return f"the server: every worker waits for at least {shares[name]:.0%} of the time"
     if others and min(others) - shares[name] >= HOLDS_UP:

@@ -13,7 +13,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Cause
 
 
-class EngineView(Protocol):
+class SupervisionView(Protocol):
     """The part of an engine that is needed to supervise its workers."""
 
     job: Job
@@ -35,7 +35,7 @@ class EngineView(Protocol):
         """Return the shards that hold the job up."""
 
 
-class TrainingView(EngineView, Protocol):
+class TrainingView(SupervisionView, Protocol):
     """The part of an engine that is needed to admit gradients, assign work and score θ."""
 
     version: int

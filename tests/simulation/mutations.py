@@ -806,8 +806,8 @@ MUTATIONS = (
     Mutation(
         "end a validation without a site that is away",
         "server.engine.scoring.site_scoring:SiteScoring.is_complete",
-        "len(self._owed) > backups",
-        "not self._sent",
+        "len(self._pending) > backups",
+        "not self._received",
         SITES_COME_AND_GO,
         seed=10,
     ),

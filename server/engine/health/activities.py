@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from paramserver.server.engine.health.waiting import name_of_work
 from paramserver.server.engine.policies import slowest_shards, why_it_waits
-from paramserver.server.engine.view import EngineView, TrainingView
+from paramserver.server.engine.view import SupervisionView, TrainingView
 
 #: Maximum number of workers listed in `Activity.waits_for`.
-_MOST_NAMED = 4
+_MAX_NAMED = 4
 
 
 class Activity(NamedTuple):
@@ -28,7 +28,7 @@ class Activity(NamedTuple):
     waits_for: tuple[str, ...] = ()
 
 
-def activities(engine: EngineView) -> dict[str, Activity]:
+def activities(engine: SupervisionView) -> dict[str, Activity]:
     """Return the activity of each worker of a running job, by name. Workers that get no work are left out."""
     if engine.ended:
         return {}
@@ -36,17 +36,18 @@ def activities(engine: EngineView) -> dict[str, Activity]:
     workers, shards = engine.leases.workers, engine.leases.shards
     late = engine.late_shards()
     # Everyone waits for the same shards, so they are looked up once.
-    holders = {holder for shard in late if (holder := shards[shard].holder) is not None}
-    slowest = tuple(nsmallest(_MOST_NAMED, sorted(holders), key=lambda name: workers[name].assigned_at))
+    holders = {shards[shard].holder for shard in late}
+    late_workers = sorted(holder for holder in holders if holder is not None)
+    slowest = tuple(nsmallest(_MAX_NAMED, late_workers, key=lambda name: workers[name].assigned_at))
     by_worker = {}
     for name, worker in workers.items():
         if not worker.usable:
             continue
         if not worker.is_waiting:
-            if steps := [shards[s].assigned_step for s in worker.shards if shards[s].busy]:
+            if steps := [shards[shard].assigned_step for shard in worker.shards if shards[shard].busy]:
                 work = name_of_work(phase, min(steps), engine.is_finishing, worker.validates)
                 by_worker[name] = Activity("computes", worker.assigned_at, work)
-        elif phase == "train" and worker.shards and all(clocks[s] >= engine.total_steps for s in worker.shards):
+        elif phase == "train" and worker.shards and all(clocks[shard] >= engine.total_steps for shard in worker.shards):
             by_worker[name] = Activity("finished", worker.waiting_since)
         else:
             by_worker[name] = Activity("waits", worker.waiting_since, waits_for=slowest)
@@ -55,10 +56,11 @@ def activities(engine: EngineView) -> dict[str, Activity]:
 
 def why_they_wait(engine: TrainingView) -> dict[str, str]:
     """Return why the policy holds each worker back, by name. Workers that it does not hold back are left out."""
-    slowest, reasons = slowest_shards(engine.clocks), {}
+    slowest = slowest_shards(engine.clocks)
+    reasons = {}
     for name, worker in engine.leases.workers.items():
         if engine.phase == "train" and worker.is_waiting and worker.shards:
-            nearest = min(worker.shards, key=lambda s: (engine.clocks[s], s))
+            nearest = min(worker.shards, key=lambda shard: (engine.clocks[shard], shard))
             if reason := why_it_waits(engine.policy, engine.clocks, nearest, slowest):
                 reasons[name] = reason
     return reasons

@@ -19,14 +19,14 @@ from paramserver.server.engine.events import Code, Effect
 from paramserver.server.engine.health.waiting import name_of_work
 from paramserver.server.engine.scoring.validation import scoring_shards
 from paramserver.server.engine.stopping import explain_divergence
-from paramserver.server.engine.view import EngineView, TrainingView
+from paramserver.server.engine.view import SupervisionView, TrainingView
 
 #: The job fails after this many consecutive deaths at one step of a shard. If workers die at random in half of their
 #: steps, one step in a thousand reaches this limit.
 MAX_DEATHS = 10
 
 
-def expire_leases(engine: EngineView, effects: list[Effect], now: float) -> Iterator[ev.Broken]:
+def expire_leases(engine: SupervisionView, effects: list[Effect], now: float) -> Iterator[ev.Broken]:
     """End the leases of silent and stuck workers. A death that fails the job is yielded before its leases end."""
     leases, deadlines = engine.leases, engine.deadlines
     deadlines.measure(leases.workers.values(), now)
@@ -43,7 +43,7 @@ def expire_leases(engine: EngineView, effects: list[Effect], now: float) -> Iter
         shard.since = shard.since or now
 
 
-def record_death(engine: EngineView, name: str, reason: str) -> ev.Broken | None:
+def record_death(engine: SupervisionView, name: str, reason: str) -> ev.Broken | None:
     """Count a death against the shards that the worker was computing. The job fails if a step has killed too many."""
     worker = engine.leases.workers.get(name)
     if worker is None:

@@ -21,14 +21,14 @@ MAX_WAITS = 8
 #: A reason mentions what happens next only if it happens within this many seconds.
 _SOON_S = 30.0
 
-_MOST_NAMED = 4
+_MAX_NAMED = 4
 
 
 def late_shards(phase: str, shards: Sequence[ShardState], clocks: Sequence[int]) -> list[int]:
     """Return the shards that hold the job up, unless it waits for scores."""
     if phase == "train":
         return slowest_shards(clocks)
-    return [s for s, state in enumerate(shards) if not state.rows] if phase == "statistics" else [0]
+    return [shard for shard, state in enumerate(shards) if not state.rows] if phase == "statistics" else [0]
 
 
 def name_of_work(phase: str, step: int, is_finishing: bool, validates: bool = False) -> str:
@@ -57,7 +57,10 @@ def longest_waits(leases: Leases, sites: Sites, late: Sequence[int]) -> list[int
         return [*late[:1]]
     if sites.chosen:
         # One wait for each worker, and for each site that has none.
-        late = sorted({(sites.name_of(s), leases.shards[s].holder): s for s in reversed(late)}.values())
+        first_shards: dict[tuple[str, str | None], int] = {}
+        for shard in late:
+            first_shards.setdefault((sites.name_of(shard), leases.shards[shard].holder), shard)
+        late = sorted(first_shards.values())
     return list(late) if len(late) <= MAX_WAITS else sorted(nsmallest(MAX_WAITS, late, key=urgency))
 
 
@@ -78,11 +81,12 @@ class Outlook(NamedTuple):
 
 
 def explain_wait(
-    leases: Leases, sites: Sites, deadlines: Deadlines, shard: int, what: str, outlook: Outlook, now: float
+    leases: Leases, sites: Sites, deadlines: Deadlines, shard: int, work: str, outlook: Outlook, now: float
 ) -> Wait:
-    """Explain why a shard has not delivered `what`."""
+    """Explain why a shard has not delivered `work`."""
     can_skip = outlook.stalled_s < 0
-    state, absent_s = leases.shards[shard], 0.0 if can_skip else outlook.absent_s
+    state = leases.shards[shard]
+    absent_s = 0.0 if can_skip else outlook.absent_s
     since_s = now - state.since if state.since else 0.0
     if state.holder is None:
         due_s = max(0.0, absent_s - min(since_s, outlook.stalled_s)) if absent_s else None
@@ -92,40 +96,41 @@ def explain_wait(
             then = "the job continues without it"
             reason = f"{_name_of(sites, shard)} has no worker; {then}"
         elif sites.are_incomplete:
-            reason = f"the job waits for {missing}; {then}{_in(due_s)}"
+            reason = f"the job waits for {missing}; {then}{_due_in(due_s)}"
         else:
             of_shard = "" if sites.chosen else f" of shard {shard}"
-            reason = f"{what}{of_shard} waits for {missing}; {then}{_in(due_s)}{outlook.advice}"
+            reason = f"{work}{of_shard} waits for {missing}; {then}{_due_in(due_s)}{outlook.advice}"
         return Wait(shard=shard, since_s=since_s, reason=reason, then=then, due_s=due_s)
     worker = leases.workers[state.holder]
     heard_s = now - worker.last_seen
-    then, due_s = "no other worker can take it over", None
+    then = "no other worker can take it over"
+    due_s = None
     left_s = -deadlines.late_s(worker, now)
     others = [leases.workers[name] for name in leases.candidates(shard) if name != state.holder]
     if heard_s > worker.heartbeat_s:
-        then, due_s = "its lease ends if it stays silent", max(0.0, deadlines.silence_s(worker) - heard_s)
+        then = "its lease ends if it stays silent"
+        due_s = max(0.0, deadlines.silence_s(worker) - heard_s)
     elif any(not deadlines.is_overdue(other, now) for other in others):
         then = "another worker takes the shard over if it pushes nothing"
         due_s = None if worker.is_waiting else max(0.0, left_s)
     elif absent_s and not worker.is_waiting:
-        then, due_s = (
-            f"{then}, and the job fails if it does not finish",
-            max(0.0, absent_s - min(-left_s, outlook.stalled_s)),
-        )
-    reason = f"{what} of {_name_of(sites, shard)} waits for worker {state.holder}"
+        then = f"{then}, and the job fails if it does not finish"
+        due_s = max(0.0, absent_s - min(-left_s, outlook.stalled_s))
+    reason = f"{work} of {_name_of(sites, shard)} waits for worker {state.holder}"
     if heard_s > worker.heartbeat_s:
         reason += f", which has been silent for {heard_s:.1f} s"
     elif not worker.is_waiting and worker.assigned:
         reason += f", which has computed for {now - worker.assigned_at:.1f} s"
     if due_s is not None and due_s < _SOON_S:
-        reason += f"; {then}{_in(due_s)}"
+        reason += f"; {then}{_due_in(due_s)}"
     return Wait(
         shard=shard, worker=state.holder, since_s=since_s, reason=reason, heard_s=heard_s, then=then, due_s=due_s
     )
 
 
 def _name_of(sites: Sites, shard: int) -> str:
-    return f"site {name}" if (name := sites.name_of(shard)) else f"shard {shard}"
+    name = sites.name_of(shard)
+    return f"site {name}" if name else f"shard {shard}"
 
 
 def missing_worker(leases: Leases, sites: Sites, shard: int) -> str:
@@ -137,19 +142,20 @@ def missing_worker(leases: Leases, sites: Sites, shard: int) -> str:
         if worker.failure and (leases.may_read(name, shard) or sites.has_name_of(name, shard)):
             return f"{missing} (worker {name} failed: {worker.failure})"
     # Deaths at earlier steps do not matter, because other workers completed those steps.
-    lost = _lost(leases) if leases.shards[shard].deaths and not sites.chosen else ""
+    lost = _name_lost_workers(leases) if leases.shards[shard].deaths and not sites.chosen else ""
     return f"{missing} ({lost})" if lost else missing
 
 
-def _lost(leases: Leases) -> str:
+def _name_lost_workers(leases: Leases) -> str:
     """Name the last workers that died at the same work, as in "w1 and w2 were lost at step 1"."""
     lost = [(name, worker.lost_at) for name, worker in leases.left.items() if worker.lost_at]
-    names = [name for name, what in lost if what == lost[-1][1]][-_MOST_NAMED:]
+    names = [name for name, work in lost if work == lost[-1][1]][-_MAX_NAMED:]
     if not names:
         return ""
-    listed = " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
-    return f"{listed} {'was' if len(names) == 1 else 'were'} lost at {lost[-1][1]}"
+    if len(names) == 1:
+        return f"{names[0]} was lost at {lost[-1][1]}"
+    return f"{', '.join(names[:-1])} and {names[-1]} were lost at {lost[-1][1]}"
 
 
-def _in(due_s: float | None) -> str:
+def _due_in(due_s: float | None) -> str:
     return "" if due_s is None else f", in {due_s:.1f} s"

@@ -6,11 +6,15 @@ Pure functions. This module imports no grpc, no threading, no time and no random
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
 from paramserver.wire.tensors.sum_tree import SumTree
+
+#: The shards of each worker, by name.
+Allocation = Mapping[str, Collection[int]]
 
 
 class Speed(NamedTuple):
@@ -24,25 +28,27 @@ class Speed(NamedTuple):
 
     def round_s(self, shards: int, sums: int = 1) -> float:
         """Return the seconds for pulling θ, computing this many shards and pushing `sums` sums."""
-        return self.transfer_s * (1 + sums) + self.compute_s * -(-shards // self.processes) if shards else 0.0
+        if not shards:
+            return 0.0
+        return self.transfer_s * (1 + sums) + self.compute_s * math.ceil(shards / self.processes)
 
 
-def round_s(tree: SumTree, speeds: Mapping[str, Speed], deal: Mapping[str, Collection[int]]) -> float:
+def round_s(tree: SumTree, speeds: Mapping[str, Speed], allocation: Allocation) -> float:
     """Return the seconds that the slowest worker needs for its shards."""
-    return max(speeds[name].round_s(len(shards), len(tree.cover(shards))) for name, shards in deal.items())
+    return max(speeds[name].round_s(len(shards), len(tree.cover(shards))) for name, shards in allocation.items())
 
 
 def fastest_allocation(tree: SumTree, speeds: Mapping[str, Speed], shards: Sequence[int]) -> dict[str, Sequence[int]]:
-    """Deal out shards, given in order, so that a round is short. A worker may get none.
+    """Allocate shards, given in order, so that a round is short. A worker may get none.
 
     Small groups of shards share the computing more evenly, and large ones need fewer sums, so every size is tried.
     """
-    deals = []
+    candidates = []
     for size in tree.group_sizes:
         if len(shards) % size == 0:
             counts = fastest_counts(speeds, len(shards) // size, size)
-            deals.append(_in_ranges(shards, sorted(counts.items(), key=lambda each: -each[1])))
-    return min(deals, key=lambda deal: round_s(tree, speeds, deal))
+            candidates.append(_in_ranges(shards, sorted(counts.items(), key=lambda item: -item[1])))
+    return min(candidates, key=lambda allocation: round_s(tree, speeds, allocation))
 
 
 def fastest_counts(speeds: Mapping[str, Speed], groups: int, size: int, held: int = 0) -> dict[str, int]:
@@ -59,14 +65,15 @@ def fastest_counts(speeds: Mapping[str, Speed], groups: int, size: int, held: in
     return counts
 
 
-def with_fewer_sums(tree: SumTree, deal: Mapping[str, Collection[int]]) -> Mapping[str, Collection[int]]:
-    """Return a deal with the same number of shards for each worker, in fewer subtrees; `deal` if none is found."""
-    shards = sorted(shard for held in deal.values() for shard in held)
+def with_fewer_sums(tree: SumTree, allocation: Allocation) -> Allocation:
+    """Return an allocation with as many shards for each worker but fewer subtrees, or else `allocation` itself."""
+    shards = sorted(shard for held in allocation.values() for shard in held)
     # In this order, most workers keep most of their shards.
-    by_place = [(name, len(deal[name])) for name in sorted(deal, key=lambda name: sum(deal[name]) / len(deal[name]))]
-    by_count = sorted(by_place, key=lambda each: -each[1])
-    deals: list[Mapping[str, Collection[int]]] = [deal, _in_ranges(shards, by_place), _in_ranges(shards, by_count)]
-    return min(deals, key=lambda each: sum(len(tree.cover(held)) for held in each.values()))
+    names = sorted(allocation, key=lambda name: sum(allocation[name]) / len(allocation[name]))
+    by_place = [(name, len(allocation[name])) for name in names]
+    by_count = sorted(by_place, key=lambda item: -item[1])
+    candidates: list[Allocation] = [allocation, _in_ranges(shards, by_place), _in_ranges(shards, by_count)]
+    return min(candidates, key=lambda candidate: sum(len(tree.cover(held)) for held in candidate.values()))
 
 
 def _in_ranges(shards: Sequence[int], counts: Iterable[tuple[str, int]]) -> dict[str, Sequence[int]]:

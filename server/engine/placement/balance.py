@@ -1,17 +1,17 @@
-"""Deals out shards so that rounds are short. In plain `sync`, moving a shard cannot change the result.
+"""Allocates shards so that rounds are short. In plain `sync`, moving a shard cannot change the result.
 
 `Leases` shares out the shards in proportion to the workers' weights, which at first are their numbers of processes.
 This module adds four rules:
 
 1. Workers trade shards if that lets them send fewer sums.
-2. If another deal would clearly be faster, the weights change to that deal. A worker may then get no shard at all.
+2. If another allocation would clearly be faster, the weights change to match it. A worker may then get no shard.
 3. If the other workers could have computed a worker's shards several times over, they take them within the round.
 4. A worker without shards is tried again from time to time, because its machine or its link may have recovered.
 
-A change costs time too, since the new holder has to load the shard. So rules 2 and 3 wait until the present deal has
-lost as much time as the change would cost, as in the ski rental problem (Karlin et al., "Competitive Snoopy Caching",
-1988). Rules 2 to 4 need `server.balance = "speed"` and shards of about equal size. Workers that can read only certain
-shards keep them.
+A change costs time too, since the new holder has to load the shard. So rules 2 and 3 wait until the present allocation
+has lost as much time as the change would cost, as in the ski rental problem (Karlin et al., "Competitive Snoopy
+Caching", 1988). Rules 2 to 4 need `server.balance = "speed"` and shards of about equal size. Workers that can read only
+certain shards keep them.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -29,11 +29,12 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Seconds
 from paramserver.wire.tensors.sum_tree import sum_tree
 
-#: Interval between searches for a faster deal (an assignment of shards to workers).
+#: Interval between searches for a faster allocation of shards to workers.
 PLAN_EVERY_S = 0.25
 
-#: A deal must save this share of a round, and this many seconds. Smaller differences are mostly noise.
-MIN_GAIN, MIN_GAIN_S = 0.2, 0.01
+#: A new allocation must save this share of a round, and this many seconds. Smaller differences are mostly noise.
+MIN_GAIN = 0.2
+MIN_GAIN_S = 0.01
 
 #: The assumed cost of any change, besides loading.
 CHANGE_S = 1.0
@@ -45,15 +46,16 @@ OVERTAKE_FACTOR = 3
 RETRY_FACTOR = 50
 
 #: Shards whose sizes differ by more than this factor take different times, which would be blamed on their workers.
-UNEQUAL = 1.25
+MAX_SIZE_RATIO = 1.25
 
 #: The first θ comes from another worker if the link of shard 0's holder is slower than this, and the other's link is
-#: `NEARER` times as fast.
-SLOW_BYTES_PER_S, NEARER = 15e6, 4
+#: `FASTER_LINK_FACTOR` times as fast.
+SLOW_BYTES_PER_S = 15e6
+FASTER_LINK_FACTOR = 4
 
 
 class Balance:
-    """The rules for one job. They change `leases`."""
+    """Moves the shards of one job between its workers, by changing `leases`."""
 
     def __init__(self, job: Job, leases: Leases) -> None:
         self._leases = leases
@@ -62,7 +64,7 @@ class Balance:
         #: The lease term when the workers last traded shards.
         self._traded_at = -1
         self._planned_at = math.nan
-        #: Seconds that the present deal has lost against a faster one.
+        #: Seconds that the present allocation has lost against a faster one.
         self._lost_s = 0.0
         #: The shortest time in which a worker has loaded a shard; None before the first.
         self._load_s: float | None = None
@@ -71,32 +73,37 @@ class Balance:
 
     def measure(self, worker: WorkerState, turn: Seconds, is_training: bool, now: float) -> None:
         """Record a worker's turn."""
-        each_s = turn.computing / worker.assigned
+        per_shard_s = turn.computing / worker.assigned
         if worker.loads_data:
-            self._load_s = each_s if self._load_s is None else min(each_s, self._load_s)
+            self._load_s = per_shard_s if self._load_s is None else min(per_shard_s, self._load_s)
         if not is_training or not worker.alive:
             return
         worker.transfers.append(turn.transfer / (1 + worker.pushes_in_turn))
         if not (worker.loads_data or worker.validates):
-            worker.computations.append(each_s)
+            worker.computations.append(per_shard_s)
         if not worker.stuck:
             worker.overtaken = 0
         # A first step may be slow because the model is compiled. That does not explain a slow transfer.
         elif worker.overtaken > 1 or (worker.overtaken and turn.transfer > worker.overtaken_after_s):
-            worker.weight, worker.retry_at = NO_SHARE, now + RETRY_FACTOR * worker.overtaken_after_s
+            worker.weight = NO_SHARE
+            worker.retry_at = now + RETRY_FACTOR * worker.overtaken_after_s
 
-    def choose_nearest(self, effects: list[Effect], now: float) -> None:
+    def choose_fastest_link(self, effects: list[Effect], now: float) -> None:
         """Give shard 0, whose holder sends the first θ, to a worker with a fast link."""
-        leases, holder = self._leases, self._leases.shards[0].holder
-        if holder is None or not 0 < (rate := leases.workers[holder].bytes_per_s) < SLOW_BYTES_PER_S:
+        leases = self._leases
+        holder = self._leases.shards[0].holder
+        if holder is None:
             return
-        nearest = max(leases.candidates(0), key=lambda name: leases.workers[name].bytes_per_s, default=holder)
-        if leases.workers[nearest].bytes_per_s > NEARER * rate:
-            leases.move(0, nearest, "which has a faster link", effects, now)
+        rate = leases.workers[holder].bytes_per_s
+        if not 0 < rate < SLOW_BYTES_PER_S:
+            return
+        fastest = max(leases.candidates(0), key=lambda name: leases.workers[name].bytes_per_s, default=holder)
+        if leases.workers[fastest].bytes_per_s > FASTER_LINK_FACTOR * rate:
+            leases.move(0, fastest, "which has a faster link", effects, now)
             leases.shards[0].is_reserved = True
 
     def redistribute(self, may_trade: bool, effects: list[Effect], now: float) -> bool:
-        """Lease out free shards, and apply rule 1 if workers `may_trade`. Return whether anything may have changed."""
+        """Lease out free shards, and let workers trade if `may_trade`. Return whether anything may have changed."""
         leases = self._leases
         previous_term = leases.term
         was_unbalanced = leases.unbalanced
@@ -107,48 +114,57 @@ class Balance:
         return was_unbalanced or leases.term != previous_term
 
     def _trade(self, effects: list[Effect], now: float) -> None:
-        """Apply rule 1, if no shard is being computed."""
+        """Let workers trade shards so that they send fewer sums (rule 1), if no shard is being computed."""
         leases = self._leases
         if any(shard.busy for shard in leases.shards):
             return
-        deal = {name: worker.shards for name, worker in self._flexible().items() if worker.shards}
-        if len(deal) > 1 and any(len(shards) > 1 for shards in deal.values()):
-            better = with_fewer_sums(self._tree, deal)
-            moves = [(shard, name) for name in deal for shard in better[name] if shard not in deal[name]]
+        allocation = {name: worker.shards for name, worker in self._unrestricted_workers().items() if worker.shards}
+        if len(allocation) > 1 and any(len(shards) > 1 for shards in allocation.values()):
+            better = with_fewer_sums(self._tree, allocation)
+            moves = [(shard, name) for name in allocation for shard in better[name] if shard not in allocation[name]]
             for shard, name in moves:
                 leases.move(shard, name, "which can add it to its other shards", effects, now)
         self._traded_at = leases.term
 
     def plan(self, effects: list[Effect], now: float) -> None:
-        """Apply rules 2 and 4. Called after every round, and at the ticks within a long one."""
+        """Adapt the weights to the speeds of the workers (rules 2 and 4). Called after every round and at ticks."""
         if now < self._planned_at + PLAN_EVERY_S:
             return
-        passed_s, self._planned_at = now - self._planned_at, now
-        if not self._applies():
+        passed_s = now - self._planned_at
+        self._planned_at = now
+        if not self._balances_by_speed():
             return
-        workers = self._flexible()
+        workers = self._unrestricted_workers()
         for name, worker in workers.items():
             if worker.is_left_out and now >= worker.retry_at:
                 self._forget_speed(name)
         # A worker that has shards must have been timed often enough to rule out a single slow turn.
-        is_known = all(len(w.transfers) == TURNS for w in workers.values() if w.shards)
-        deal = {name: worker.shards for name, worker in workers.items() if worker.shards}
-        if not is_known or not deal or math.isnan(passed_s):
+        is_known = all(len(worker.transfers) == TURNS for worker in workers.values() if worker.shards)
+        allocation = {name: worker.shards for name, worker in workers.items() if worker.shards}
+        if not is_known or not allocation or math.isnan(passed_s):
             return
         # The times of a worker that was overtaken are unknown or out of date, so it has to wait for rule 4.
-        speeds = _speeds({name: w for name, w in workers.items() if w.shards or not (w.is_left_out and w.overtaken)})
-        faster = fastest_allocation(self._tree, speeds, sorted(shard for held in deal.values() for shard in held))
+        eligible = {
+            name: worker
+            for name, worker in workers.items()
+            if worker.shards or not (worker.is_left_out and worker.overtaken)
+        }
+        speeds = _speeds(eligible)
+        movable = sorted(shard for held in allocation.values() for shard in held)
+        faster = fastest_allocation(self._tree, speeds, movable)
         # The round also waits for the workers whose shards cannot move.
-        fixed_s = max((w.turn_s for name, w in self._leases.workers.items() if name not in workers), default=0.0)
-        now_s, then_s = (max(fixed_s, round_s(self._tree, speeds, each)) for each in (deal, faster))
-        if now_s - then_s < max(MIN_GAIN * now_s, MIN_GAIN_S):
+        fixed = [worker for name, worker in self._leases.workers.items() if name not in workers]
+        fixed_s = max((worker.turn_s for worker in fixed), default=0.0)
+        current_s = max(fixed_s, round_s(self._tree, speeds, allocation))
+        faster_s = max(fixed_s, round_s(self._tree, speeds, faster))
+        if current_s - faster_s < max(MIN_GAIN * current_s, MIN_GAIN_S):
             self._lost_s = 0.0
             return
-        self._lost_s += passed_s * (1 - then_s / now_s)
+        self._lost_s += passed_s * (1 - faster_s / current_s)
         if self._lost_s >= self._change_s:
             self._adopt({name: len(shards) for name, shards in faster.items()}, now)
             counts = ", ".join(f"{name} {len(shards)}" for name, shards in sorted(faster.items())[:8])
-            effects.append(ev.Dealt(f"rounds should take {then_s:.2g} s instead of {now_s:.2g} s with {counts}"))
+            effects.append(ev.Dealt(f"rounds should take {faster_s:.2g} s instead of {current_s:.2g} s with {counts}"))
 
     def _adopt(self, counts: dict[str, int], now: float) -> None:
         workers = self._leases.workers
@@ -157,20 +173,29 @@ class Balance:
         for name, count in counts.items():
             if not (count or workers[name].is_left_out):
                 workers[name].retry_at = now + RETRY_FACTOR * (self._lost_s + self._change_s)
-            workers[name].weight = count * scale or NO_SHARE
-        self._lost_s, self._leases.unbalanced = 0.0, True
+            workers[name].weight = count * scale if count else NO_SHARE
+        self._lost_s = 0.0
+        self._leases.unbalanced = True
 
     def overtake(self, version: int, effects: list[Effect], now: float) -> None:
-        """Apply rule 3 to the round that follows `version`."""
-        if version == self._overtaken_in or not self._applies():
+        """Free the shards of workers that are far behind in the round after `version` (rule 3)."""
+        if version == self._overtaken_in or not self._balances_by_speed():
             return
-        workers = self._flexible()
-        idle = {name: w for name, w in workers.items() if w.is_waiting and w.shards and w.turn_s and w.assigned}
-        late = {name: w for name, w in workers.items() if not w.is_waiting and w.shards and not w.validates}
+        workers = self._unrestricted_workers()
+        idle = {
+            name: worker
+            for name, worker in workers.items()
+            if worker.is_waiting and worker.shards and worker.turn_s and worker.assigned
+        }
+        late = {
+            name: worker
+            for name, worker in workers.items()
+            if not worker.is_waiting and worker.shards and not worker.validates
+        }
         if not idle or not late:
             return
-        # Their last turn, because this step may be slower than the earlier ones on every worker.
-        speeds = {name: Speed(0.0, w.turn_s / w.assigned, w.processes) for name, w in idle.items()}
+        # Judge the idle workers by their last turn, because this step may be slower than earlier ones everywhere.
+        speeds = {name: Speed(0.0, worker.turn_s / worker.assigned, worker.processes) for name, worker in idle.items()}
         shards = sorted(shard for worker in late.values() for shard in worker.shards)
         others_s = round_s(self._tree, speeds, fastest_allocation(self._tree, speeds, shards))
         limit_s = max(CHANGE_S, OVERTAKE_FACTOR * others_s) + (self._load_s or 0.0)
@@ -179,7 +204,9 @@ class Balance:
                 reason = f"worker {name} has taken {took_s:.1f} s for what the others can do in {others_s:.2g} s"
                 self._leases.mark_stuck(name, reason, effects, now)
                 # A slow start, before its first work, says nothing about its steps.
-                worker.overtaken, worker.overtaken_after_s = worker.overtaken + bool(worker.assigned), took_s
+                if worker.assigned:
+                    worker.overtaken += 1
+                worker.overtaken_after_s = took_s
                 self._overtaken_in = version
                 effects.append(ev.Dealt(reason))
 
@@ -199,24 +226,31 @@ class Balance:
     def _change_s(self) -> float:
         return CHANGE_S + (self._load_s or 0.0)
 
-    def _applies(self) -> bool:
+    def _balances_by_speed(self) -> bool:
         if not self._by_speed or len(self._leases.workers) < 2:
             return False
         rows = [shard.rows for shard in self._leases.shards]
-        return max(rows) <= UNEQUAL * min(rows) + 1
+        return max(rows) <= MAX_SIZE_RATIO * min(rows) + 1
 
-    def _flexible(self) -> dict[str, WorkerState]:
+    def _unrestricted_workers(self) -> dict[str, WorkerState]:
         """Return the usable workers that can exchange any of their shards."""
-        return {name: w for name, w in self._leases.workers.items() if w.usable and w.accepts is None}
+        return {
+            name: worker for name, worker in self._leases.workers.items() if worker.usable and worker.accepts is None
+        }
 
 
 def _speeds(workers: dict[str, WorkerState]) -> dict[str, Speed]:
     """Return each worker's best recent times. A worker without any is assumed to be like the others."""
-    transfer_s = median(min(w.transfers) for w in workers.values() if w.transfers)
-    known = {name: min(w.computations) for name, w in workers.items() if len(w.computations) == TURNS}
-    # While all workers still load their shards, the fastest turn is an upper bound.
-    compute_s = median(known.values() or [min(w.turn_s / w.assigned for w in workers.values() if w.transfers)])
+    transfer_s = median(min(worker.transfers) for worker in workers.values() if worker.transfers)
+    measured_s = {
+        name: min(worker.computations) for name, worker in workers.items() if len(worker.computations) == TURNS
+    }
+    if measured_s:
+        compute_s = median(measured_s.values())
+    else:
+        # While all workers still load their shards, the fastest turn is an upper bound.
+        compute_s = min(worker.turn_s / worker.assigned for worker in workers.values() if worker.transfers)
     return {
-        name: Speed(min(w.transfers, default=transfer_s), known.get(name, compute_s), w.processes)
-        for name, w in workers.items()
+        name: Speed(min(worker.transfers, default=transfer_s), measured_s.get(name, compute_s), worker.processes)
+        for name, worker in workers.items()
     }

@@ -17,7 +17,7 @@ HEARTBEAT_S = 1.0
 #: A worker counts as silent after this many seconds without a message.
 SILENT_S = 1.5
 
-_MOST_NAMED = 8
+_MAX_NAMED = 8
 
 
 def initialising_shard(job: Job, leases: Leases, worker: WorkerState) -> int | None:
@@ -40,11 +40,11 @@ def is_blocked(job: Job, departed: int) -> bool:
     return job.train.mode != "async" or job.train.steps != MAX_STEPS
 
 
-def explain_wait(job: Job, leases: Leases, shard: int, what: str, now: float) -> Wait:
-    """Explain why a shard has not delivered `what`, such as "step 7"."""
+def explain_wait(job: Job, leases: Leases, shard: int, work: str, now: float) -> Wait:
+    """Explain why a shard has not delivered `work`, such as "step 7"."""
     state = leases.shards[shard]
     wait = Wait(shard=shard, worker=state.holder, since_s=now - (state.since or now))
-    wait.reason = f"{what} waits for {name_workers(job, leases, [shard])}"
+    wait.reason = f"{work} waits for {name_workers(job, leases, [shard])}"
     return wait
 
 
@@ -52,13 +52,13 @@ def name_workers(job: Job, leases: Leases, shards: Sequence[int]) -> str:
     """Name the workers of these shards, the absent ones first, as in "rank 2 (not connected), rank 1 (computing)"."""
     assert job.program is not None
     names = []
-    for shard in sorted(shards, key=lambda each: leases.shards[each].holder is not None):
+    for shard in sorted(shards, key=lambda shard: leases.shards[shard].holder is not None):
         holder = leases.shards[shard].holder
         if job.program.has_ranks:
             names.append(f"rank {shard} ({'computing' if holder else 'not connected'})")
         else:
             names.append(f"worker {holder} (computing)" if holder else "a worker to connect")
     names = list(dict.fromkeys(names))
-    if len(names) > _MOST_NAMED:
-        names[_MOST_NAMED:] = [f"and {len(names) - _MOST_NAMED} more"]
+    if len(names) > _MAX_NAMED:
+        names[_MAX_NAMED:] = [f"and {len(names) - _MAX_NAMED} more"]
     return ", ".join(names)

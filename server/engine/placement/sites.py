@@ -17,7 +17,7 @@ from paramserver.server.engine.leases import Leases
 from paramserver.snapshots.engine_state import Site
 from paramserver.wire.job.schema import Job
 
-_MOST_NAMED = 8
+_MAX_NAMED = 8
 
 
 class Sites:
@@ -30,12 +30,14 @@ class Sites:
     """
 
     def __init__(self, job: Job, leases: Leases, chosen: Sequence[Site] = ()) -> None:
-        self._wanted, self._size, self._leases = job.data.sites, job.data.shards_per_site, leases
+        self._wanted = job.data.sites
+        self._shards_per_site = job.data.shards_per_site
+        self._leases = leases
         #: The sites in the order of their shards; empty until all are present.
         self.chosen = tuple(chosen)
         #: The site of each connected worker that has its own data. A barred worker has no digests.
-        self._offers: dict[str, Site] = {}
-        #: The kind of each failure among these workers, see `states.FailureKind`.
+        self._site_of: dict[str, Site] = {}
+        #: The `states.FailureKind` of each worker that has failed before it got shards.
         self._failures: dict[str, str] = {}
 
     @property
@@ -45,47 +47,48 @@ class Sites:
 
     def name_of(self, shard: int) -> str:
         """Return the name of a shard's site; empty if it has none."""
-        return self.chosen[shard // self._size].name if self.chosen else ""
+        return self.chosen[shard // self._shards_per_site].name if self.chosen else ""
 
     def has_name_of(self, worker: str, shard: int) -> bool:
         """Return whether a worker has the name of a shard's site. It may still have other rows."""
-        return worker in self._offers and self._offers[worker].name == self.name_of(shard)
+        return worker in self._site_of and self._site_of[worker].name == self.name_of(shard)
 
     def join(self, event: ev.Joined) -> None:
         """Note a worker that has joined. It has yet to say which data it has."""
         self.leave(event.worker)
         if event.site and not event.failure:
-            self._offers[event.worker] = Site(event.site)
+            self._site_of[event.worker] = Site(event.site)
 
     def leave(self, worker: str) -> None:
         """Forget a worker. Its site waits for another one."""
-        self._offers.pop(worker, None)
+        self._site_of.pop(worker, None)
         self._failures.pop(worker, None)
 
     def note_failure(self, worker: str, kind: str) -> None:
         """Note that a worker without shards has failed, for example because its file is missing."""
-        if worker in self._offers:
+        if worker in self._site_of:
             self._failures[worker] = kind
 
     def identify(self, event: ev.Identified, effects: list[Effect]) -> None:
-        """Take the digests of a worker's data. Bar the worker if its rows must not take part."""
-        offer = self._offers.get(event.worker)
-        if offer is None or offer.exact or not event.exact or self._leases.workers[event.worker].failure:
+        """Record the digests of a worker's data. Bar the worker if its rows must not take part."""
+        announced = self._site_of.get(event.worker)
+        if announced is None or announced.exact or not event.exact or self._leases.workers[event.worker].failure:
             return
-        site = Site(offer.name, event.exact, event.unordered)
+        site = Site(announced.name, event.exact, event.unordered)
         if reason := self._why_barred(site):
             self._leases.workers[event.worker].failure = reason
-            effects += ev.Bar(event.worker, reason), ev.Warn(f"a worker of site {site.name} was refused: {reason}")
+            effects.append(ev.Bar(event.worker, reason))
+            effects.append(ev.Warn(f"a worker of site {site.name} was refused: {reason}"))
             return
-        self._offers[event.worker] = site
+        self._site_of[event.worker] = site
         if self.chosen:
             self._assign([event.worker])
 
-    def gather(self) -> ev.Broken | None:
+    def choose(self) -> ev.Broken | None:
         """Choose the sites if all are present. Return why the job fails, if waiting would not help."""
         present = self._present()
         if "" in present:
-            # The outcome must not depend on who reads faster.
+            # A worker is still reading its data. The outcome must not depend on who reads faster.
             return None
         if len(present) > self._wanted:
             return ev.Broken(
@@ -94,15 +97,13 @@ class Sites:
                 "job",
             )
         if len(present) == self._wanted:
-            self.chosen = _with_unique_names(
-                min(map(self._offers.__getitem__, present[key])) for key in sorted(present)
-            )
-            self._assign(self._offers)
+            sites = [min(self._site_of[worker] for worker in present[digest]) for digest in sorted(present)]
+            self.chosen = _with_unique_names(sites)
+            self._assign(self._site_of)
         elif self._failures:
-            names = {self._offers[worker].name for workers in present.values() for worker in workers}
-            failed = {
-                name: worker for worker in sorted(self._failures) if (name := self._offers[worker].name) not in names
-            }
+            names = {self._site_of[worker].name for workers in present.values() for worker in workers}
+            failed = {self._site_of[worker].name: worker for worker in sorted(self._failures)}
+            failed = {name: worker for name, worker in failed.items() if name not in names}
             if len(present) + len(failed) >= self._wanted:
                 name, worker = min(failed.items())
                 return ev.Broken(f"site {name}: {self._leases.workers[worker].failure}", self._failures[worker])
@@ -111,7 +112,7 @@ class Sites:
     def warn_of_absences(self, effects: list[Effect]) -> None:
         """At the end of the job, warn of each site that has missed the last steps and has not come back."""
         for number, site in enumerate(self.chosen):
-            shard = self._leases.shards[number * self._size]
+            shard = self._leases.shards[number * self._shards_per_site]
             if shard.missed and shard.holder is None:
                 effects.append(ev.Warn(f"site {site.name} was away for the last {shard.missed} steps"))
 
@@ -123,25 +124,29 @@ class Sites:
         if (missing := self._wanted - len(sites)) <= 0:
             return f"{self._names([worker] for worker in reading)} to read the data"
         facts = [f"{len(sites)} of {self._wanted} {'has' if len(sites) == 1 else 'have'} joined"]
-        facts[0] += f": {self._names(sites)}" if sites else ""
+        if sites:
+            facts[0] += f": {self._names(sites)}"
         if shared := next((workers for workers in present.values() if len(workers) > 1), None):
             facts.append(f"the workers {' and '.join(sorted(shared)[:2])} have the same rows, so they are one site")
         if failed := min((name for name, worker in self._leases.workers.items() if worker.failure), default=""):
-            who = self._offers[failed].name if failed in self._offers else f"worker {failed}"
-            facts.append(f"{who} failed: {self._leases.workers[failed].failure}")
-        return f"{missing} more site{'s' * (missing > 1)} ({'; '.join(facts)})"
+            subject = self._site_of[failed].name if failed in self._site_of else f"worker {failed}"
+            facts.append(f"{subject} failed: {self._leases.workers[failed].failure}")
+        noun = "sites" if missing > 1 else "site"
+        return f"{missing} more {noun} ({'; '.join(facts)})"
 
     def _present(self) -> dict[str, list[str]]:
         """Return the usable workers by their `exact` digest."""
         present: dict[str, list[str]] = {}
-        for worker, site in self._offers.items():
+        for worker, site in self._site_of.items():
             if self._leases.workers[worker].usable:
                 present.setdefault(site.exact, []).append(worker)
         return present
 
     def _why_barred(self, site: Site) -> str:
         # A silent worker counts too, because it may return.
-        others = self.chosen or [each for name, each in self._offers.items() if not self._leases.workers[name].failure]
+        others = self.chosen or [
+            other for name, other in self._site_of.items() if not self._leases.workers[name].failure
+        ]
         if any(other.exact == site.exact for other in others):
             return ""
         if twin := next((other for other in others if other.unordered == site.unordered and other.exact), None):
@@ -156,23 +161,24 @@ class Sites:
                 f"its data has changed since site {site.name} began the job. Restore its files and restart this "
                 "worker, or stop the job and train a new one with the new rows"
             )
+        names = _listed([other.name for other in self.chosen])
         return (
-            f"the job began with other sites ({_listed([each.name for each in self.chosen])}). If this is one of them, "
+            f"the job began with other sites ({names}). If this is one of them, "
             "restore its files and restart this worker. If it is a new site, train a new job with "
             f"sites={self._wanted + 1}"
         )
 
     def _assign(self, workers: Iterable[str]) -> None:
         """Let workers read the shards of their sites."""
-        firsts = {site.exact: number * self._size for number, site in enumerate(self.chosen)}
+        first_shards = {site.exact: number * self._shards_per_site for number, site in enumerate(self.chosen)}
         for worker in workers:
-            if (first := firsts.get(self._offers[worker].exact)) is not None:
-                self._leases.workers[worker].accepts = frozenset(range(first, first + self._size))
+            if (first := first_shards.get(self._site_of[worker].exact)) is not None:
+                self._leases.workers[worker].accepts = frozenset(range(first, first + self._shards_per_site))
                 self._leases.unbalanced = True
 
     def _names(self, sites: Iterable[Sequence[str]]) -> str:
         """List the names of sites, given the workers of each."""
-        return _listed([min(self._offers[worker].name for worker in workers) for workers in sites])
+        return _listed([min(self._site_of[worker].name for worker in workers) for workers in sites])
 
 
 def how_to_continue(job: Job, gone: int, is_running: bool, has_full_rounds: bool) -> str:
@@ -186,13 +192,14 @@ def how_to_continue(job: Job, gone: int, is_running: bool, has_full_rounds: bool
     new_job = f"train a new job with sites={left}"
     if not is_running:
         return new_job
-    takes_backups = job.train.mode == "sync" and not job.optimizer.uses_line_search and job.privacy is None
-    backups = f"run `paramserver set --backup-workers {gone}`, or " if has_full_rounds and takes_backups else ""
+    allows_backups = job.train.mode == "sync" and not job.optimizer.uses_line_search and job.privacy is None
+    backups = f"run `paramserver set --backup-workers {gone}`, or " if has_full_rounds and allows_backups else ""
     return f"{backups}stop this job and {new_job}"
 
 
 def _with_unique_names(sites: Iterable[Site]) -> tuple[Site, ...]:
-    seen, unique = Counter[str](), []
+    seen = Counter[str]()
+    unique = []
     for site in sites:
         seen[site.name] += 1
         unique.append(site if seen[site.name] == 1 else site._replace(name=f"{site.name} ({seen[site.name]})"))
@@ -200,4 +207,5 @@ def _with_unique_names(sites: Iterable[Site]) -> tuple[Site, ...]:
 
 
 def _listed(names: Sequence[str]) -> str:
-    return ", ".join(sorted(names)[:_MOST_NAMED]) + ", …" * (len(names) > _MOST_NAMED)
+    listed = ", ".join(sorted(names)[:_MAX_NAMED])
+    return f"{listed}, …" if len(names) > _MAX_NAMED else listed

@@ -26,13 +26,14 @@ class SiteScoring:
     """A pause in which the holders of `shards`, one for each site, score θ. No gradient is assigned during it."""
 
     def __init__(self, shards: range, leases: Leases) -> None:
-        self._shards, self._leases = shards, leases
+        self._shards = shards
+        self._leases = leases
         #: Shards whose gradient may still be on its way.
         self._computing = list(range(len(leases.shards)))
         #: The version that is scored; None while θ may still change.
         self._version: int | None = None
-        self._owed: set[int] = set()
-        self._sent: dict[int, ev.Scored] = {}
+        self._pending: set[int] = set()
+        self._received: dict[int, ev.Scored] = {}
 
     def begin(self, version: int, may_change: bool) -> bool:
         """Request scores for a new version, unless a pending gradient `may_change` θ. Return True if requested."""
@@ -40,37 +41,39 @@ class SiteScoring:
             self._computing.pop()
         if self._computing or version == self._version:
             return False
-        self._version, self._owed, self._sent = version, set(self._shards), {}
+        self._version = version
+        self._pending = set(self._shards)
+        self._received = {}
         return True
 
     def late_shards(self) -> list[int]:
         """Return the shards whose gradients or sums are missing."""
-        return list(filter(self._is_computing, self._computing)) or sorted(self._owed)
+        return list(filter(self._is_computing, self._computing)) or sorted(self._pending)
 
     def shard_of(self, worker: WorkerState) -> int | None:
         """Return the shard for which a worker has to score θ now; None if it has to wait."""
-        return min(worker.shards & self._owed, default=None)
+        return min(worker.shards & self._pending, default=None)
 
     def add(self, scored: ev.Scored) -> None:
         """Hold the sums of a site, unless they are of another θ or a duplicate."""
-        if scored.version == self._version and scored.shard in self._owed:
-            self._owed.remove(scored.shard)
-            self._sent[scored.shard] = scored
+        if scored.version == self._version and scored.shard in self._pending:
+            self._pending.remove(scored.shard)
+            self._received[scored.shard] = scored
 
     def is_complete(self, backups: int, deadlines: Deadlines, now: float) -> bool:
         """Return whether all sites have sent their sums, except at most `backups` that are gone or hang."""
-        if self._version is None or len(self._owed) > backups:
+        if self._version is None or len(self._pending) > backups:
             return False
-        holders = (self._leases.shards[shard].holder for shard in self._owed)
+        holders = (self._leases.shards[shard].holder for shard in self._pending)
         return all(name is None or deadlines.is_overdue(self._leases.workers[name], now) for name in holders)
 
     def combine(self, step: int, sites: Sites, effects: list[ev.Effect]) -> tuple[ev.Scored, SiteScores]:
         """Return the combined validation scores, and the `SiteScores`. Warn of missing sites and scores."""
         assert self._version is not None
-        sent = [self._sent[shard] for shard in sorted(self._sent)]
-        validation = {each.shard: each.validation for each in sent if each.validation is not None}
-        test = [each.test for each in sent if each.test is not None]
-        for name in map(sites.name_of, sorted(self._owed)):
+        received = [self._received[shard] for shard in sorted(self._received)]
+        validation = {scored.shard: scored.validation for scored in received if scored.validation is not None}
+        test = [scored.test for scored in received if scored.test is not None]
+        for name in map(sites.name_of, sorted(self._pending)):
             effects.append(ev.Warn(f"site {name} was away when the model was scored, so some scores lack its rows"))
         if left_out := sorted({name for sums in (*validation.values(), *test) for name in sums.left_out}):
             why = "the model computes them itself, so it is not known how to combine those of several sites"
@@ -80,8 +83,8 @@ class SiteScoring:
             effects.append(ev.Warn(f"at least once, auc was off by more than {_TOLERATED_AUC_ERROR}: {why}"))
         scores = _scores([*validation.values()])
         loss = scores.pop("loss", math.nan)
-        found = SiteScores(_scores(test), {shard: sums.loss for shard, sums in validation.items()})
-        return ev.Scored("", 0, 0, step, self._version, loss, tuple(scores.items())), found
+        site_scores = SiteScores(_scores(test), {shard: sums.loss for shard, sums in validation.items()})
+        return ev.Scored("", 0, 0, step, self._version, loss, tuple(scores.items())), site_scores
 
     def _is_computing(self, shard: int) -> bool:
         state = self._leases.shards[shard]

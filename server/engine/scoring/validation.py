@@ -69,21 +69,23 @@ class Validation:
         names = ", ".join(["loss", *dict(scored.metrics)])
         return f"stop.watch = {self._watched.name!r}, but the validation has no such score. Allowed: {names}"
 
-    def record(self, scored: Scored, is_extra: bool, of_sites: SiteScores | None = None) -> bool:
-        """Record scores; return whether they are the best so far. For `is_extra`, see `before_extra`."""
-        step, version, before = scored.step, scored.version, self.state
-        test, losses = of_sites or SiteScores({}, {})
-        changes = {"step": step, "version": version, "test": test, "worse": before.worse + 1}
+    def record(self, scored: Scored, is_extra: bool, site_scores: SiteScores | None = None) -> bool:
+        """Record scores; return whether they are the best so far. `is_extra`: a longer job would not have them."""
+        step = scored.step
+        version = scored.version
+        previous = self.state
+        test, losses = site_scores or SiteScores({}, {})
+        changes = {"step": step, "version": version, "test": test, "worse": previous.worse + 1}
         value = self._watched.value(scored.loss, dict(scored.metrics))
-        is_best = value is not None and value < before.best_loss
-        if before.best_version and losses.keys() != before.best_losses.keys():
+        is_best = value is not None and value < previous.best_loss
+        if previous.best_version and losses.keys() != previous.best_losses.keys():
             # Scores over different sites cannot be compared, but the losses of their common sites can.
-            gains = [before.best_losses[site] - losses[site] for site in sorted(losses.keys() & before.best_losses)]
+            gains = [previous.best_losses[site] - losses[site] for site in sorted(losses.keys() & previous.best_losses)]
             is_best = value is not None and value < math.inf and (not gains or sum(gains) > 0)
         if is_best:
             changes |= {"best_version": version, "best_epoch": self.epochs(step), "best_loss": value}
             changes |= {"best_test": test, "best_losses": losses, "worse": 0}
-        self.state = before.model_copy(update=changes | {"before_extra": before if is_extra else None})
+        self.state = previous.model_copy(update=changes | {"before_extra": previous if is_extra else None})
         return is_best
 
     def test_scores(self, version: int, returns_best: bool) -> dict[str, float]:
