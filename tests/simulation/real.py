@@ -25,10 +25,10 @@ from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.rpc import control_service as control
 from paramserver.server.rpc import partition_service as partition
 from paramserver.server.rpc import training_service as training
+from paramserver.server.storage import snapshot as snapshot_format
 from paramserver.server.storage import state_directory as snapshots
 from paramserver.server.storage import wal as log
 from paramserver.server.storage import wal_writer
-from paramserver.snapshots import snapshot as snapshot_format
 from paramserver.system import disk
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport import shared_memory as sharing
