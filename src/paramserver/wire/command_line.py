@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from enum import StrEnum
 from typing import Annotated, Any
@@ -12,6 +13,9 @@ from paramserver.system.streams import tolerate_any_encoding
 
 #: The settings of every command's context, which shape its help.
 HELP_SETTINGS = {"max_content_width": 110, "help_option_names": ["-h", "--help"]}
+
+#: The class of all mistakes in a command line. Typer exports only this subclass of it.
+_UsageError: Any = typer.BadParameter.__base__
 
 
 class LogFormat(StrEnum):
@@ -40,4 +44,11 @@ def run_command(command: Callable[..., None], obj: object = None) -> None:
     tolerate_any_encoding()
     app = new_app()
     app.command(context_settings=HELP_SETTINGS)(command)
-    app(prog_name=f"paramserver {command.__name__}", obj=obj, windows_expand_args=False)
+    name = f"paramserver {command.__name__}"
+    try:
+        status = app(prog_name=name, obj=obj, windows_expand_args=False, standalone_mode=False)
+    except _UsageError as error:
+        # Without an explicit stream, typer writes UTF-8 even if the encoding is ASCII.
+        error.show(sys.stderr)
+        status = error.exit_code
+    sys.exit(status)
