@@ -12,6 +12,7 @@ import time
 
 import numpy as np
 
+from paramserver.server.controller.controller import Controller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe
@@ -66,7 +67,7 @@ class Crowd:
 
     def round(self) -> None:
         """Let the workers complete a step, with its validation."""
-        assert self.jobs.controller is not None
+        assert isinstance(self.jobs.controller, Controller)
         engine = self.jobs.controller.engine
         step = min(engine.clocks) + 1
         while (engine.validation.state.step if self._job.data.sites else min(engine.clocks)) < step:
@@ -96,7 +97,7 @@ class Crowd:
             self._send(session, pb.TrainRequest(pull=pb.PullWork(held=work.version)))
 
     def _send(self, session: Session, message: pb.TrainRequest, payload: bytes = b"") -> None:
-        self.jobs.take(session, message, memoryview(payload))
+        self.jobs.on_message(session, message, memoryview(payload))
 
 
 def _answers(session: Session) -> list[pb.TrainResponse]:

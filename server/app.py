@@ -16,6 +16,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
+from paramserver.server.controller.controller import Controller
 from paramserver.server.follower.follower import Follower
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.programs.program_jobs import ProgramJobs
@@ -192,7 +193,7 @@ async def serve(
     await stopped.wait()
     log.info("stopping")
     if isinstance(jobs, JobManager):
-        await jobs.save_script()
+        await jobs.persistence.save_before_stop()
     # Only now, because a key may be deleted during that wait.
     for task in filter(None, (calling, sharing, guarding)):
         task.cancel()
@@ -278,11 +279,10 @@ async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) 
         await asyncio.sleep(WITHOUT_WORKER_S / 10)
         controller = jobs.controller
         if (
-            controller is None
+            not isinstance(controller, Controller)
             or controller.engine.ended
             or jobs.sessions
             or controller.job_id == called
-            or controller.job.is_script
             or controller.job.program is not None
         ):
             continue

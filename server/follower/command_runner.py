@@ -11,7 +11,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.follower.follower_engine import Command, Effect, Fetch, FollowerEngine, Measure, SendParameters
 from paramserver.server.jobs.durability.recovery import check_replayed
 from paramserver.server.partition import delivery
-from paramserver.server.partition.intake import Received
+from paramserver.server.partition.intake import Received, receive_push, split_pushes
 from paramserver.server.partition.partition import Partition, log_failure
 from paramserver.server.partition.selection import select_current
 from paramserver.server.partition.store import Store
@@ -168,8 +168,8 @@ class CommandRunner:
         if train != self.job.train:
             self.command(ev.SwitchPolicy(train))
 
-    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        """Handle a message of a worker. Those about tensors go to the partition.
+    def on_message(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        """Handle a message of a worker.
 
         Raises:
             ParamserverError: if it breaks the protocol so badly that the stream has to end.
@@ -185,8 +185,14 @@ class CommandRunner:
             pull = message.pull
             session.rows.clear()
             self._fetch(session, pull.version, pull.number, pull.held if pull.HasField("held") else None)
+        elif kind == "push":
+            self._on_pushes(session, [(message.push, payload)])
+        elif kind == "pushes":
+            self._on_pushes(session, split_pushes(session.name, message.pushes.pushes, payload))
         elif kind != "heartbeat":
-            self.partition.take(session, kind, message, payload, self)
+            event = self.partition.on_message(session, message, payload, self.engine)
+            if event is not None:
+                self.feed(event)
         if kind == "initial" and self.engine.phase == "train" and self.store is not None:
             # Report again if a new worker resends θ because the first died before the coordinator had its part.
             self._send(pb.FollowResponse(initialised=pb.Initialised(layout_digest=self.store.layout_digest)))
@@ -196,10 +202,18 @@ class CommandRunner:
             session.number, session.held = number, held
         self._carry_out(self.engine.fetch(Fetch(session.name, version, number)))
 
-    def take_gradients(self, session: Session, received: Sequence[Received], last: pb.Push) -> None:
-        """Hold the gradients that a message has completed, and report them; see `Owner`."""
-        for each in received:
-            self._carry_out(self.engine.push(each.header), each)
+    def _on_pushes(self, session: Session, pushes: Sequence[tuple[pb.Push, memoryview]]) -> None:
+        """Hold the gradients that a message completes, and report them to the coordinator."""
+        gradients = []
+        for push, payload in pushes:
+            outcome = receive_push(session, push, payload, self.engine, self.store, self.job)
+            if isinstance(outcome, Received):
+                gradients.append(outcome)
+            elif outcome is not None:
+                self.feed(outcome)
+        for gradient in gradients:
+            self._carry_out(self.engine.push(gradient.header), gradient)
+        last, _ = pushes[-1]
         if last.number:
             # The push also asks for the next version.
             self._fetch(session, last.version + 1, last.number, last.version)
@@ -286,7 +300,7 @@ class CommandRunner:
             case ev.Apply():
                 if self.wal is not None:
                     self.wal.append(effect, 0.0, store)
-                partition.apply(effect)
+                store.apply(effect.version, effect.step, effect.gradients, effect.squares)
             case SendParameters(worker):
                 session = self._sessions.get(worker)
                 if session is not None:

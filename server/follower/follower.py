@@ -73,7 +73,8 @@ class Follower(WorkerHost):
             )
         self.leave_lead(self.cluster)
         self.cluster, self._send, self._end_lead = lead.cluster, send, end
-        self.runner, self._receiver = None, SnapshotReceiver(1, self.place.partition)
+        self._set_runner(None)
+        self._receiver = SnapshotReceiver(1, self.place.partition)
         await self._close_wal()
         following = pb.Following()
         if self._directory is not None:
@@ -144,7 +145,8 @@ class Follower(WorkerHost):
         """Begin a job, and return the version of its best θ that is kept here."""
         given = self._pop_received_snapshot(begin)
         # Free θ of the previous job first.
-        self.runner, self.owner = None, begin.owner
+        self._set_runner(None)
+        self.owner = begin.owner
         self.most_state_bytes = begin.most_state_bytes
         await self._close_wal()
         if self._directory is not None:
@@ -176,7 +178,7 @@ class Follower(WorkerHost):
             self._directory.clear()
         if self.cluster != cluster:
             raise Unreachable("the coordinator is gone")
-        self.runner = runner
+        self._set_runner(runner)
         for session in self.sessions.values():
             session.start_job()
         log.info("job %s begins at version %d", begin.job_id, runner.engine.version)
@@ -259,6 +261,7 @@ class Follower(WorkerHost):
         if older is not None:
             older.close()
         self.sessions[session.name] = session
+        self._bind(session)
         if self.runner is not None:
             session.start_job()
 
@@ -269,11 +272,12 @@ class Follower(WorkerHost):
             if self.runner is not None:
                 self.runner.engine.leave(session.name)
 
-    def _pass_to_job(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        if self.runner is not None and session.key.computes_for(self.owner):
-            self.runner.take(session, message, payload)
-        else:
-            answer_over(session, message)
+    def _on_message_without_job(self, session: Session, message: pb.TrainRequest) -> None:
+        answer_over(session, message)
+
+    def _set_runner(self, runner: CommandRunner | None) -> None:
+        self.runner = runner
+        self.bind_streams(runner)
 
     def _fail_job(self, reason: str) -> None:
         self._send(pb.FollowResponse(broken=pb.Failure(reason=reason)))

@@ -3,77 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
-from paramserver.server.controller.controller import Controller
-from paramserver.server.engine import events as ev
+from paramserver.server.controller.history import History
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.jobs.job_list import JobList
-from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, stream
-from paramserver.server.partition.selection import select_saved
+from paramserver.server.jobs.results import SavedResult
+from paramserver.server.storage.job_records import JobOutcome
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.snapshots.parameters import Frozen
 from paramserver.snapshots.snapshot import Snapshot, belongs_to
-from paramserver.snapshots.transfer import chunks
-from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost
-from paramserver.wire.job.methods import BUILT_IN, Methods, load_nothing
-from paramserver.wire.job.schema import Job
-from paramserver.wire.tensors.embeddings import tables_to_proto
-from paramserver.wire.tensors.partitions import Place
 
 #: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
 KEPT_S = 60.0
 
 #: Number of results that stay in memory.
 KEPT_RESULTS = 2
-
-
-class SavedResult(Controller):
-    """An earlier job, as clients read it from its last snapshots, one for each partition.
-
-    It never trains, so it has no store and needs none of the user's code, which may be gone by now.
-    """
-
-    def __init__(self, snapshots: Sequence[Snapshot]) -> None:
-        super().__init__(replace(snapshots[0], parameters=None), {}, time.monotonic, 0, load_nothing)
-        self._snapshots = snapshots
-        self._parts = [snapshot.parameters for snapshot in snapshots if snapshot.parameters is not None]
-
-    def _methods_of(self, job: Job) -> Methods:  # noqa: ARG002
-        return BUILT_IN
-
-    async def capture(self, best: bool = False, selection: pb.Selection | None = None) -> Captured:
-        """Return the last θ, or the best one, see `Controller.capture`."""
-        version = self.engine.validation.state.best_version
-        parts = [part.best for part in self._parts if part.best is not None and part.best.version == version]
-        if not best or len(parts) < len(self._parts):
-            parts = [Frozen(self.engine.version, part.theta, part.tables) for part in self._parts]
-        if selection is not None:
-            seed, count = self.job.train.seed, len(parts)
-            parts = [select_saved(part, Place(number, count), seed, selection) for number, part in enumerate(parts)]
-        layout = pb.Layout(tensors=self._parts[0].layout.whole.to_proto())
-        layout.tables.extend(tables_to_proto({name: contents.table for name, contents in parts[0].tables.items()}))
-        tables = [merge_pieces([stream(part.tables[name]) for part in parts]) for name in parts[0].tables]
-        return Captured(parts[0].version, layout, chain_pieces([in_chunks(part.theta) for part in parts]), tables)
-
-    async def snapshot_chunks(self) -> AsyncIterator[pb.SnapshotChunk]:
-        """Stream the snapshots."""
-        for partition, snapshot in enumerate(self._snapshots):
-            for chunk in chunks(snapshot, partition):
-                yield chunk
-
-    @property
-    def table_rows(self) -> dict[str, int]:
-        """Number of rows of each embedding table, by name."""
-        return {name: sum(part.tables[name].keys.size for part in self._parts) for name in self._parts[0].tables}
-
-    @property
-    def removed_rows(self) -> int:
-        """Number of rows that were removed from embedding tables."""
-        return sum(contents.removed for part in self._parts for contents in part.tables.values())
 
 
 class EarlierJobs:
@@ -83,7 +29,7 @@ class EarlierJobs:
         self._directory = directory
         self._followers = followers
         self._list = job_list
-        self._results: dict[str, asyncio.Task[Controller]] = {}
+        self._results: dict[str, asyncio.Task[SavedResult]] = {}
         #: Results are read one at a time, so that asking for all of them does not fill the memory.
         self._reading = asyncio.Lock()
 
@@ -125,7 +71,7 @@ class EarlierJobs:
             snapshots.append(part)
         return snapshots
 
-    async def result(self, job_id: str) -> Controller:
+    async def result(self, job_id: str) -> SavedResult:
         """Return an earlier job with its last parameters.
 
         Raises:
@@ -139,14 +85,14 @@ class EarlierJobs:
         # A client may time out before large parameters are read. Its next request then finds them in memory.
         return await asyncio.shield(loading)
 
-    def _forget_later(self, job_id: str, done: asyncio.Task[Controller]) -> None:
+    def _forget_later(self, job_id: str, done: asyncio.Task[SavedResult]) -> None:
         # Errors are not cached, because the next attempt may succeed.
         delay_s = 0.0 if done.cancelled() or done.exception() else KEPT_S
         asyncio.get_running_loop().call_later(delay_s, self._results.pop, job_id, None)
         for old in [name for name, task in self._results.items() if task.done()][:-KEPT_RESULTS]:
             del self._results[old]
 
-    async def _load(self, job_id: str) -> Controller:
+    async def _load(self, job_id: str) -> SavedResult:
         record = self._list.get(job_id)
         if record is None or (end := record.end) is None:
             raise JobLost(f"job {job_id} is starting again")
@@ -159,14 +105,26 @@ class EarlierJobs:
             if lost and self._directory is None:
                 lost += ", because it runs without --state"
             raise gone(f"job {record.name} {end}{lost}")
-        if (state := snapshots[0].engine) is not None and state.phase == "done" != end.status:
-            # It was to train further, and has ended while it waited for its turn.
-            state = state.model_copy(update={"phase": "stopped", "cause": "request", "reason": end.reason})
-            snapshots[0] = replace(snapshots[0], engine=state)
-        controller = SavedResult(snapshots)
-        if not controller.engine.ended:
-            reason = end.reason
-            if end.status != "failed":
-                reason = f"the job {end}, but only version {controller.engine.version} of its parameters could be saved"
-            controller.engine.handle(ev.Broken(reason, end.failure), time.monotonic())
-        return controller
+        return _saved_result(snapshots, record.key, end)
+
+
+def _saved_result(snapshots: Sequence[Snapshot], owner: str, end: JobOutcome) -> SavedResult:
+    """Combine a job's last snapshots with the record of its end, which may be newer."""
+    first = snapshots[0]
+    state = first.engine
+    assert state is not None
+    if state.phase == "done" and end.status != "done":
+        # The job was to train further, and has ended while it waited for its turn.
+        state = state.model_copy(update={"phase": "stopped", "cause": "request", "reason": end.reason})
+        first = replace(first, engine=state)
+    if state.phase != "train":
+        outcome = JobOutcome(state.phase, state.reason, cause=state.cause)
+    elif end.status == "failed":
+        outcome = JobOutcome("failed", end.reason, end.failure)
+    else:
+        reason = f"the job {end}, but only version {state.version} of its parameters could be saved"
+        outcome = JobOutcome("failed", reason, end.failure)
+    history = History.of(first.history, first.validations) if first.history else History()
+    return SavedResult(
+        first.job_id, first.job, first.current_job, owner, outcome, state, history, [first, *snapshots[1:]]
+    )

@@ -17,8 +17,10 @@ from typing import Protocol
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote.remote_partition import RemotePartition
+from paramserver.server.controller.running_job import RunningJob
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import JobError, ParamserverError, StateError, Unreachable
+from paramserver.wire.errors import JobError, NotReady, ParamserverError, StateError, Unreachable
 from paramserver.wire.tensors.partitions import Place, partition_layouts
 
 log = logging.getLogger(__name__)
@@ -27,8 +29,8 @@ FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 1.0
 
 
-class Host(Protocol):
-    """The job manager, as its connections need it."""
+class Coordinator(Protocol):
+    """The methods of the `JobManager` that `Followers` calls."""
 
     async def roll_back(self, followings: Sequence[pb.Following]) -> None:
         """Bring all servers to one version, given what the followers can restore."""
@@ -36,7 +38,7 @@ class Host(Protocol):
     def suspend(self, error: ParamserverError) -> None:
         """Stop training, because a follower is lost."""
 
-    def take_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
+    def on_follower_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
         """Handle a report of a follower."""
 
 
@@ -65,13 +67,13 @@ class Followers:
             async with asyncio.timeout(5 * LONGEST_PAUSE_S):
                 await self._opened.wait()
 
-    async def lead(self, host: Host, changed: Callable[[], None]) -> None:
+    async def lead(self, coordinator: Coordinator, changed: Callable[[], None]) -> None:
         """Connect to the followers, and again whenever one is lost, until cancelled; call `changed` after each."""
         pause_s, said = FIRST_PAUSE_S, ""
         while True:
             began = time.monotonic()
             try:
-                await self._lead_once(host, changed)
+                await self._lead_once(coordinator, changed)
             except ParamserverError as error:
                 self.why_not_open = str(error)
             pause_s = FIRST_PAUSE_S if time.monotonic() - began > LONGEST_PAUSE_S else min(2 * pause_s, LONGEST_PAUSE_S)
@@ -81,12 +83,12 @@ class Followers:
             changed()
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
 
-    async def _lead_once(self, host: Host, changed: Callable[[], None]) -> None:
+    async def _lead_once(self, coordinator: Coordinator, changed: Callable[[], None]) -> None:
         """Lead the followers until one is lost."""
         lost: ParamserverError = Unreachable("the server is shutting down")
         try:
             if not self.is_open:
-                await self._connect(host)
+                await self._connect(coordinator)
                 changed()
             never = asyncio.get_running_loop().create_future()
             await asyncio.gather(never, *(asyncio.shield(remote.broken) for remote in self.remotes))
@@ -96,20 +98,53 @@ class Followers:
         finally:
             self.is_open = False
             self._opened.clear()
-            host.suspend(lost)
+            coordinator.suspend(lost)
             for remote in self.remotes:
                 await remote.close()
 
-    async def _connect(self, host: Host) -> None:
+    async def _connect(self, coordinator: Coordinator) -> None:
         self.cluster, count = os.urandom(8), len(self._addresses) + 1
         self.remotes = [
-            RemotePartition(address, number, count, host.take_report)
+            RemotePartition(address, number, count, coordinator.on_follower_report)
             for number, address in enumerate(self._addresses, start=1)
         ]
-        await host.roll_back(await asyncio.gather(*(remote.open(self.cluster) for remote in self.remotes)))
+        await coordinator.roll_back(await asyncio.gather(*(remote.open(self.cluster) for remote in self.remotes)))
         self.is_open = True
         self._opened.set()
         log.info("leads %s", ", ".join(remote.name for remote in self.remotes))
+
+    async def move_to(
+        self,
+        job: RunningJob,
+        previous: RunningJob | None,
+        sent: Sequence[Snapshot],
+        keeps: Mapping[str, bool],
+        most_state_bytes: int,
+    ) -> None:
+        """Let the followers leave the previous job and begin the next; for the errors, see `begin_on_remotes`.
+
+        Args:
+            sent: the snapshots of all servers; empty if the job is new, or the followers have its state.
+        """
+        if isinstance(previous, Controller):
+            # Otherwise a reader of the previous job would get the new job's θ from the followers.
+            await release_remotes(previous)
+        if isinstance(job, Controller):
+            source = pb.Begin.SOURCE_UNSPECIFIED
+            if sent and job.store is not None:
+                source = pb.Begin.SOURCE_SENT
+                for remote, snapshot in zip(job.remotes, sent[1:], strict=True):
+                    await remote.send_snapshot(snapshot)
+            elif job.store is not None and previous is not None and previous.engine.phase != "failed":
+                source = pb.Begin.SOURCE_MEMORY
+            version = None if job.store is None else job.engine.version
+            try:
+                await begin_on_remotes(job, keeps, most_state_bytes, version, source)
+            except (JobError, StateError) as error:
+                if previous is not None and (isinstance(error, JobError) or not previous.engine.ended):
+                    self.reconnect(error)
+                raise
+        self.check()
 
     def reconnect(self, error: ParamserverError) -> None:
         """Give up the connections, so that all servers return to their last common version."""
@@ -147,7 +182,7 @@ class Followers:
                 return warning
         return ""
 
-    def describe(self, controller: Controller | None, own: pb.PartitionStatus) -> list[pb.PartitionStatus]:
+    def describe(self, controller: RunningJob | None, own: pb.PartitionStatus) -> list[pb.PartitionStatus]:
         """Describe all servers, given the traffic of this one; nothing if it is the only one."""
         own.state = "ready" if self.is_open else self.why_not_open
         own.ready = self.is_open
@@ -164,12 +199,24 @@ class Followers:
                     bytes_sent=remote.beat.bytes_sent,
                 )
             )
-        if controller is not None and controller.store is not None:
+        if isinstance(controller, Controller) and controller.store is not None:
             for status, part in zip(
                 statuses, partition_layouts(controller.store.layout.whole, controller.job), strict=False
             ):
                 status.start, status.elements = part.start, part.size
         return statuses
+
+
+async def release_remotes(controller: Controller) -> None:
+    """Stop a job from sending commands to the followers, because the next job needs them.
+
+    Raises:
+        ParamserverError: if a follower is lost.
+    """
+    if controller.remotes:
+        released = NotReady(f"job {controller.job_id} has made room for the next one")
+        with suppress(NotReady):
+            await controller.inbox.between_events(lambda: controller.inbox.close(released))
 
 
 async def begin_on_remotes(

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.storage.job_records import JobOutcome, JobRecord, JobRecords
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
@@ -224,13 +224,13 @@ class JobList:
         checksums = self._records[job_id].waiting
         return await asyncio.get_running_loop().run_in_executor(None, self._files.read_snapshots, checksums)
 
-    def note_end(self, controller: Controller) -> None:
+    def note_end(self, controller: RunningJob) -> None:
         """Log the end of the current job, and note its time."""
         record, engine = _changed(self._records[controller.job_id], ended_at=time.time()), controller.engine
         self._put(record)
         log_end(record, JobOutcome(engine.phase, engine.reason))
 
-    def prepare_start(self, record: JobRecord, before: Controller | None) -> None:
+    def prepare_start(self, record: JobRecord, before: RunningJob | None) -> None:
         """Write the owner of the next job and the end of the last one, before the next job's first snapshot.
 
         Raises:
@@ -238,7 +238,7 @@ class JobList:
         """
         self._files.write([*self._with_start(record, before).values()])
 
-    def note_start(self, record: JobRecord, before: Controller | None) -> None:
+    def note_start(self, record: JobRecord, before: RunningJob | None) -> None:
         """Make a job the current one. Its first snapshot must be on disk."""
         self._records = self._with_start(record, before)
         self._put(_changed(self._records[record.job_id], waiting=(), end=None, ended_at=0.0))
@@ -262,7 +262,7 @@ class JobList:
             elif each.job_json and text[each.key] > LISTED_TEXT:
                 self._records[each.job_id] = _changed(each, job_json="")
 
-    def _with_start(self, record: JobRecord, before: Controller | None) -> dict[str, JobRecord]:
+    def _with_start(self, record: JobRecord, before: RunningJob | None) -> dict[str, JobRecord]:
         records = self._records
         if before is not None and before.job_id != record.job_id:
             end = JobOutcome(before.engine.phase, before.engine.reason, before.engine.failure, before.engine.cause)
@@ -282,7 +282,7 @@ class JobList:
         self._records = _with(self._records, record, is_last)
 
 
-def with_progress(record: JobRecord, controller: Controller) -> JobRecord:
+def with_progress(record: JobRecord, controller: RunningJob) -> JobRecord:
     """Return a record with the steps and the loss of its job."""
     engine, loss = controller.engine, controller.engine.loss if math.isfinite(controller.engine.loss) else None
     return _changed(

@@ -9,12 +9,14 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
-from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.running_job import RunningJob, is_given_up
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.durability.continuation import check_same_problem, continued_snapshot
+from paramserver.server.jobs.durability.persistence import Persistence
 from paramserver.server.jobs.earlier_jobs import EarlierJobs
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.jobs.job_list import Caller, JobList, log_end, log_event, with_progress
+from paramserver.server.jobs.kinds import JobKinds
 from paramserver.server.jobs.quotas import Quotas
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.snapshots.snapshot import Snapshot
@@ -31,22 +33,23 @@ RETRY_S = 2.0
 _ADMIN = Caller()
 
 
-class Host(Protocol):
-    """The job manager, as its queue needs it. `JobManager` explains each member."""
+class JobStarter(Protocol):
+    """The members of the `JobManager` that its queue uses. They are explained there."""
 
-    controller: Controller | None
+    controller: RunningJob | None
     lacks_state: bool
     followers: Followers
     job_list: JobList
     earlier: EarlierJobs
     quotas: Quotas
+    kinds: JobKinds
+    persistence: Persistence
 
-    def check_job(self, job: Job) -> None: ...
-    def new_controller(self, start: Snapshot, record: JobRecord) -> Controller: ...
+    def forget_job(self) -> None: ...
+
     async def until_free(self) -> None: ...
-    async def last_snapshot(self, controller: Controller) -> Snapshot: ...
     async def start(
-        self, controller: Controller, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord
+        self, controller: RunningJob, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord
     ) -> None: ...
     async def restart(self, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None: ...
     def publish_change(self) -> None: ...
@@ -63,9 +66,9 @@ class JobQueue:
         - A job starts only when the end of the previous one is on disk and its clients have their results.
     """
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
-        self._list = host.job_list
+    def __init__(self, manager: JobStarter) -> None:
+        self._manager = manager
+        self._list = manager.job_list
         #: Guards the job list, and is held from the check of the previous job until the next one has started.
         self._lock = asyncio.Lock()
         #: Starts waiting jobs. It ends when none waits or a job is running.
@@ -86,17 +89,17 @@ class JobQueue:
             StateError: if the job cannot be written to disk.
             Unreachable: while a follower is missing.
         """
-        host = self._host
-        host.followers.check()
+        manager = self._manager
+        manager.followers.check()
         async with self._lock:
             self._check_owner(job_id, caller)
             self._check_only_job(job_id, job)
             if await self._has(job_id, job):
                 return
-            host.check_job(job)
+            manager.kinds.check_job(job)
             await self._yield_to_next_job(job_id)
             record = self._new_record(job_id, job, caller, name)
-            await host.earlier.remove(job_id)
+            await manager.earlier.remove(job_id)
             await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
 
     def _check_owner(self, job_id: str, caller: Caller) -> None:
@@ -114,10 +117,10 @@ class JobQueue:
             return True
         if is_active:
             raise RequestError(f"another job with the id {job_id} has not ended yet: choose a new id")
-        return bool(self._list.end_of(job_id)) and (await self._host.earlier.result(job_id)).submitted == job
+        return bool(self._list.end_of(job_id)) and (await self._manager.earlier.result(job_id)).submitted == job
 
     def _check_only_job(self, job_id: str, job: Job) -> None:
-        if self.is_for_one_job and (controller := self._host.controller) is not None and controller.job_id != job_id:
+        if self.is_for_one_job and (controller := self._manager.controller) is not None and controller.job_id != job_id:
             differing = (
                 "; ".join(differences(identity_of(controller.submitted), identity_of(job))) or "it has another name"
             )
@@ -149,11 +152,11 @@ class JobQueue:
             RequestError: if the job is shorter than the saved one or a different problem, or the snapshot does not fit.
             Busy, StateError, Unreachable: as `submit`.
         """
-        host = self._host
+        manager = self._manager
         if job.is_script:
             await self.submit(job_id, job, caller, name)
             return True
-        if host.lacks_state and (controller := self._current(job_id)) is not None and steps >= 0:
+        if manager.lacks_state and (controller := self._current(job_id)) is not None and steps >= 0:
             # A server has lost its part, so only the client's snapshot can help.
             check_same_problem(controller.submitted, job)
             if not sent:
@@ -161,15 +164,15 @@ class JobQueue:
             _checked(sent[0], job)
             self._check_owner(job_id, caller)
             # Without a job, the next attempt to lead the followers succeeds. This job then waits like any other.
-            host.controller, host.lacks_state = None, False
-            await host.followers.wait_briefly()
+            manager.forget_job()
+            await manager.followers.wait_briefly()
         async with self._lock:
             self._check_owner(job_id, caller)
             return await self._resume(job_id, job, caller, steps, sent, name)
 
     def _new_record(self, job_id: str, job: Job, caller: Caller, name: str) -> JobRecord:
-        controller = self._host.controller
-        self._host.quotas.check_job(caller.key.name, job)
+        controller = self._manager.controller
+        self._manager.quotas.check_job(caller.key.name, job)
         return self._list.new_record(
             job_id, job, caller, name, "" if controller is None or controller.engine.ended else controller.job_id
         )
@@ -177,28 +180,27 @@ class JobQueue:
     async def _resume(
         self, job_id: str, job: Job, caller: Caller, steps: int, sent: Sequence[Snapshot], name: str
     ) -> bool:
-        host = self._host
-        host.followers.check()
-        host.check_job(job)
+        manager = self._manager
+        manager.followers.check()
+        manager.kinds.check_job(job)
         if (controller := self._current(job_id)) is not None:
             check_same_problem(controller.submitted, job)
-            is_running = (
-                not controller.engine.ended and min(controller.engine.clocks) - (controller.store is None) >= steps
-            )
-            if controller.submitted == job and (
-                is_running or (controller.engine.phase == "done" and not controller.is_given_up)
-            ):
+            # A job without parameters has -1 finished steps, as its snapshot would.
+            finished_steps = min(controller.engine.clocks) if controller.engine.phase == "train" else -1
+            is_up_to_date = not controller.engine.ended and finished_steps >= steps
+            is_done = controller.engine.phase == "done" and not is_given_up(controller)
+            if controller.submitted == job and (is_up_to_date or is_done):
                 return True
         await self._yield_to_next_job(job_id)
         controller, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
         if controller is None:
-            kept = await (self._list.snapshots(job_id) if is_waiting else host.earlier.snapshots(job_id))
+            kept = await (self._list.snapshots(job_id) if is_waiting else manager.earlier.snapshots(job_id))
             own = next(iter(kept), None)
         else:
-            kept, own = [], await host.last_snapshot(controller)
+            kept, own = [], await manager.persistence.last_snapshot(controller)
         if own is None and steps < 0:
             # The client submits the job next.
-            host.earlier.forget(job_id)
+            manager.earlier.forget(job_id)
             return False
         first = None if own is None else _checked(own, job)
         if first is not None and first.finished_steps >= steps:
@@ -214,12 +216,12 @@ class JobQueue:
             return True
         record = self._new_record(job_id, job, caller, name)
         if self._list.get(job_id) is None:
-            await host.earlier.remove(job_id)
+            await manager.earlier.remove(job_id)
         first = replace(first, submitted_by=record.submitted_by)
         if controller is None:
             await self._admit(record, first, sent, caller)
         else:
-            await host.restart(first, sent, record)
+            await manager.restart(first, sent, record)
             _log_request(record, first, caller)
             _log_start(record, first)
         return True
@@ -228,44 +230,44 @@ class JobQueue:
         end = self._list.end_of(job_id)
         return end is not None and end.status == "done" and not self._list.is_waiting(job_id)
 
-    def _current(self, job_id: str) -> Controller | None:
-        controller = self._host.controller
+    def _current(self, job_id: str) -> RunningJob | None:
+        controller = self._manager.controller
         return controller if controller is not None and controller.job_id == job_id else None
 
     @property
     def _is_running(self) -> bool:
-        return self._host.controller is not None and not self._host.controller.engine.ended
+        return self._manager.controller is not None and not self._manager.controller.engine.ended
 
     async def _yield_to_next_job(self, job_id: str) -> None:
         """If a job has just ended and wants to run again, start the next one, so that it cannot jump the queue."""
         while self._current(job_id) is not None and not self._is_running and self._list.waiting:
-            await self._host.until_free()
+            await self._manager.until_free()
             await self._start_next()
 
     async def _admit(self, record: JobRecord, first: Snapshot, sent: Sequence[Snapshot], caller: Caller) -> None:
         """Start a job if the server is free, and otherwise let it wait."""
-        host = self._host
-        host.check_job(first.current_job)
+        manager = self._manager
+        manager.kinds.check_job(first.current_job)
         if not self._list.waiting:
             # If a client takes long to fetch the last result, this job waits like any other.
             with suppress(*(() if self._current(record.job_id) else (Busy,))):
-                await host.until_free()
+                await manager.until_free()
                 if not self._is_running:
-                    await host.start(host.new_controller(first, record), first, sent, record)
+                    await manager.start(manager.kinds.new_controller(first, record), first, sent, record)
                     _log_request(record, first, caller)
                     _log_start(record, first)
                     return
         if self._current(record.job_id):
             raise Busy(f"{self._describe_next()}, and this job cannot wait for its turn: start it again later")
         nbytes = sum(piece.nbytes for each in (first, *sent[1:]) for piece in each.pieces(""))
-        host.quotas.check_waiting(record, nbytes)
+        manager.quotas.check_waiting(record, nbytes)
         try:
             await self._list.add_waiting(record, [first, *sent[1:]])
         except StateError as error:
             raise StateError(f"the server takes no new job, because it cannot save one: {error}") from None
-        host.earlier.reload(record.job_id)
+        manager.earlier.reload(record.job_id)
         _log_request(record, first, caller)
-        host.publish_change()
+        manager.publish_change()
 
     def advance(self) -> None:
         """Start the next job soon, if one is waiting and none is running."""
@@ -276,11 +278,11 @@ class JobQueue:
     async def _advance(self) -> None:
         while self._list.waiting and not self._is_running:
             try:
-                self._host.followers.check()
-                await self._host.until_free()
-                before = self._host.controller
+                self._manager.followers.check()
+                await self._manager.until_free()
+                before = self._manager.controller
                 async with self._lock:
-                    if self._host.controller is before:
+                    if self._manager.controller is before:
                         await self._start_next()
             except Exception as error:
                 # Even a bug or a lack of memory must not end this task, or no job would ever start again.
@@ -295,18 +297,18 @@ class JobQueue:
         """Start the first waiting job, unless one is running. If the job itself is at fault, it fails instead."""
         if not self._list.waiting:
             return
-        host, record = self._host, self._list.waiting[0]
+        manager, record = self._manager, self._list.waiting[0]
         # These errors are not the job's fault, and may be temporary.
         passing: tuple[type[Exception], ...] = Busy, NotReady, Unreachable
         try:
             snapshots = await self._list.snapshots(record.job_id)
             # If a follower was lost meanwhile, the last job continues.
-            host.followers.check()
+            manager.followers.check()
             if self._is_running:
                 return
-            host.check_job(snapshots[0].current_job)
-            controller, passing = host.new_controller(snapshots[0], record), (ParamserverError, OSError)
-            await host.start(controller, snapshots[0], snapshots, record)
+            manager.kinds.check_job(snapshots[0].current_job)
+            controller, passing = manager.kinds.new_controller(snapshots[0], record), (ParamserverError, OSError)
+            await manager.start(controller, snapshots[0], snapshots, record)
         except Exception as error:
             if isinstance(error, passing) and not isinstance(error, JobError):
                 raise
@@ -328,8 +330,8 @@ class JobQueue:
         if stopped_by is not None:
             log_event("job_stopped", record, "was stopped", stopped_by)
         log_end(record, end)
-        self._host.quotas.remove_old()
-        self._host.publish_change()
+        self._manager.quotas.remove_old()
+        self._manager.publish_change()
 
     async def prioritize(self, job_id: str, caller: Caller) -> None:
         """Move a waiting job to the front of the queue.
@@ -344,7 +346,7 @@ class JobQueue:
                 raise NotReady(f"job {name} is not waiting: `paramserver jobs` shows the queue")
             await self._list.move_to_front(job_id)
         log_event("job_changed", record, "was moved to the front of the queue", caller)
-        self._host.publish_change()
+        self._manager.publish_change()
 
     async def stop(self, reason: str, caller: Caller = _ADMIN, interrupt: bool = False, job_id: str = "") -> int:
         """End a waiting job or the running one, and return the version of its parameters.
@@ -358,7 +360,7 @@ class JobQueue:
                 if (record := self._list.owned(job_id, caller.key)) is not None and record.waiting:
                     await self._end_waiting(record, JobOutcome("stopped", _why_stopped(reason, caller, record)), caller)
                     return 0
-        controller = self._current(job_id) if job_id else self._host.controller
+        controller = self._current(job_id) if job_id else self._manager.controller
         if (
             controller is None
             or controller.engine.ended
@@ -368,13 +370,13 @@ class JobQueue:
         return await self.stop_running(controller, record, reason, caller, interrupt)
 
     async def stop_running(
-        self, controller: Controller, record: JobRecord, reason: str, caller: Caller, interrupt: bool = False
+        self, controller: RunningJob, record: JobRecord, reason: str, caller: Caller, interrupt: bool = False
     ) -> int:
         """End the running job for a caller who may do so, and return the version of its parameters."""
         log_event("job_stopped", record, "was stopped", caller)
         controller.feed(ev.StopRequested(_why_stopped(reason, caller, record), "interrupt" if interrupt else "request"))
-        await controller.until_handled()
-        self._host.publish_change()
+        await controller.inbox.until_handled()
+        self._manager.publish_change()
         return controller.engine.version
 
     def held(self) -> asyncio.Lock:
@@ -390,7 +392,7 @@ class JobQueue:
 
     def _describe_next(self) -> str:
         """Describe the running job, or else the one that is about to start."""
-        controller = self._host.controller
+        controller = self._manager.controller
         if controller is None or controller.engine.ended or (record := self._list.get(controller.job_id)) is None:
             return "other jobs are waiting"
         record = with_progress(record, controller)

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from paramserver.wire.job.privacy import secret_uniform
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.privacy import expected_batch_size, secret_uniform
+from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 
 
@@ -31,3 +33,11 @@ class Noise:
         # Box and Muller, "A Note on the Generation of Random Normal Deviates", 1958.
         normal = np.sqrt(-2 * np.log(radius)) * np.cos(2 * np.pi * angle)
         return np.asarray((total + self.std * normal) / self.batch_size, total.dtype)
+
+
+def noise_of(job: Job, secret: bytes, stats: pb.DatasetStats | None) -> Noise | None:
+    """Return the noise for the updates of a job; None unless it is private."""
+    if job.privacy is None:
+        return None
+    assert stats is not None
+    return Noise(secret, job.privacy.noise * job.privacy.clip, expected_batch_size(job.data.batch_size, stats.rows))

@@ -1,18 +1,16 @@
-"""One range of θ: takes in the workers' tensors, and executes the controller's commands."""
+"""One range of θ: receives the workers' tensors, and executes the controller's commands."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Protocol
 
 import numpy as np
 
 from paramserver.server.engine import events as ev
 from paramserver.server.partition import delivery
 from paramserver.server.partition.first_parameters import receive_parameters
-from paramserver.server.partition.intake import Admission, Received, open_slot, receive_push, receive_rows, split_pushes
-from paramserver.server.partition.noise import Noise
+from paramserver.server.partition.intake import Admission, Received, open_slot, receive_rows
 from paramserver.server.partition.store import Store
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
@@ -24,30 +22,15 @@ from paramserver.wire.tensors.layout import Array
 log = logging.getLogger(__name__)
 
 
-class Owner(Protocol):
-    """Receives what a partition takes in: the `Controller`, or on a follower the end of the stream to it."""
-
-    @property
-    def engine(self) -> Admission:
-        """Says whether a message is expected, so that the partition does not assemble one that will be refused."""
-
-    def take_gradients(self, session: Session, received: Sequence[Received], last: pb.Push) -> None:
-        """Handle the gradients that a message has completed, if any; `last` is its last push, which may ask for θ."""
-
-    def feed(self, event: ev.Event) -> None:
-        """Handle any other outcome of a message."""
-
-
 class Partition:
     """The part of a job's θ that one server holds. A single server has one partition with all of θ.
 
-    It has two inputs. Workers send tensors to `take`, which assembles and checks them and passes the result to an
-    `Owner`. The controller sends commands: `hold`, `measure`, `apply`, `keep_best`, `switch_policy` and `why_unusable`.
-    It calls them directly on its own server, and through a `RemotePartition` on the others.
+    Workers send it tensors, which `intake` assembles and checks. The controller sends it commands: directly on its own
+    server, and through a `RemotePartition` on the others. The `store` holds θ and applies the updates.
 
     Invariants:
         - A partition decides nothing. No message of a worker changes θ, apart from the first parameters.
-        - A gradient reaches the owner only if this part of it is complete and finite.
+        - A gradient is held only if this part of it is complete and finite.
         - All partitions of a job get the same updates in the same order, and add their gradients in the order of
           the sum tree. So the bits of θ do not depend on how it is divided.
         - No method waits, and all run in the server's event loop, so no lock is needed.
@@ -66,60 +49,48 @@ class Partition:
         self._methods = methods
         self._sessions = sessions
 
-    def take(
-        self, session: Session, kind: str | None, message: pb.TrainRequest, payload: memoryview, owner: Owner
-    ) -> None:
-        """Handle a worker's message about tensors; `kind` names its field that is set.
+    @property
+    def has_tables(self) -> bool:
+        """Whether the first parameters have arrived, and include embedding tables."""
+        return self.store is not None and self.store.tables is not None
+
+    def on_message(
+        self, session: Session, message: pb.TrainRequest, payload: memoryview, engine: Admission
+    ) -> ev.Event | None:
+        """Handle a message with table rows, shared memory or first parameters; return the event for the engine, if any.
 
         Raises:
             ParamserverError: if it breaks the protocol so badly that the stream has to end.
         """
-        match kind:
-            case "push":
-                self._take_pushes(session, [(message.push, payload)], owner)
-            case "pushes":
-                self._take_pushes(session, split_pushes(session.name, message.pushes.pushes, payload), owner)
+        match kind := message.WhichOneof("kind"):
             case "pull_rows":
                 pull = message.pull_rows
-                if refusal := owner.engine.check(session.name, pull.shard, pull.term, pull.step):
+                if refusal := engine.check(session.name, pull.shard, pull.term, pull.step):
                     delivery.send_refusal(session, refusal)
-                else:
-                    owner.feed(delivery.send_rows(session, pull, payload, self.store))
+                    return None
+                return delivery.send_rows(session, pull, payload, self.store)
             case "push_rows":
-                if event := receive_rows(session, message.push_rows, payload, owner.engine, self.store):
-                    owner.feed(event)
+                return receive_rows(session, message.push_rows, payload, engine, self.store)
             case "slot":
-                if not owner.engine.ended:
+                if not engine.ended:
                     open_slot(session, message.slot, self.store, self.job.data.shards)
+                return None
             case "initial":
-                self._take_initial(session, message.initial, payload, owner)
-            case other:
-                raise ProtocolError(
-                    f"worker {session.name} sent {other or 'an empty message'}, which is not allowed here"
-                )
+                return self._on_initial(session, message.initial, payload, engine)
+        raise ProtocolError(f"worker {session.name} sent {kind or 'an empty message'}, which is not allowed here")
 
-    def _take_pushes(self, session: Session, pushes: Sequence[tuple[pb.Push, memoryview]], owner: Owner) -> None:
-        """Handle the gradients of one message, or a chunk of one."""
-        complete = []
-        for push, payload in pushes:
-            received = receive_push(session, push, payload, owner.engine, self.store, self.job)
-            if isinstance(received, Received):
-                complete.append(received)
-            elif received is not None:
-                owner.feed(received)
-        owner.take_gradients(session, complete, push)
-
-    def _take_initial(self, session: Session, initial: pb.Initial, payload: memoryview, owner: Owner) -> None:
-        engine = owner.engine
+    def _on_initial(
+        self, session: Session, initial: pb.Initial, payload: memoryview, engine: Admission
+    ) -> ev.Event | None:
         if engine.phase != "initialise" or engine.check(session.name, initial.shard, initial.term, 0) is not None:
-            return
-        received = receive_parameters(
+            return None
+        outcome = receive_parameters(
             session, initial, payload, self.job, self._methods, self.number, engine.total_steps
         )
-        if isinstance(received, Store):
-            self.store = received
-            received = ev.Initialised(session.name, initial.shard, initial.term)
-        owner.feed(received)
+        if not isinstance(outcome, Store):
+            return outcome
+        self.store = outcome
+        return ev.Initialised(session.name, initial.shard, initial.term)
 
     def hold(self, received: Received) -> None:
         """Keep a gradient until an update names it. It replaces an earlier one of the same shards."""
@@ -144,11 +115,6 @@ class Partition:
         assert self.store is not None
         return self.store.measure(update.gradients)
 
-    def apply(self, update: ev.Apply, noise: Noise | None = None) -> float | None:
-        """Update θ with gradients that are held here; return the gradient's norm if the job needs it."""
-        assert self.store is not None
-        return self.store.apply(update.version, update.step, update.gradients, update.squares, noise)
-
     def keep_best(self, keep: ev.Keep) -> None:
         """Keep a copy of θ, which has the best validation score so far."""
         assert self.store is not None
@@ -170,6 +136,18 @@ class Partition:
         """Return why this part of θ cannot be the result of the job; empty if it can."""
         assert self.store is not None
         return self.store.why_unusable()
+
+
+def discard_push(session: Session, engine: Admission, shard: int | None = None) -> None:
+    """Discard the push that a worker has begun, and the rest of it when it arrives; with `shard`, only one for it."""
+    if session.push is None or shard not in (None, session.push.header.shard):
+        return
+    header = session.push.header
+    session.discarding = session.push.name
+    session.push = None
+    # Without an answer, the worker would count the step as done and mistake its reassignment for a duplicate.
+    if (refusal := engine.check_gradient(header)) is not None:
+        delivery.send_refusal(session, refusal)
 
 
 def log_failure(error: Exception, version: int) -> str:

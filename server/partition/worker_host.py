@@ -6,7 +6,7 @@ import logging
 from abc import ABC, abstractmethod
 
 from paramserver.server.partition.totals import Totals
-from paramserver.server.partition.worker_session import Session
+from paramserver.server.partition.worker_session import MessageHandler, Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, ProtocolError, Unreachable
 from paramserver.wire.security.named_keys import ROOT
@@ -31,6 +31,7 @@ class WorkerHost(ABC):
         #: Random id of the current connection between the servers, see `Lead`; empty if there is none.
         self.cluster = b""
         self.sessions: dict[str, Session] = {}
+        self._job: MessageHandler | None = None
         self.totals = Totals()
         #: The key to which the current job belongs.
         self.owner = ROOT
@@ -70,19 +71,32 @@ class WorkerHost(ABC):
         if key.role == "member" and (older.key.role != "member" or key.name != self.owner):
             raise Unreachable(f"worker name {join.worker!r} is taken by the key {older.key.name}; choose another name")
 
-    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        """Handle a message of a worker, unless a newer stream has its name."""
+    def bind_streams(self, job: MessageHandler | None) -> None:
+        """Let a job handle the messages of all present and future workers that may compute for `owner`."""
+        self._job = job
+        for session in self.sessions.values():
+            self._bind(session)
+
+    def _bind(self, session: Session) -> None:
+        session.job = self._job if session.key.computes_for(self.owner) else None
+
+    def on_message(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        """Note that a worker is present, and pass its message to the job to which its stream is bound."""
         kind = message.WhichOneof("kind")
         if kind == "heartbeat" and message.heartbeat.fallback:
             session.fallback = message.heartbeat.fallback
-        elif self.sessions.get(session.name) is session:
-            if session.presence is not None and session.presence.is_silent:
-                session.presence.joined()
-            if kind == "heartbeat" and message.heartbeat.transfers:
-                self._note_transfer(session, 0.0)
-            self._pass_to_job(session, message, payload)
-            if kind in ("initial", "push_rows") and session.key.computes_for(self.owner):
-                self._check_arriving(session)
+            return
+        if self.sessions.get(session.name) is not session:
+            # A newer stream has the worker's name.
+            return
+        if session.presence is not None and session.presence.is_silent:
+            session.presence.joined()
+        if session.job is None:
+            self._on_message_without_job(session, message)
+            return
+        session.job.on_message(session, message, payload)
+        if kind in ("initial", "push_rows"):
+            self._check_arriving(session)
 
     def _check_arriving(self, session: Session) -> None:
         """Fail the job if the first parameters, or the rows of gradients that a worker is sending, are too large."""
@@ -112,9 +126,6 @@ class WorkerHost(ABC):
         """Return why connected workers have no data channel, each reason once."""
         return sorted({session.fallback for session in self.sessions.values()} - {""})[:_MOST_FALLBACKS]
 
-    def _note_transfer(self, session: Session, idle_s: float) -> None:  # noqa: B027 (followers have no deadlines)
-        """Record that a worker's tensors were in transit until `idle_s` seconds ago."""
-
     @abstractmethod
     def join(self, session: Session) -> None:
         """Add a worker."""
@@ -124,7 +135,9 @@ class WorkerHost(ABC):
         """Forget a worker whose stream has ended."""
 
     @abstractmethod
-    def _pass_to_job(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None: ...
+    def _on_message_without_job(self, session: Session, message: pb.TrainRequest) -> None:
+        """Handle a message on a stream that is bound to no job."""
 
     @abstractmethod
-    def _fail_job(self, reason: str) -> None: ...
+    def _fail_job(self, reason: str) -> None:
+        """End the current job as failed."""

@@ -41,6 +41,13 @@ MAX_PARAMETERS_WAITING = 4
 SMALL = 4096
 
 
+class MessageHandler(Protocol):
+    """The job to which a stream is bound."""
+
+    def on_message(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        """Handle a message of the worker."""
+
+
 class Log(Protocol):
     """The write-ahead log, as a session needs it."""
 
@@ -63,8 +70,7 @@ class PushInProgress:
     @property
     def name(self) -> tuple[int, int, int]:
         """Shard, term and step."""
-        c = self.header
-        return c.shard, c.term, c.step
+        return self.header.shard, self.header.term, self.header.step
 
 
 @dataclass(slots=True)
@@ -103,7 +109,9 @@ class Session:
     #: The worker's name.
     name: str = field(init=False)
     key: KeyIdentity = field(default=ADMIN, kw_only=True)
-    #: None between two pushes.
+    #: The job that handles the worker's messages; None if the server has none for which this key may compute.
+    job: MessageHandler | None = field(default=None, kw_only=True)
+    #: The push that is arriving; None between two pushes.
     push: PushInProgress | None = None
     #: (shard, term, step) of a push that was refused at its first chunk. Its other chunks are discarded.
     discarding: tuple[int, int, int] | None = None
@@ -160,8 +168,8 @@ class Session:
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Holds messages back until what they promise is durable; None if every message may be sent at once.
     wal: Log | None = None
-    #: Lets a worker without a stream take its work without messages; returns whether it has done so.
-    takes_directly: Callable[[Grant], bool] | None = None
+    #: Offers work to a worker in this process. If it returns False, the work is sent in messages.
+    on_grant: Callable[[Grant], bool] = lambda _grant: False
     #: The worker has no stream, and makes the calls of pull_push.proto instead.
     is_unary: bool = False
     #: Ends the stream even if its worker does not read.
@@ -173,6 +181,20 @@ class Session:
 
     def __post_init__(self) -> None:
         self.name = self.join.worker
+
+    @property
+    def serves_any_job(self) -> bool:
+        """Whether this is an ordinary worker, which has not asked for a particular job."""
+        return not self.join.program and not self.has_peers
+
+    def serves_program(self, job_id: str) -> bool:
+        """Return whether this is a worker of the program with this job."""
+        return self.join.program == job_id and not self.has_peers
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether the worker exchanges gradients with other workers, instead of pushing them."""
+        return self.join.HasField("loop")
 
     def is_of_same_process(self, other: Session) -> bool:
         """Return whether another stream belongs to the same worker process, which has reconnected."""
@@ -235,16 +257,16 @@ class Session:
     def move(
         self,
         connection: Connection,
-        take: Callable[[Data], None],
+        on_data: Callable[[Data], None],
         fail: Callable[[ParamserverError], None],
     ) -> DataChannel:
         """Send all further answers on a data channel over this connection. Queued answers stay on the stream.
 
         Args:
-            take: called with every message that arrives there.
+            on_data: called with every message that arrives there.
             fail: called when the channel breaks.
         """
-        self._channel = DataChannel(connection, take, self._after_flush, fail, reads_in_threads=True)
+        self._channel = DataChannel(connection, on_data, self._after_flush, fail, reads_in_threads=True)
         self.meter = Meter(lambda: [connection.socket.fileno()])
         self._last, self._outbox = self._outbox, self._channel.outbox
         return self._channel
@@ -276,7 +298,8 @@ class Session:
     def end(self) -> None:
         """Release shared memory and the stream now. A reference cycle would keep them until garbage collection."""
         self.meter = self.memory = self.memory_offer = None
-        self.slots, self.initial = {}, None
+        self.slots = {}
+        self.initial = self.job = None
         if self._channel is not None:
             self._channel.close()
         self._outbox.clear()

@@ -12,10 +12,12 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.jobs.job_list import Caller, log_event
 from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.kinds import exit_status_of
 from paramserver.server.jobs.readers import Readers
+from paramserver.server.jobs.results import AnyJob, history_after, read_parameters, read_snapshots, statistics_of
 from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of, meter_of, next_message
 from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs, summarise
 from paramserver.server.rpc.timeline import describe_timeline
@@ -58,11 +60,6 @@ class ControlService(rpc.ControlServiceServicer):
         job_id = job_id or ("" if self._jobs.controller is None else self._jobs.controller.job_id)
         self._jobs.job_list.owned(job_id, identity_of(context))
         return job_id
-
-    def _owner_of(self, controller: Controller) -> str:
-        """Return the key that owns a job. The controller of an earlier job may not know it."""
-        record = self._jobs.job_list.get(controller.job_id)
-        return controller.owner if record is None else record.key
 
     def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
         """Return the id of the job to change. Somebody else's job must be named, since the user may mean their own."""
@@ -145,10 +142,9 @@ class ControlService(rpc.ControlServiceServicer):
                 )
             if (copying := self._copying[identity_of(context).name]).locked():
                 raise Busy(f"{MOST_COPIES} clients are reading snapshots; try again later")
-            owner = self._owner_of(controller)
             async with copying:
-                async for chunk in controller.snapshot_chunks():
-                    yield pb.ReadSnapshotResponse(chunk=chunk, key=owner)
+                async for chunk in read_snapshots(controller):
+                    yield pb.ReadSnapshotResponse(chunk=chunk, key=controller.owner)
 
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
         """Return the status of the server and of a job."""
@@ -165,54 +161,52 @@ class ControlService(rpc.ControlServiceServicer):
                 changed = self._jobs.changed
                 yield pb.WatchResponse(status=describe_waiting(self._jobs, job_id))
                 await _ends_within(WAITING_EVERY_S, changed.wait())
-            controller = await self._jobs.find(job_id)
-            step, validated = request.after_step, request.after_validation
-            #: What the client knows about the data.
-            stats: pb.DatasetStats | None = None
-            with _readers_of(self._jobs, controller).watching() as sent:
+            job = await self._jobs.find(job_id)
+            step = request.after_step
+            validated_version = request.after_validation
+            sent_stats: pb.DatasetStats | None = None
+            with _readers_of(self._jobs, job).watching() as note_sent:
                 while True:
-                    controller = self._continued(controller)
-                    if controller.engine.ended or self._jobs.controller is not controller:
+                    job = self._continued(job)
+                    if self._as_running_job(job) is None:
                         # The end of a job must survive a restart once it is announced. If the disk is full, the client
                         # still gets its result, and the status says that the server has not saved it.
-                        while not await _ends_within(WATCH_EVERY_S, self._jobs.until_idle()):
+                        while not await _ends_within(WATCH_EVERY_S, self._jobs.persistence.until_idle()):
                             # A client gives up if the server is silent.
-                            yield pb.WatchResponse(
-                                status=_as_running(describe(self._jobs, controller, with_data=False))
-                            )
-                            sent()
+                            yield pb.WatchResponse(status=_as_running(describe(self._jobs, job, with_data=False)))
+                            note_sent()
                     # The controller may have been replaced during the wait.
-                    controller = self._continued(controller)
-                    ended = controller.engine.ended or self._jobs.controller is not controller
+                    job = self._continued(job)
+                    running = self._as_running_job(job)
                     changed = self._jobs.changed
-                    points, validations = (
-                        controller.history.after(step),
-                        controller.history.validations_after(validated),
-                    )
-                    if controller.wal is not None and not controller.engine.ended:
-                        points = [point for point in points if point.version <= controller.wal.visible_version]
-                        validations = [each for each in validations if each.version <= controller.wal.visible_version]
-                    step = points[-1].step if points else step
-                    validated = validations[-1].version if validations else validated
-                    status = (
-                        describe(self._jobs, controller, with_data=False) if ended else self._shared.get(controller)
-                    )
+                    points, validations = history_after(job, step, validated_version)
+                    if points:
+                        step = points[-1].step
+                    if validations:
+                        validated_version = validations[-1].version
+                    status = self._shared.get(running) if running else describe(self._jobs, job, with_data=False)
                     reply = pb.WatchResponse(status=status, points=points, validations=validations)
-                    if controller.stats is not stats:
+                    stats, _ = statistics_of(job)
+                    if stats is not sent_stats:
                         # The statistics change when workers add warnings.
-                        stats = controller.stats
-                        add_data(reply.status, controller)
+                        sent_stats = stats
+                        add_data(reply.status, job)
                     yield reply
-                    sent()
-                    if ended and not points and not validations:
-                        return
-                    if not ended:
+                    note_sent()
+                    if running:
                         await _ends_within(WATCH_EVERY_S, changed.wait())
+                    elif not points and not validations:
+                        return
 
-    def _continued(self, controller: Controller) -> Controller:
+    def _continued(self, job: AnyJob) -> AnyJob:
         """Return the current controller of a job. When a follower is lost, a new controller takes over the job."""
         current = self._jobs.controller
-        return current if current is not None and current.job_id == controller.job_id else controller
+        return current if current is not None and current.job_id == job.job_id else job
+
+    def _as_running_job(self, job: AnyJob) -> RunningJob | None:
+        """Return the job if it is the current one and has not ended."""
+        current = self._jobs.controller
+        return current if current is not None and current is job and not current.engine.ended else None
 
     async def Pull(self, request: pb.PullRequest, context: Context) -> AsyncIterator[pb.PullResponse]:
         """Stream θ of one version."""
@@ -223,7 +217,7 @@ class ControlService(rpc.ControlServiceServicer):
                     f"job {controller.job_id} is a script, so the server has no parameters: save the model "
                     "in your script, with `if run.is_main: torch.save(…)`"
                 )
-            chunks = stream_parameters(self._jobs, controller, self._owner_of(controller), request.best)
+            chunks = stream_parameters(self._jobs, controller, controller.owner, request.best)
             async with aclosing(chunks):
                 async for chunk in chunks:
                     yield chunk
@@ -238,7 +232,7 @@ class ControlService(rpc.ControlServiceServicer):
                 values = ", ".join(f"{name} = {value}" for name, value in changes.items())
                 log_event("job_changed", record, f"was set to {values}", _caller(context, request.user))
             # The answer must stay true after a restart.
-            await self._jobs.until_saved("the mode has changed")
+            await self._jobs.persistence.until_saved("the mode has changed")
         return pb.SetPolicyResponse(version=controller.engine.version, job_json=controller.job.to_json())
 
     async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
@@ -248,11 +242,11 @@ class ControlService(rpc.ControlServiceServicer):
             if not self._jobs.job_list.is_waiting(job_id) and self._jobs.current_job(job_id) is None:
                 raise NotReady("no job is running")
             if not self._jobs.job_list.is_waiting(job_id):
-                await self._jobs.save_script(who.key.name)
+                await self._jobs.persistence.save_before_stop(who.key.name)
             version = await completed(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))
             if self._jobs.controller is not None and self._jobs.controller.job_id == job_id:
                 # The answer must stay true after a restart.
-                await self._jobs.until_saved(f"the job is stopped at version {version}")
+                await self._jobs.persistence.until_saved(f"the job is stopped at version {version}")
         return pb.StopResponse(version=version)
 
     async def Prioritize(self, request: pb.PrioritizeRequest, context: Context) -> pb.PrioritizeResponse:
@@ -268,7 +262,7 @@ class ControlService(rpc.ControlServiceServicer):
         """Take a snapshot now."""
         async with AbortOnError(context):
             self._jobs.current_job(self._owned(context, self._id_of(request.job_id)))
-            saved = await self._jobs.save()
+            saved = await self._jobs.persistence.save()
         return pb.SnapshotResponse(version=saved.version, theta_sha256=saved.theta_sha256, file=str(saved.file))
 
     async def Timeline(self, request: pb.TimelineRequest, context: Context) -> pb.TimelineResponse:
@@ -287,18 +281,18 @@ class ControlService(rpc.ControlServiceServicer):
         return pb.ReadOutputResponse(
             output=output.read(request.after, request.all),
             job=summarise(jobs, record),
-            exit_status=controller.exit_status if controller is not None and controller.job_id == job_id else 0,
+            exit_status=exit_status_of(controller, job_id),
             newest=output.newest,
         )
 
 
 async def stream_parameters(
-    jobs: JobManager, controller: Controller, owner: str, best: bool = False, selection: pb.Selection | None = None
+    jobs: JobManager, controller: AnyJob, owner: str, best: bool = False, selection: pb.Selection | None = None
 ) -> AsyncGenerator[pb.PullResponse, None]:
-    """Stream θ of one version; for the arguments and errors, see `Controller.capture`."""
+    """Stream θ of one version; for the arguments and errors, see `read_parameters`."""
     start, dtype = 0, controller.job.train.dtype
     with _readers_of(jobs, controller).pulling() as sent:
-        captured = await controller.capture(best, selection)
+        captured = await read_parameters(controller, best, selection)
         response = partial(pb.PullResponse, job_id=controller.job_id, key=owner, dtype=dtype, version=captured.version)
         async for piece in captured.theta:
             layout = captured.layout if start == 0 else None
@@ -314,7 +308,7 @@ async def stream_parameters(
                 sent()
 
 
-def _readers_of(jobs: JobManager, controller: Controller) -> Readers:
+def _readers_of(jobs: JobManager, controller: AnyJob) -> Readers:
     """Return where to count a reader. Those of earlier jobs do not hold the next job back."""
     current = jobs.controller
     return jobs.readers if current is not None and current.job_id == controller.job_id else Readers()

@@ -69,7 +69,7 @@ class ScriptService(rpc.ScriptServiceServicer):
             offer = await _next(messages)
             self._jobs.quotas.remember(identity_of(context).name, ("offer", offer.caller.process), offer.ByteSize())
             while (answer := (controller := self._controller_for(offer.caller, context)).answer_offer(offer)) is None:
-                if not offer.is_last and time.monotonic() > max(began, controller.received_at) + COMPARE_S:
+                if not offer.is_last and time.monotonic() > max(began, controller.state_saver.received_at) + COMPARE_S:
                     answer = pb.SaveStateResponse()
                     break
                 await asyncio.sleep(_POLL_S + min(time.monotonic() - began, 10) / 100)
@@ -100,9 +100,9 @@ class ScriptService(rpc.ScriptServiceServicer):
             ):
                 chunks.append(message.payload)
                 hasher.update(chunks[-1])
-                size, controller.received_at = size + sys.getsizeof(chunks[-1]), time.monotonic()
+                size, controller.state_saver.received_at = size + sys.getsizeof(chunks[-1]), time.monotonic()
                 self._jobs.check_state(key, size)
-                controller.watch.note_waiting(offer.caller.process, controller.received_at)
+                controller.watch.note_waiting(offer.caller.process, controller.state_saver.received_at)
                 if message.last:
                     return controller.save(offer, [*chunks], hasher.hexdigest(), time.monotonic() - began)
             raise NotReady("the job has continued without this process")
@@ -119,7 +119,7 @@ class ScriptService(rpc.ScriptServiceServicer):
             controller = self._controller_for(request.caller, context)
             state = controller.loadable(request.caller.process, request.round)
             try:
-                chunks = await self._jobs.loop_states.read(state)
+                chunks = await self._jobs.persistence.loop_states.read(state)
             except NotReady:
                 controller.loops.forget(state)
                 raise

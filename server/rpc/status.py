@@ -4,16 +4,25 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Sequence
 
 from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.export import removed_rows, snapshot_bytes, table_rows
+from paramserver.server.controller.history import History
+from paramserver.server.controller.platforms import Platform, why_unrepeatable
+from paramserver.server.controller.running_job import JobProgress, RunningJob
+from paramserver.server.engine import events as ev
+from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.health.activities import Activity, activities, why_they_wait
 from paramserver.server.engine.leases import WorkerState
 from paramserver.server.jobs.job_list import with_progress
 from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.results import AnyJob, SavedResult, statistics_of
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job.schema import Job
+from paramserver.wire.job.methods import BUILT_IN
+from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import to_enum
 
 
@@ -28,7 +37,7 @@ class SharedStatus:
         self._built_at = -math.inf
         self._status = pb.StatusResponse()
 
-    def get(self, controller: Controller) -> pb.StatusResponse:
+    def get(self, controller: RunningJob) -> pb.StatusResponse:
         """Return the status, at most `every_s` old and without the dataset statistics. Do not modify it."""
         key, now = (controller.job_id, controller.phase, self._jobs.changed), time.monotonic()
         if key != self._key or now >= self._built_at + self._every_s:
@@ -37,15 +46,16 @@ class SharedStatus:
         return self._status
 
 
-def add_data(status: pb.StatusResponse, controller: Controller) -> None:
+def add_data(status: pb.StatusResponse, job: AnyJob) -> None:
     """Add the dataset statistics and moments. With many features, they take megabytes."""
-    if controller.stats is not None:
-        status.stats.CopyFrom(controller.stats)
-    if controller.moments is not None:
-        status.moments = controller.moments.to_flat().tobytes()
+    stats, moments = statistics_of(job)
+    if stats is not None:
+        status.stats.CopyFrom(stats)
+    if moments is not None:
+        status.moments = moments.to_flat().tobytes()
 
 
-def describe(jobs: JobManager, controller: Controller | None = None, with_data: bool = True) -> pb.StatusResponse:
+def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool = True) -> pb.StatusResponse:
     """Return the status of the server, its workers and the job of `controller`, by default the current job."""
     controller = controller or jobs.controller
     if controller is None:
@@ -66,10 +76,10 @@ def describe(jobs: JobManager, controller: Controller | None = None, with_data: 
     reply.partitions.extend(jobs.partitions())
     reply.refusals.extend(jobs.refusals.values())
     reply.fallbacks.extend(jobs.fallbacks())
-    if controller is jobs.controller:
-        reply.waiting_for.extend(jobs.waits())
-        reply.lacks_state, reply.durability = jobs.lacks_state, jobs.durability
-        if (saver := jobs.saver) is not None:
+    if jobs.controller is not None and controller is jobs.controller:
+        reply.waiting_for.extend(jobs.controller.waits(time.monotonic()))
+        reply.lacks_state, reply.durability = jobs.lacks_state, jobs.persistence.describe()
+        if (saver := jobs.persistence.saver) is not None:
             reply.snapshot_age_s, reply.disk_error = time.monotonic() - saver.saved_at, saver.disk_error
     return reply
 
@@ -112,51 +122,97 @@ def summarise(jobs: JobManager, record: JobRecord) -> pb.JobSummary:
     return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
 
 
-def describe_job(controller: Controller, with_data: bool = True) -> pb.StatusResponse:
+def describe_job(job: AnyJob, with_data: bool = True) -> pb.StatusResponse:
     """Return the status of a job and its workers, on a server or in the user's process."""
-    engine, sessions, now = controller.engine, controller.sessions.values(), controller.clock()
+    reply = _describe_saved(job) if isinstance(job, SavedResult) else _describe_running(job)
+    reply.job_id = job.job_id
+    reply.job_json = _without_arguments(job.job).to_json()
+    if with_data:
+        add_data(reply, job)
+    return reply
+
+
+def _describe_running(job: RunningJob) -> pb.StatusResponse:
+    now = job.clock()
+    reply = _describe_progress(job.engine, job.phase, now)
+    reply.total_steps = job.total_steps
+    reply.submitted_by = job.submitted_by
+    reply.bottleneck = job.bottleneck
+    reply.workers.extend(_workers(job, now))
+    reply.bytes_received = sum(session.received for session in job.sessions.values())
+    reply.bytes_sent = sum(session.sent for session in job.sessions.values())
+    reply.bytes_shared = sum(session.shared for session in job.sessions.values())
+    _add_platforms(reply, job.platforms, job.job)
+    if isinstance(job, Controller):
+        _add_training(reply, job.engine, job.history)
+        reply.snapshot_bytes = snapshot_bytes(job)
+        reply.table_rows.update(table_rows(job))
+        reply.removed_rows = removed_rows(job)
+    return reply
+
+
+def _describe_saved(result: SavedResult) -> pb.StatusResponse:
+    # An engine derives the figures that a snapshot does not store, such as the steps per epoch.
+    now = result.state.elapsed_s
+    engine = Engine.restored(result.job, BUILT_IN, result.state, 0, now)
+    if not engine.ended:
+        engine.handle(ev.Broken(result.outcome.reason, result.outcome.failure), now)
+    reply = _describe_progress(engine, engine.phase, now)
+    reply.total_steps = 0 if result.job.train.steps == MAX_STEPS else engine.total_steps
+    snapshot = result.snapshots[0]
+    reply.submitted_by = snapshot.submitted_by
+    _add_platforms(reply, [Platform(*fields) for fields in snapshot.platforms], result.job)
+    _add_training(reply, engine, result.history)
+    for part in result.parameters:
+        for name, contents in part.tables.items():
+            reply.table_rows[name] += contents.keys.size
+            reply.removed_rows += contents.removed
+    return reply
+
+
+def _describe_progress(engine: JobProgress, phase: str, now: float) -> pb.StatusResponse:
     until = engine.ended_at if engine.ended else now
-    reply = pb.StatusResponse(
-        job_id=controller.job_id,
-        job_json=_without_arguments(controller.job).to_json(),
-        state=to_enum(pb.JobState, controller.phase),
+    return pb.StatusResponse(
+        state=to_enum(pb.JobState, phase),
         reason=engine.reason,
         cause=to_enum(pb.Cause, engine.cause if engine.ended else ""),
         failure=to_enum(pb.FailureKind, engine.failure),
         version=engine.version,
         clock=engine.clocks,
-        total_steps=controller.total_steps,
-        steps_per_epoch=engine.steps_per_epoch,
-        validation=controller.last_validation,
-        best=controller.best_validation,
-        workers=_workers(controller, now),
         shards=[
-            pb.ShardStatus(shard=i, clock=clock, worker=shard.holder or "", term=shard.term, rows=shard.rows)
-            for i, (clock, shard) in enumerate(zip(engine.clocks, engine.shards, strict=True))
+            pb.ShardStatus(shard=number, clock=clock, worker=shard.holder or "", term=shard.term, rows=shard.rows)
+            for number, (clock, shard) in enumerate(zip(engine.clocks, engine.shards, strict=True))
         ],
         left=[_left(name, worker, now) for name, worker in engine.leases.left.items()],
         rejected=engine.leases.rejected(),
         staleness=engine.staleness,
-        bytes_received=sum(session.received for session in sessions),
-        bytes_sent=sum(session.sent for session in sessions),
-        bytes_shared=sum(session.shared for session in sessions),
-        snapshot_bytes=controller.snapshot_bytes,
         seconds=0.0 if math.isnan(engine.train_started) else until - engine.train_started,
         samples=engine.samples,
-        table_rows=controller.table_rows,
-        removed_rows=controller.removed_rows,
-        submitted_by=controller.submitted_by,
-        platforms=[platform.to_proto() for platform in controller.platforms],
-        unrepeatable=controller.unrepeatable,
-        bottleneck=controller.bottleneck,
+        loss=None if math.isnan(engine.loss) else engine.loss,
     )
+
+
+def _add_platforms(status: pb.StatusResponse, platforms: Sequence[Platform], job: Job) -> None:
+    status.platforms.extend(platform.to_proto() for platform in platforms)
+    status.unrepeatable = why_unrepeatable(platforms, job)
+
+
+def _add_training(status: pb.StatusResponse, engine: Engine, history: History) -> None:
+    """Add what only a training job has: epochs, scores, sites, and the reasons why its policy lets workers wait."""
+    status.steps_per_epoch = engine.steps_per_epoch
+    if history.validations:
+        status.validation.CopyFrom(history.validations[-1])
+    if (best := history.validation_of(engine.validation.state.best_version)) is not None:
+        status.best.CopyFrom(best)
     if engine.ended:
-        reply.test.extend(pb.Metric(name=name, value=value) for name, value in engine.test_scores.items())
-    if with_data:
-        add_data(reply, controller)
-    if not math.isnan(engine.loss):
-        reply.loss = engine.loss
-    return reply
+        status.test.extend(pb.Metric(name=name, value=value) for name, value in engine.test_scores.items())
+    waits = why_they_wait(engine)
+    for entry in status.workers:
+        if entry.name in waits:
+            entry.waits = waits[entry.name]
+        worker = engine.workers.get(entry.name)
+        if worker is not None and worker.accepts:
+            entry.site = engine.sites.name_of(min(worker.accepts))
 
 
 def _without_arguments(job: Job) -> Job:
@@ -164,9 +220,10 @@ def _without_arguments(job: Job) -> Job:
     return job.model_copy(update={"script": job.script and job.script.model_copy(update={"arguments": ()})})
 
 
-def _workers(controller: Controller, now: float) -> list[pb.WorkerStatus]:
+def _workers(controller: RunningJob, now: float) -> list[pb.WorkerStatus]:
     engine = controller.engine
-    furthest, waits, doing = max(engine.clocks), why_they_wait(engine), activities(engine)
+    furthest = max(engine.clocks)
+    doing = activities(engine)
     nothing = Activity("", since=now)
     statuses = []
     for name, worker in engine.workers.items():
@@ -186,9 +243,7 @@ def _workers(controller: Controller, now: float) -> list[pb.WorkerStatus]:
                 lag=max((furthest - engine.clocks[s] for s in worker.shards), default=0),
                 state=_state(worker),
                 failure=worker.failure,
-                site=engine.sites.name_of(min(worker.accepts)) if worker.accepts else "",
                 reasons=worker.rejected,
-                waits=waits.get(name),
                 activity=to_enum(pb.WorkerActivity, activity.name),
                 activity_s=now - activity.since,
                 work=activity.work,
@@ -202,7 +257,7 @@ def _workers(controller: Controller, now: float) -> list[pb.WorkerStatus]:
             )
         )
     others = [s for name, s in controller.sessions.items() if name not in engine.workers]
-    return statuses + [_idle_worker(s) for s in others if engine.ended or controller.takes_part(s)]
+    return statuses + [_idle_worker(s) for s in others if engine.ended or controller.includes(s)]
 
 
 def _state(worker: WorkerState) -> pb.WorkerState:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.history import POINTS_PER_REPLY, thinned
+from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.controller.timeline import KEPT
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady
 from paramserver.wire.job.timing import Span
 
 
@@ -21,7 +22,9 @@ async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb
     job_id, most = jobs.job_list.id_of(request.job_id), min(request.max_points, POINTS_PER_REPLY)
     reply, has_ended = pb.TimelineResponse(job_id=job_id), True
     if jobs.job_list.end_of(job_id) is None or jobs.job_list.is_waiting(job_id):
-        controller = await jobs.find(job_id)
+        controller = jobs.current_job(job_id)
+        if controller is None:
+            raise NotReady("no job was submitted")
         reply, has_ended = _of_current_job(controller, request.max_spans, most), controller.engine.ended
     if most and has_ended and not reply.steps:
         kept = jobs.outputs.curve(reply.job_id)
@@ -31,7 +34,7 @@ async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb
     return reply
 
 
-def _of_current_job(controller: Controller, max_spans: int, max_points: int) -> pb.TimelineResponse:
+def _of_current_job(controller: RunningJob, max_spans: int, max_points: int) -> pb.TimelineResponse:
     numbers: dict[str, int] = {}
 
     def messages(spans: Iterable[Span]) -> list[pb.Span]:

@@ -122,7 +122,7 @@ class TrainingService:
                         reason = await _until_gone(left, context) or reason
                         break
                     continue
-                self._jobs.take(session, message, payload)
+                self._jobs.on_message(session, message, payload)
                 # Otherwise each idle stream could hold a message of the largest size.
                 del data, message, payload
             self._leave(session, reason)
@@ -166,7 +166,7 @@ class TrainingService:
             return None
         left: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-        def take(data: Data) -> None:
+        def on_data(data: Data) -> None:
             if left.done():
                 return
             try:
@@ -174,7 +174,7 @@ class TrainingService:
                 if message.HasField("leave"):
                     left.set_result(_note_leave(session, message.leave))
                 else:
-                    self._jobs.take(session, message, payload)
+                    self._jobs.on_message(session, message, payload)
             except Exception as error:
                 left.set_exception(error)
 
@@ -182,7 +182,7 @@ class TrainingService:
             if not left.done():
                 left.set_exception(error)
 
-        receive = take if session.key == ADMIN else slice_of(session.key.name).receiver(take, lambda: channel)
+        receive = on_data if session.key == ADMIN else slice_of(session.key.name).receiver(on_data, lambda: channel)
         channel: DataChannel = session.move(connection, receive, fail)
         return left
 
@@ -204,8 +204,8 @@ async def _probe(_request: bytes, _context: Context) -> bytes:
 def _note_leave(session: Session, leave: pb.Leave) -> str:
     """Note that a worker has sent `Leave`, and return its reason."""
     session.has_left, reason = True, leave.reason or "no reason given"
-    # The other processes of a script must learn of a leave at once, because they close their connections then.
-    session.comes_back = leave.comes_back and not session.join.HasField("loop")
+    # A worker's peers must learn of its leave at once, because they close their connections then.
+    session.comes_back = leave.comes_back and not session.has_peers
     if session.presence is not None:
         session.presence.left(reason)
     return f"it left: {reason}"

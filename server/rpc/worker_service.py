@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.kinds import shows_output
 from paramserver.server.rpc.caller import AbortOnError, Context, identity_of
 from paramserver.server.rpc.status import summarise
 from paramserver.v1 import paramserver_pb2 as pb
@@ -62,7 +64,7 @@ class WorkerService(rpc.WorkerServiceServicer):
             output = jobs.outputs.of(request.job_id)
             output.add_report(
                 request,
-                controller.shows
+                partial(shows_output, controller)
                 if controller is not None and controller.job_id == request.job_id
                 else output.was_shown,
             )
@@ -77,7 +79,7 @@ class WorkerService(rpc.WorkerServiceServicer):
                 response.job_json = controller.job.to_json()
             # Without an attempt, the worker only asks about the job or sends its output.
             idle = pb.ReportRequest(worker=request.worker, host=request.host)
-            controller.instruct(request if request.attempt else idle, response)
+            controller.on_process_report(request if request.attempt else idle, response)
         record = jobs.job_list.get(request.job_id)
         if record is not None and to_word(pb.JobState, (summary := summarise(jobs, record)).state) in _ENDED:
             response.ended.CopyFrom(pb.JobEnded(job_id=record.job_id, status=summary.state, reason=summary.reason))

@@ -6,13 +6,17 @@ import logging
 import math
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from typing import Any
 
-from paramserver.server.controller.controller import Controller
+from paramserver.server.controller import membership
 from paramserver.server.controller.history import History
+from paramserver.server.controller.inbox import Inbox
+from paramserver.server.controller.platforms import Platform
+from paramserver.server.controller.timeline import Timeline
 from paramserver.server.engine import events as ev
-from paramserver.server.partition.partition import Partition
+from paramserver.server.engine.times import bottleneck
+from paramserver.server.partition import delivery
+from paramserver.server.partition.partition import log_failure
+from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.script.blocks import Blocks
 from paramserver.server.script.engine import ScriptEngine
@@ -22,13 +26,13 @@ from paramserver.server.script.processes import SETTLE_S, Process, Processes
 from paramserver.server.script.rounds import Close, GiveUp, Open, Send
 from paramserver.server.script.saved_state import RunIdentity, SavedState
 from paramserver.server.script_job.relay import Relay
+from paramserver.server.script_job.state_saver import StateSaver
 from paramserver.server.script_job.watch import ScriptWatch
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError
-from paramserver.wire.job.methods import BUILT_IN, load_nothing
+from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError, failure_kind
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import Ending
 from paramserver.wire.tensors.sum_tree import sum_tree
@@ -37,15 +41,12 @@ from paramserver.wire.transport.framing import encode
 
 log = logging.getLogger(__name__)
 
-#: Between two saved states, at least this many times the duration of the last saving passes.
-PAUSE_FACTOR = 30
-
 #: The links are the limit if the processes wait for the sum for this share of the time.
 LINK_BOUND = 0.1
 
 
-class ScriptController(Controller):
-    """A job whose processes run the user's script, each with its own model and optimizer.
+class ScriptController:
+    """A job whose processes run the user's script, each with its own model and optimizer, as a `RunningJob`.
 
     The server holds no vector: the processes add theirs among themselves, as `RoundScheduler` plans it. The engine
     hears of a process only once `Loops` has admitted it, and each loop of the script gets a new engine.
@@ -53,9 +54,14 @@ class ScriptController(Controller):
     Each shard also attaches some bytes to a round, which all processes receive. A round may consist of these alone.
 
     Args:
+        start: the job and, if it has ended, how.
+        sessions: the workers that are connected to this server, by name.
+        clock: returns monotonic seconds.
+        term: the last lease term that the server has issued.
         record: names the owner of the job.
         states: keeps the states of all scripts.
-        is_restored: whether an earlier server has run the job. The other arguments are those of `Controller`.
+        is_restored: whether an earlier server has run the job.
+        notify: adds a message for the owner to the output of the job.
     """
 
     def __init__(
@@ -67,8 +73,24 @@ class ScriptController(Controller):
         record: JobRecord,
         states: LoopStates,
         is_restored: bool,
+        notify: Callable[[str], None],
     ) -> None:
-        super().__init__(replace(start, engine=None), sessions, clock, term, load_nothing)
+        self.job_id = start.job_id
+        self.submitted = start.job
+        self.submitted_by = start.submitted_by
+        self.owner = record.key
+        self.sessions = sessions
+        self.clock = clock
+        self.inbox = Inbox[ev.Event](self._serve)
+        self.timeline = Timeline()
+        self.platforms: Sequence[Platform] = []
+        #: Only the script knows the number of its steps.
+        self.total_steps = 0
+        #: The exit status of a script that has failed; 0 if it is unknown.
+        self.exit_status = 0
+        self._notify = notify
+        self._totals = Totals()
+
         script = start.job.script
         assert script is not None
         self._run = RunIdentity(
@@ -78,62 +100,99 @@ class ScriptController(Controller):
             attempt=record.submitted_at,
             continue_from=script.continue_from,
         )
-        self.owner, self._home = record.key, record.submitted_by.rpartition("@")[2]
-        self._states, self._relay = states, Relay()
+        self._owner_host = record.submitted_by.rpartition("@")[2]
+        self._relay = Relay()
         self.processes = Processes(is_restored)
         # A server without its disk knows no earlier plan, so their numbers come from the clock.
         self.loops = Loops(self.processes, states.find, self._is_alive, last_plan=int(clock() * 1e6))
-        self.loops.expected, self.blocks = script.expected, Blocks(self.loops)
-        self.watch = ScriptWatch(self.loops, start.job, lambda text: self.notify(text), clock())
-        #: For each process, the key with which it has joined, and the state that it may load.
+        self.loops.expected = script.expected
+        self.blocks = Blocks(self.loops)
+        self.watch = ScriptWatch(self.loops, start.job, notify, clock())
+        self.state_saver = StateSaver(record, self.loops, self.watch, states, notify, clock)
+        #: The key with which each process has joined.
         self._keys: dict[str, str] = {}
+        #: The state that each process may load.
         self._loadable: dict[str, SavedState] = {}
         #: The workers that have reported before they had this job.
         self._newcomers: set[str] = set()
-        #: When the newest state was saved, and when the next is due. Before the first, when the job began.
-        self.saved_at = self.save_at = clock()
-        self._save_every_s = math.inf
-        #: When bytes of a state last arrived.
-        self.received_at = -math.inf
-        #: Why the last state could not be written; empty if it was.
-        self.disk_error = ""
-        self._begin_engine(self.job, 0 if start.engine is None else start.engine.shards[0].clock)
-        if (state := start.engine) is not None:
-            ending = Ending(state.cause, state.reason)
-            self.feed(ev.Finished(ending) if state.phase == "done" else ev.StopRequested(state.reason, state.cause))
 
-    def _begin_engine(self, job: Job, round: int) -> None:
+        state = start.engine
+        self._begin_engine(start.current_job, term, 0 if state is None else state.shards[0].clock)
+        if state is not None and state.phase == "done":
+            self.feed(ev.Finished(Ending(state.cause, state.reason)))
+        elif state is not None:
+            self.feed(ev.StopRequested(state.reason, state.cause))
+
+    def _begin_engine(self, job: Job, term: int, round: int) -> None:
         # The script may be outside its loops for any time, so `ScriptWatch` decides when the job has waited too long.
         server = job.server.model_copy(update={"absent_s": 0.0, "stuck_s": self.watch.hang_s})
-        self.engine = ScriptEngine(job.model_copy(update={"server": server}), self.engine.term, round, self.clock())
-        self.partition, self.history = Partition(0, job, BUILT_IN, self.sessions), History()
-        self.add_to(self._totals)
+        self.engine = ScriptEngine(job.model_copy(update={"server": server}), term, round, self.clock())
+        self.engine.seconds = self._totals.seconds
+        #: The job with the settings of the open loop.
+        self.job = job
+        self.history = History()
+
+    def begin(self, totals: Totals) -> None:
+        """Count in a server's totals from now on."""
+        self._totals = totals
+        self.engine.seconds = totals.seconds
+
+    def _serve(self) -> None:
+        """Let the engine handle the events in the inbox, and record its effects."""
+        while (event := self.inbox.receive()) is not None:
+            now = self.clock()
+            try:
+                with membership.recording_deaths(self, event, now):
+                    effects = self.engine.handle(event, now)
+                for effect in effects:
+                    self._record(effect, now)
+            except Exception as error:
+                self.inbox.follow_up = ev.Broken(log_failure(error, self.engine.version), failure_kind(error))
+
+    def _record(self, effect: ev.Effect, now: float) -> None:
+        match effect:
+            case ev.Grant():
+                self.timeline.granted(effect, now)
+            case ev.Revoke():
+                self.timeline.revoked(effect.worker, effect.shard, now)
+            case ev.Progress():
+                self.history.record(effect)
+                self._totals.steps += 1
+            case ev.End():
+                self.timeline.stopped(now)
+                for session in self.sessions.values():
+                    self.announce_end(session)
+
+    def announce_end(self, session: Session) -> None:
+        """Tell a process how the job has ended."""
+        if self.includes(session) and not session.is_refused:
+            delivery.send_end(session, self.job_id, self.engine.phase, self.engine.reason)
 
     def _is_alive(self, name: str) -> bool:
         # The engine hears of a process only after the decision to admit it.
         return (worker := self.engine.workers.get(name)) is None or worker.usable
 
-    def takes_part(self, session: Session) -> bool:
-        """See `Controller.takes_part`."""
+    def includes(self, session: Session) -> bool:
+        """Return whether a stream belongs to a process of this script."""
         return session.join.loop.job_id == self.job_id and session.key.computes_for(self.owner)
 
-    def _start(self, session: Session, admission: pb.Admission | None = None) -> None:
-        """Let a process wait for its admission."""
-        if admission is not None:
-            super()._start(session, admission)
+    def welcome(self, session: Session) -> None:
+        """Let a process of this script wait for its admission."""
+        if not self.includes(session):
+            session.drop_tensors()
             return
         loop = session.join.loop
         try:
             self._loop_job(loop, loop.shards or 1)
         except ParamserverError as error:
-            self._refuse_worker(session, str(error))
+            membership.refuse(session, self.job_id, str(error))
             return
         fields = {"loop": loop.number, "identity": dict(loop.identity), "origin": dict(loop.origin)}
         round = loop.round if loop.HasField("round") else None
         self._announce_leave(session.name)
         self._keys[session.name] = session.key.name
         self.blocks.values = {**loop.blocks, **self.blocks.values}
-        super().feed(ev.Left(session.name, "it has joined again", died=False))
+        self.inbox.put(ev.Left(session.name, "it has joined again", died=False))
         self.loops.request(
             session.name, Request(self._run.model_copy(update=fields), loop.shards, round, loop.is_longer)
         )
@@ -152,13 +211,15 @@ class ScriptController(Controller):
         sections["wire"] |= {"push": loop.codec, "pull": loop.codec}
         return Job.from_dict(sections)
 
-    def take(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
-        """See `Controller.take`. A process that is not in the open loop may still send what it has computed."""
+    def on_message(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
+        """Handle a message of a process. One that is not in the open loop may still send what it has computed."""
         name, kind = session.name, message.WhichOneof("kind")
+        if kind == "heartbeat" and message.heartbeat.transfers:
+            self.inbox.put(ev.Transferred(name, self.clock()))
         if self._in_loop(name) is None:
             return
-        waits = kind == "progress" and self._take_progress(session, message.progress)
-        super().feed(ev.Pulled(name) if waits else ev.Heartbeat(name))
+        waits = kind == "progress" and self._on_progress(session, message.progress)
+        self.inbox.put(ev.Pulled(name) if waits else ev.Heartbeat(name))
         if kind == "connections":
             self.loops.rounds.on_connections(name, message.connections)
         if kind != "peer":
@@ -169,17 +230,19 @@ class ScriptController(Controller):
     def _in_loop(self, name: str) -> Session | None:
         """Return the stream of a process in the open loop; None if a worker outside the job has taken its name."""
         loop, session = self.loops.open, self.sessions.get(name)
-        if loop is None or session is None or not self.takes_part(session):
+        if loop is None or session is None or not self.includes(session):
             return None
         return session if name in loop.admitted or name in loop.leaving else None
 
     def _announce_leave(self, name: str) -> None:
         """Tell the other processes to close their connections to one, whose key may have been revoked."""
-        for other in [*self.sessions.values()] if name in self._keys else ():
-            if other.name != name and self.takes_part(other):
+        if name not in self._keys:
+            return
+        for other in list(self.sessions.values()):
+            if other.name != name and self.includes(other):
                 other.send(encode(pb.TrainResponse(peer=pb.Peer(process=name, left=True))))
 
-    def _take_progress(self, session: Session, progress: pb.Progress) -> bool:
+    def _on_progress(self, session: Session, progress: pb.Progress) -> bool:
         """Return whether the process now waits for others."""
         name, rounds, now = session.name, self.loops.rounds, self.clock()
         for part in progress.parts:
@@ -209,14 +272,14 @@ class ScriptController(Controller):
             match effect:
                 case Close():
                     self._close_round(effect)
-                    saves = is_wanted or (loops.upload is None and now >= self.save_at)
+                    saves = is_wanted or (loops.upload is None and now >= self.state_saver.due_at)
                 case Open(deal):
-                    super().feed(ev.Planned(deal, processes.main))
+                    self.inbox.put(ev.Planned(deal, processes.main))
                 case Send(name, message):
                     message.is_main, message.saves = processes.tell(name), saves and not loops.rounds.is_behind(name)
                     self.sessions[name].send(encode(pb.TrainResponse(round=message)))
                 case GiveUp(name):
-                    self.notify(f"process {name} has to start again: nobody has the gradients that it has missed")
+                    self._notify(f"process {name} has to start again: nobody has the gradients that it has missed")
                     loops.left(name)
                     self._admit(self.sessions[name], Admit(name, -1, is_finished=True))
 
@@ -227,21 +290,22 @@ class ScriptController(Controller):
             ev.GradientHeader(name, shard, 0, close.round, close.round, part.rows, part.loss, part.weight)
             for shard, (name, part) in enumerate(close.parts)
         )
-        super().feed(ev.Summed(tuple(headers)))
+        self._totals.examples += sum(part.rows for _, part in close.parts)
+        self.inbox.put(ev.Summed(tuple(headers)))
 
     def feed(self, event: ev.Event) -> None:
-        """See `Controller.feed`."""
-        super().feed(event)
+        """Handle an event. The loss of a process and a tick may also change the loops."""
+        self.inbox.put(event)
         if isinstance(event, ev.Left):
             self.loops.left(event.worker)
             self._announce_leave(event.worker)
         if isinstance(event, ev.Left | ev.Tick):
             self._carry_out_all()
         if isinstance(event, ev.Tick) and (reason := self.watch.check(self.engine, self.clock())):
-            super().feed(ev.Broken(reason))
+            self.inbox.put(ev.Broken(reason))
 
-    def instruct(self, report: pb.ReportRequest, answer: pb.ReportResponse) -> None:
-        """See `Controller.instruct`. The job ends when a worker reports the end of the main process."""
+    def on_process_report(self, report: pb.ReportRequest, answer: pb.ReportResponse) -> None:
+        """Tell a worker which processes to run. The job ends when a worker reports the end of the main process."""
         if report.job_id != self.job_id:
             self._newcomers.add(report.worker)
         elif report.worker not in self._newcomers:
@@ -256,7 +320,7 @@ class ScriptController(Controller):
         ]
         refusal = report.refusal if is_current else ""
         planned, self.loops.pause_s = report.planned if is_current else 0, answer.pause_s
-        self.processes.report(report.worker, processes, refusal, planned, report.host == self._home, self.clock())
+        self.processes.report(report.worker, processes, refusal, planned, report.host == self._owner_host, self.clock())
         self._carry_out_all()
         if (outcome := self.processes.outcome(self._idle())) is not None:
             self.watch.name_failures(outcome)
@@ -274,16 +338,14 @@ class ScriptController(Controller):
         gone = [name for name in self.processes.running() if is_alone and name not in self.sessions]
         return [*self.loops.waiting, *self.loops.present, *gone]
 
-    def shows(self, process: str) -> bool:
-        """See `Controller.shows`."""
-        return process == self.processes.shown
-
     def _carry_out_all(self, effects: Sequence[Effect] = ()) -> None:
-        for effect in () if self.engine.ended else (*effects, *self.loops.decide()):
+        if self.engine.ended:
+            return
+        for effect in (*effects, *self.loops.decide()):
             session = self.sessions[effect.process]
             match effect:
                 case Refuse():
-                    self._refuse_worker(session, effect.reason)
+                    membership.refuse(session, self.job_id, effect.reason)
                 case Begin():
                     self._begin_loop(session.join.loop, effect)
                 case Admit():
@@ -294,10 +356,8 @@ class ScriptController(Controller):
         log.info("job %s continues at round %d of loop %d", self.job_id, begin.round, loop.number)
         for name in begin.dropped:
             self.sessions[name].close()
-        self._begin_engine(self._loop_job(loop, self.loops.all[loop.number].shards), begin.round)
-        self._save_every_s = loop.save_every_s
-        # The processes may have the only copy of this round's state.
-        self.save_at = -math.inf if loop.HasField("round") else self.clock() + loop.save_every_s
+        self._begin_engine(self._loop_job(loop, self.loops.all[loop.number].shards), self.engine.term, begin.round)
+        self.state_saver.begin_loop(loop)
 
     def _admit(self, session: Session, admit: Admit) -> None:
         admission = pb.Admission(is_behind=admit.round < 0, round=max(admit.round, 0), notice=admit.notice)
@@ -306,28 +366,23 @@ class ScriptController(Controller):
             self._loadable[session.name] = admit.state
             admission.shards = admit.state.shards
             admission.loads, admission.is_earlier = True, not admit.state.run.shares_attempt(self._run)
-        if not admit.is_finished:
-            admission.shards, admission.saves = self.job.data.shards, admission.is_main and self.loops.needs_state
-            self._start(session, admission)
-            self._add_platform(session, session.join.platform)
-            loop = session.join.loop
-            traits = Traits(loop.machine, session.join.host == socket.gethostname())
-            self.loops.rounds.join(
-                session.name, traits, loop.round if loop.HasField("round") else admit.round, self.clock()
-            )
-            return
-        if admission.is_behind:
-            super().feed(ev.Left(session.name, "it has to start again", died=False))
-        admission.is_finished = True
         started = pb.JobStarted(job_id=self.job_id, job_json=self.job.to_json(), admission=admission)
         started.heartbeat_s = self.engine.longest_heartbeat_s
-        session.send(encode(pb.TrainResponse(job=started)))
-
-    def _apply(self, update: ev.Apply) -> None:
-        self._totals.examples += sum(each.samples for each in update.gradients)
-
-    def send_work(self, session: Session, grant: ev.Grant) -> None:
-        """Do nothing: `RoundScheduler` has its own messages."""
+        if admit.is_finished:
+            if admission.is_behind:
+                self.inbox.put(ev.Left(session.name, "it has to start again", died=False))
+            started.admission.is_finished = True
+            session.send(encode(pb.TrainResponse(job=started)))
+            return
+        started.admission.shards = self.job.data.shards
+        started.admission.saves = admission.is_main and self.loops.needs_state
+        self.inbox.put(membership.introduce(session, self.job, started))
+        membership.record_platform(self, session)
+        loop = session.join.loop
+        traits = Traits(loop.machine, session.join.host == socket.gethostname())
+        self.loops.rounds.join(
+            session.name, traits, loop.round if loop.HasField("round") else admit.round, self.clock()
+        )
 
     def check_caller(self, process: str, key: str) -> None:
         """Check that a process has joined with this key.
@@ -355,7 +410,7 @@ class ScriptController(Controller):
         was_admitted = name in self.engine.workers
         answer = self.loops.offer(_offer_of(offer))
         if was_admitted and self.loops.open is not None and name in self.loops.open.leaving:
-            super().feed(ev.Left(name, "it has reached the end of the loop", died=False))
+            self.inbox.put(ev.Left(name, "it has reached the end of the loop", died=False))
             self._advance()
         if answer is None:
             return None
@@ -377,9 +432,8 @@ class ScriptController(Controller):
             raise NotReady("the job has continued without this process")
         run = loop.run.model_copy(update={"origin": loop.run.origin | dict(offer.origin)})
         state = SavedState(run=run, round=offer.round, is_last=offer.is_last, digest=offer.digest[:64].hex())
-        state, began = state.model_copy(update={"checksum": checksum, "shards": loop.shards}), self.clock() - took_s
-        self.save_at = math.inf
-        self._states.add(state, chunks).add_done_callback(lambda done: self._note_written(done.result(), began))
+        state = state.model_copy(update={"checksum": checksum, "shards": loop.shards})
+        self.state_saver.write(state, chunks, took_s)
         self._carry_out_all(self.loops.save(state))
 
     def end_upload(self, offer: pb.SaveStateRequest) -> None:
@@ -387,53 +441,36 @@ class ScriptController(Controller):
         if self.loops.open is not None and self.loops.upload == _offer_of(offer):
             self.loops.open.upload = None
 
-    def _note_written(self, error: str, began: float) -> None:
-        now = self.clock()
-        if error and error != self.disk_error:
-            log.error("job %s: %s", self.job_id, error)
-            self.notify(f"{error}. Training continues, and the server keeps the newest state in memory")
-        self.disk_error, self.saved_at = error, self.saved_at if error else now
-        if self.save_at == math.inf:
-            self.save_at = now + max(self._save_every_s, PAUSE_FACTOR * (now - began))
-
     @property
-    def durability(self) -> str:
-        """A description of what is saved."""
-        saved = max(self.loops.all.items(), key=lambda each: each[0])[1].saved if self.loops.all else None
-        return self.disk_error or ("no state is saved yet" if saved is None else f"step {saved.round} is saved")
-
-    @property
-    def total_steps(self) -> int:
-        """0, because only the script knows the number."""
-        return 0
+    def phase(self) -> str:
+        """The phase that clients see."""
+        return self.engine.phase
 
     @property
     def bottleneck(self) -> str:
-        """See `Controller.bottleneck`."""
-        times = [each.recent for each in self.engine.workers.values() if each.shards and each.recent.total]
-        share = min((each.transfer / each.total for each in times), default=0.0)
+        """A sentence on what limits the speed; empty if that is not known yet."""
+        recent = {name: worker.recent for name, worker in self.engine.workers.items() if worker.shards}
+        share = min((seconds.transfer / seconds.total for seconds in recent.values() if seconds.total), default=0.0)
         waits = f"the processes wait for the sum of their gradients for {share:.0%} of the time"
         if len(self.loops.rounds.plan.machines) > 1 and share >= LINK_BOUND:
-            advice = 'join(…, wire="bfloat16") would halve the bytes. ' * (self.job.wire.push == "full")
+            advice = 'join(…, wire="bfloat16") would halve the bytes. ' if self.job.wire.push == "full" else ""
             return f"the links: {waits}. {advice}Larger batches or more local_steps would help"
-        return f"adding: {waits}. Larger batches would help" if share > 1 / 3 else super().bottleneck
+        if share > 1 / 3:
+            return f"adding: {waits}. Larger batches would help"
+        return bottleneck(recent)
 
     def waits(self, now: float) -> list[pb.Wait]:
-        """See `Controller.waits`. Outside its loops, the script waits for no shard."""
-        return [] if self.loops.open is None and any(self.processes.running()) else super().waits(now)
+        """Describe the shards that hold the job up. Outside its loops, the script waits for none."""
+        if self.loops.open is None and any(self.processes.running()):
+            return []
+        return self.engine.waits(now)
 
-    def set_policy(self, _changes: Any) -> None:
-        """Refuse every change: all processes need the same sums."""
-        raise RequestError(f"job {self.job_id} is a script, which always runs in plain sync")
-
-    def snapshot(self, is_brief: bool = False) -> Snapshot:  # noqa: ARG002
+    def snapshot(self) -> Snapshot:
         """Return the job, and how it has ended if it has. `LoopStates` has the rest."""
         state = self.engine.state(self.clock()) if self.engine.ended else None
-        state = state and state.model_copy(update={"version": 0})
+        if state is not None:
+            state = state.model_copy(update={"version": 0})
         return Snapshot(self.job_id, self.submitted, state, submitted_by=self.submitted_by)
-
-    def confirm_end(self) -> None:
-        """Do nothing: there are no parameters to check."""
 
 
 def _offer_of(request: pb.SaveStateRequest) -> Offer:

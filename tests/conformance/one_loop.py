@@ -119,7 +119,7 @@ class Server:
             return
         if self.jobs.controller is not None and self.jobs.controller.wal is not None:
             await self.jobs.controller.wal.until_durable()
-        await self.jobs.until_idle()
+        await self.jobs.persistence.until_idle()
 
     async def end(self) -> None:
         self.jobs.end_streams()
@@ -131,7 +131,7 @@ class Server:
                 await self._leading
         await self.jobs.close()
         self._directory.close()
-        if isinstance(self.jobs, JobManager) and self.jobs._timer is not None:
+        if isinstance(self.jobs, JobManager):
             self.jobs._timer.cancel()
 
 

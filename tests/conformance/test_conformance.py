@@ -167,12 +167,12 @@ class Faults:
         at = (shard, step)
         if (changes := self.switches.pop(at, None)) is not None:
             await loop.jobs.set_policy(changes)
-            await loop.jobs.until_idle()
+            await loop.jobs.persistence.until_idle()
         if self.recovery == "undisturbed" or at in self.done or at not in (SAVED_AT, KILLED_AT):
             return
         self.done.add(at)
         if at == SAVED_AT:
-            await loop.jobs.save()
+            await loop.jobs.persistence.save()
         elif self.recovery == "server":
             await loop.servers[self.victim].kill()
         else:
@@ -344,7 +344,7 @@ def test_a_snapshot_continues_on_another_number_of_servers_with_the_same_bits(
     async def save(loop: OneLoop, shard: int, step: int) -> None:
         await faults(loop, shard, step)
         if (shard, step) == MOVED_AT:
-            await loop.jobs.save()
+            await loop.jobs.persistence.save()
             saved.extend(read_snapshots(server.state)[-1] for server in loop.servers)
             await loop.jobs.queue.stop("it is saved")
             await asyncio.Future()

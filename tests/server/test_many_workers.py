@@ -116,16 +116,16 @@ def test_a_round_on_several_servers_does_not_scan_all_pulls_for_each_report() ->
         names = [(shard, 0, 0, 0) for shard in range(workers)]
         for shard, term, step, version in names:
             c = GradientHeader(f"w{shard}", shard, term, step, version, 1, 1.0)
-            run.count(c.worker, [Received(c, GradientValues([]))], pull=True)
-        assert len(run._pulls) == workers
+            run.pending.add_gradients(c.worker, [Received(c, GradientValues([]))], pulls=True)
+        assert len(run.pending._held_pulls) == workers
 
         def report() -> None:
             for shard, term, step, version in names:
                 held = pb.Held(shard=shard, term=term, step=step, version=version)
-                run.take_report(follower, pb.FollowResponse(held=held))
+                run.pending.on_report(follower, pb.FollowResponse(held=held), None)
 
         count = instructions(report)
-        assert not run._pulls
+        assert not run.pending._held_pulls
         return count / workers
 
     assert cost(MANY) < 1.5 * cost(FEW)

@@ -421,21 +421,21 @@ MUTATIONS = (
     Mutation(
         "report the end before it is on the disk",
         "server.rpc.control_service:ControlService.Watch",
-        "self._jobs.until_idle()",
+        "self._jobs.persistence.until_idle()",
         "asyncio.sleep(0)",
         POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
         "acknowledge a switch before it is on the disk",
         "server.rpc.control_service:ControlService.SetPolicy",
-        'await self._jobs.until_saved("the mode has changed")',
+        'await self._jobs.persistence.until_saved("the mode has changed")',
         "pass",
         SWITCHES,
         seed=7,
     ),
     Mutation(
         "accept a job without saving it",
-        "server.jobs.job_manager:JobManager._save_submission",
+        "server.jobs.durability.persistence:Persistence.save_submission",
         "self._directory.begin(first)",
         "pass",
         CRASHES,
@@ -484,7 +484,7 @@ MUTATIONS = (
     ),
     Mutation(
         "roll back to the end of one server's log",
-        "server.jobs.job_manager:newest_common",
+        "server.jobs.durability.rollback:newest_common",
         "if all(any(",
         "if any(any(",
         LOGGED_SERVERS,
@@ -589,7 +589,7 @@ MUTATIONS = (
     ),
     Mutation(
         "roll back to a version that some servers lack",
-        "server.jobs.job_manager:newest_common",
+        "server.jobs.durability.rollback:newest_common",
         "if all(any(",
         "if any(any(",
         SERVERS,
@@ -603,15 +603,15 @@ MUTATIONS = (
     ),
     Mutation(
         "take a snapshot in the middle of an update",
-        "server.controller.controller:Controller.between_events",
-        "self._do(call())",
-        "next(call(), None)",
+        "server.controller.inbox:Inbox.between_events",
+        "self.put(then=call)",
+        "call()",
         SERVERS,
     ),
     Mutation(
         "keep later snapshots after a rollback",
         "server.jobs.job_manager:JobManager.roll_back",
-        "directory.continue_from(beginning, version)",
+        "directory.continue_from(point.beginning, point.version)",
         "pass",
         BIT_FLIPS_AND_TORN_WRITES,
         seed=21,
@@ -633,39 +633,39 @@ MUTATIONS = (
     ),
     Mutation(
         "report the end during the last update",
-        "server.jobs.job_manager:JobManager.until_idle",
-        "await controller.until_handled()",
-        # The wait and this flag each hide the end from clients, so the fault must remove both.
-        "controller._awaited = None",
+        "server.jobs.durability.persistence:Persistence.until_idle",
+        "await job.inbox.until_handled()",
+        # The wait and `Controller.phase` each hide the end from clients, so the fault must remove both.
+        "job.__class__ = type('Hasty', (Controller,), {'phase': property(lambda job: job.engine.phase)})",
         RESETS_IN_ONLY_STEP,
         seed=15,
     ),
     Mutation(
         "acknowledge a version that a lost server has not written",
-        "server.controller.controller:Controller.check_remotes",
-        "if self.lost is not None:",
-        "return\n    if self.lost is not None:",
+        "server.jobs.durability.persistence:_check_remotes",
+        "if job.inbox.closed_by is not None:",
+        "return\n    if job.inbox.closed_by is not None:",
         KILLS_IN_LAST_SNAPSHOT,
         seed=8,
     ),
     Mutation(
         "forget the policy when the job restarts from scratch",
-        "server.jobs.job_manager:JobManager.roll_back",
-        "train=before.job.train",
+        "server.jobs.job_manager:find_restore_point",
+        "train=job.job.train",
         "train=None",
         RESTARTS_FROM_SCRATCH,
         seed=34,
     ),
     Mutation(
         "keep gradients that closed rounds left out",
-        "server.controller.controller:Controller._take_held",
-        "held.step < self.engine.clocks[held.shard]",
+        "server.controller.remote.pending:PendingTensors._on_held",
+        "held.step < engine.clocks[held.shard]",
         "False",
         BACKUPS,
     ),
     Mutation(
         "keep gradients that were refused as too old",
-        "server.controller.controller:Controller._take_held",
+        "server.controller.remote.pending:PendingTensors._on_held",
         "is_stale or ",
         "",
         Focus(
@@ -703,7 +703,7 @@ MUTATIONS = (
     ),
     Mutation(
         "keep the best θ on the coordinator alone",
-        "server.controller.controller:Controller._carry_out",
+        "server.controller.controller:Controller._carry_out_other",
         "partition.keep_best(effect)",
         "self.partition.keep_best(effect)",
         replace(VALIDATED, partitions=(2, 3)),
@@ -829,7 +829,7 @@ MUTATIONS = (
     Mutation(
         "let a program leave its loop before the result is saved",
         "server.jobs.programs.program_jobs:ProgramJobs.progress",
-        "await jobs.until_idle()",
+        "await jobs.persistence.until_idle()",
         "pass",
         replace(POWER_CUTS_AFTER_ACK, ranks=(True,), steps=(2,)),
         seed=8,
@@ -882,7 +882,7 @@ def mutated(mutation: Mutation) -> Iterator[None]:
     source = source.replace(mutation.old, mutation.new).replace("super()", f"super({owner.__name__}, self)")
     code = compile(source, f"<{mutation.name}>", "exec", dont_inherit=True)
     # The mutant sees the module's names, and the module does not see the mutant's.
-    exec(code, module.__dict__, namespace)
+    exec(code, inspect.unwrap(function).__globals__, namespace)
     setattr(owner, name, namespace[name])
     try:
         yield

@@ -464,7 +464,7 @@ class Machine:
         while self.unsent and self.is_connected:
             stream, message = self.unsent.popleft()
             if self.world.server is not None and self.world.sessions.get(stream.name) is stream:
-                self.world.server.take(stream, message, memoryview(b""))
+                self.world.server.on_message(stream, message, memoryview(b""))
         while self.closed and self.is_connected:
             self.world.disconnect(self.closed.pop())
 
@@ -484,7 +484,7 @@ class Machine:
             request.job_id, request.attempt, request.planned = JOB_ID, last.attempt, self.size
             for each in self.processes:
                 request.processes.add(name=each.name, exit_status=each.exit_status, is_main=each.name == last.main)
-        world.server.instruct(request, answer)
+        world.server.on_process_report(request, answer)
         if world.random.random() < 0.1:
             # The answer is lost.
             return
@@ -618,7 +618,7 @@ class ScriptWorld:
         record = JobRecord(job_id=JOB_ID, name="", key="", submitted_by="me@w1", submitted_at=self.attempt)
         self.term += 10_000
         arguments = Snapshot(JOB_ID, JOB), self.sessions, lambda: self.now, self.term
-        return CheckedController(*arguments, record, cast(Any, self.states), self.is_restored)
+        return CheckedController(*arguments, record, cast(Any, self.states), self.is_restored, lambda _text: None)
 
     def run(self) -> None:
         """Run the job to its end.

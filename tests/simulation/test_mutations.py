@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.simulation.mutations import MUTATIONS, Mutation, mutated
@@ -26,6 +28,8 @@ def _first_broken(mutation: Mutation) -> int:
                 World(seed, focus=mutation.focus).run()
             except Exception as error:
                 print(f"seed {seed}: {type(error).__name__}: {error}")
+                # After a renaming, the planted code may simply be invalid.
+                assert not re.search("NameError|AttributeError|TypeError", repr(error)), error
                 return seed
     pytest.fail(f"{SEEDS} seeds find nothing wrong")
 

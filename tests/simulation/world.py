@@ -271,11 +271,11 @@ class World:
             raise Violation(f"job {run.job_id} came back in place of a later one")
         if run.job.train not in oracle.policies and not oracle.corrupted:
             raise Violation(f"the policy is {run.job.train}, promised was one of {oracle.policies}")
-        if run.lost is not None:
+        if run.inbox.closed_by is not None:
             # The job has ended and its parameters are gone. That is allowed after the next job was submitted.
             is_last = oracle is list(self.oracles.values())[-1]
             if not oracle.corrupted and is_last and run.engine.phase != "failed":
-                raise Violation(f"what was promised to be kept is gone: {run.lost}")
+                raise Violation(f"what was promised to be kept is gone: {run.inbox.closed_by}")
         elif run.store is not None:
             oracle.started(run.store.version)
         elif oracle.promised_version:
@@ -393,8 +393,8 @@ class World:
         if run is not None:
             # Only current leases may have gradients that some servers lack. Ended leases must be forgotten.
             most = 2 * len(run.engine.shards)
-            incomplete, where = len(run._arrivals._here), sum(map(len, run._arrivals._where.values()))
-            if max(incomplete, where, len(run._arrivals._complete)) > most:
+            incomplete, where = len(run.pending._arrivals._here), sum(map(len, run.pending._arrivals._holders.values()))
+            if max(incomplete, where, len(run.pending._arrivals._complete)) > most:
                 raise Violation(f"{incomplete} gradients wait for other servers")
 
     # The workers.

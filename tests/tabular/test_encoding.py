@@ -104,7 +104,7 @@ def test_among_many_categories_only_repeated_ones_get_a_feature(
     assert encoding.feature_names() == [*sorted(f"name=name {each}" for each in range(repeated)), "name: other"]
     other = [repeated] * 2
     assert open_test(described, encoding, Access.unrestricted(tmp_path)).x.argmax(axis=1).tolist() == [0, *other]
-    status = pb.StatusResponse(job_json=described.to_json(), stats=training.controller.stats)
+    status = pb.StatusResponse(job_json=described.to_json(), stats=training.controller.statistics.stats)
     assert any(
         "'name' has many different categories" in text and note in text for text in TrainingData.of(status).notes
     )

@@ -33,8 +33,12 @@ def train(folder: Path, use: str, **data: Any) -> tuple[Job, dict[str, Any], pb.
     )
     training = Training(job, access=Access.unrestricted()).finish(at_once, at_once)
     assert training.controller.engine.phase == "done", training.controller.engine.reason
-    moments = b"" if training.controller.moments is None else training.controller.moments.to_flat().tobytes()
-    status = pb.StatusResponse(job_json=job.to_json(), stats=training.controller.stats, moments=moments)
+    moments = (
+        b""
+        if training.controller.statistics.moments is None
+        else training.controller.statistics.moments.to_flat().tobytes()
+    )
+    status = pb.StatusResponse(job_json=job.to_json(), stats=training.controller.statistics.stats, moments=moments)
     return job, training.theta, status
 
 

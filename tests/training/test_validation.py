@@ -164,12 +164,13 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
 
     def best(workers: int, **changes: Any) -> tuple[pb.Validation, str, int]:
         run = Training(tables | changes, Access.unrestricted(tmp_path)).finish(*[at_once] * workers).controller
-        assert run.best_validation is not None
+        validation = run.history.validation_of(run.engine.validation.state.best_version)
+        assert validation is not None
         assert run.store is not None
         assert run.store.best is not None
         theta = theta_by_name(run.store.layout, run.store.best.theta, run.store.best.tables)
-        run.best_validation.seconds = 0
-        return run.best_validation, theta_sha256(theta), run.engine.version
+        validation.seconds = 0
+        return validation, theta_sha256(theta), run.engine.version
 
     found = best(1)
     assert found[0].version < found[2]

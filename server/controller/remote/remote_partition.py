@@ -117,7 +117,7 @@ class RemotePartition:
             answer = await self.ask("moved", pb.FollowRequest(move=pb.Move()))
             if answer.moved.done:
                 stack.pop_all()
-                self._data_channel = DataChannel(connection, self._take_data, lambda: None, self.disconnect)
+                self._data_channel = DataChannel(connection, self._on_data, lambda: None, self.disconnect)
                 self._data_channel.expect_answers()
                 self._outbox.use(self._data_channel)
                 log.info("messages to %s use port %d", self.name, following.port)
@@ -133,15 +133,15 @@ class RemotePartition:
         return self.ask("sums", pb.FollowRequest(sum_up=pb.SumUp(apply=_apply_message(update))))
 
     def apply(self, update: ev.Apply) -> None:
-        """See `Partition.apply`."""
+        """Let the follower update its part of θ."""
         self.send(pb.FollowRequest(apply=_apply_message(update)))
 
     def keep_best(self, keep: ev.Keep) -> None:
-        """See `Partition.keep_best`."""
+        """Let the follower keep a copy of its part of the best θ."""
         self.send(pb.FollowRequest(keep=pb.Keep(version=keep.version, is_extra=keep.is_extra)))
 
     def switch_policy(self, train: TrainSection) -> None:
-        """See `Partition.switch_policy`."""
+        """Let the follower continue under another policy."""
         self.send(pb.FollowRequest(restage=pb.Restage(train_json=train.to_json())))
 
     def why_unusable(self) -> Answer:
@@ -225,7 +225,7 @@ class RemotePartition:
         error: ParamserverError = Unreachable(f"{self.name} has ended the connection")
         try:
             while (report := await self._call.read()) is not grpc.aio.EOF:
-                self._take(report)
+                self._on_response(report)
         except grpc.RpcError as failure:
             error = self._translated(failure)
         except ParamserverError as failure:
@@ -235,14 +235,14 @@ class RemotePartition:
             self._call.cancel()
             self.disconnect(error)
 
-    def _take_data(self, data: Data) -> None:
+    def _on_data(self, data: Data) -> None:
         assert not isinstance(data, tuple)
         try:
-            self._take(pb.FollowResponse.FromString(bytes(data)))
+            self._on_response(pb.FollowResponse.FromString(bytes(data)))
         except ParamserverError as error:
             self.disconnect(error)
 
-    def _take(self, report: pb.FollowResponse) -> None:
+    def _on_response(self, report: pb.FollowResponse) -> None:
         kind = report.WhichOneof("kind")
         if kind == "beat":
             self.beat = report.beat
@@ -270,15 +270,15 @@ def _apply_message(update: ev.Apply) -> pb.Apply:
     return pb.Apply(version=update.version, step=update.step, squares=update.squares, gradients=gradients)
 
 
-def _counted(c: ev.GradientHeader) -> pb.Counted:
+def _counted(header: ev.GradientHeader) -> pb.Counted:
     return pb.Counted(
-        shard=c.shard,
-        term=c.term,
-        step=c.step,
-        version=c.version,
-        samples=c.samples,
-        denominator=c.denominator,
-        rest=map(_counted, c.rest),
+        shard=header.shard,
+        term=header.term,
+        step=header.step,
+        version=header.version,
+        samples=header.samples,
+        denominator=header.denominator,
+        rest=map(_counted, header.rest),
     )
 
 

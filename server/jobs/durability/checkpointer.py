@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from paramserver.server.controller.controller import Controller
-from paramserver.server.controller.remote.remote_partition import Answer
+from paramserver.server.controller.remote.remote_partition import Answer, RemotePartition
+from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine import events as ev
 from paramserver.server.storage.state_directory import Saved, StateDirectory
+from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import JobError, NotReady, StateError
 from paramserver.wire.job.schema import Job
@@ -36,9 +38,17 @@ class Checkpointer:
     Belongs to the event loop. The job's write-ahead log starts a segment with every snapshot, and may request one.
     """
 
-    def __init__(self, controller: Controller, directory: StateDirectory) -> None:
+    def __init__(
+        self,
+        controller: RunningJob,
+        directory: StateDirectory,
+        wal: WriteAheadLog | None,
+        remotes: Sequence[RemotePartition],
+        common_version: int | None,
+    ) -> None:
         self._controller = controller
-        self._wal = controller.wal
+        self._remotes = remotes
+        self._wal = wal
         if self._wal is not None:
             self._wal.request_snapshot = self._request
         self._requested: asyncio.TimerHandle | None = None
@@ -48,7 +58,7 @@ class Checkpointer:
         self._again = False
         self._directory = directory
         #: The newest version of θ that every server can restore.
-        self._common = None if controller.store is None else controller.engine.version
+        self._common = common_version
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
         #: The snapshot that was started last, until its outcome is recorded.
         self._pending: asyncio.Future[Saved] | None = None
@@ -58,7 +68,7 @@ class Checkpointer:
         self._phase = controller.engine.phase
         self._job = controller.job
         #: The state of the last snapshot; None if it has failed.
-        self._taken: tuple[int, str, Job] | None = self._state
+        self._saved_state: tuple[int, str, Job] | None = self._state
         self._last: tuple[Saved, float] | None = None
         #: The version that was on disk before this checkpointer took a snapshot.
         self._first = directory.newest_version
@@ -72,7 +82,7 @@ class Checkpointer:
         """Take a snapshot if the job has reached a milestone or has a new policy."""
         phase, job = self._controller.engine.phase, self._controller.job
         if (phase != self._phase and phase in _MILESTONES) or job is not self._job:
-            self._take()
+            self._start_snapshot()
         self._phase, self._job = phase, job
 
     async def save(self) -> Saved:
@@ -88,7 +98,7 @@ class Checkpointer:
         async with self._asking:
             await self.until_idle()
             try:
-                return await asyncio.shield(self._take())
+                return await asyncio.shield(self._start_snapshot())
             except Exception as error:
                 raise StateError(why_no_snapshot(error)) from error
 
@@ -119,7 +129,7 @@ class Checkpointer:
         """Save any unsaved state and pause snapshots until `resume`."""
         await self.until_idle()
         if self._is_due():
-            self._take()
+            self._start_snapshot()
             await self.until_idle()
         if self.error:
             log.error("the last state of job %s is not saved: %s", self._controller.job_id, self.error)
@@ -182,22 +192,22 @@ class Checkpointer:
     def _on_time(self) -> None:
         # If the disk takes longer than the interval, snapshots become rarer instead of piling up.
         if self._is_due() and self._pending is None:
-            self._take()
+            self._start_snapshot()
         if not self._controller.engine.ended:
             self._timer = self._start_timer()
 
     def _request(self) -> None:
         if self._requested is None:
             delay_s = RETRY_S if self._wal is not None and self._wal.error else 0.0
-            self._requested = asyncio.get_running_loop().call_later(delay_s, self._take_requested)
+            self._requested = asyncio.get_running_loop().call_later(delay_s, self._on_request)
 
-    def _take_requested(self) -> None:
+    def _on_request(self) -> None:
         self._requested = None
         if self._controller.engine.phase not in _MILESTONES:
             # A snapshot of a failed job has no parameters, and would replace snapshots that do.
             return
         if self._pending is None:
-            self._take()
+            self._start_snapshot()
         else:
             self._needs_another = True
 
@@ -206,14 +216,14 @@ class Checkpointer:
         return self._controller.engine.version, self._controller.engine.phase, self._controller.job
 
     def _is_due(self) -> bool:
-        return self._controller.engine.phase in _MILESTONES and self._taken != self._state
+        return self._controller.engine.phase in _MILESTONES and self._saved_state != self._state
 
-    def _take(self) -> asyncio.Future[Saved]:
+    def _start_snapshot(self) -> asyncio.Future[Saved]:
         if self._pending is not None:
             self._again = True
             return self._pending
         taken_at = time.monotonic()
-        self._pending = pending = asyncio.ensure_future(self._write(self._controller.between_events(self._copy)))
+        self._pending = pending = asyncio.ensure_future(self._write(self._controller.inbox.between_events(self._copy)))
         pending.add_done_callback(lambda done: self._note(done, taken_at))
         return pending
 
@@ -222,10 +232,10 @@ class Checkpointer:
         if self._controller.engine.phase == "failed":
             # A snapshot of a failed job has no parameters, and would replace snapshots that do.
             raise StateError("the job has failed; its earlier snapshots stay")
-        snapshot, self._taken = self._controller.snapshot(), self._state
+        snapshot, self._saved_state = self._controller.snapshot(), self._state
         if self._wal is not None:
             self._wal.snapshot_begun()
-        return snapshot, [remote.save(self._common) for remote in self._controller.remotes]
+        return snapshot, [remote.save(self._common) for remote in self._remotes]
 
     async def _write(self, copying: asyncio.Future[tuple[Snapshot, list[Answer]]]) -> Saved:
         snapshot, answers = await copying
@@ -256,7 +266,7 @@ class Checkpointer:
             self._failing_since = self._failing_since if self.error else time.monotonic()
             self.error = reason
             # This version still has to be saved, even if the job has ended.
-            self._taken = None
+            self._saved_state = None
             self._timer.cancel()
             self._timer = self._start_timer()
             if self._wal is not None:
@@ -277,11 +287,11 @@ class Checkpointer:
         if self._again:
             self._again = False
             if (
-                self._controller.lost is None
-                and self._taken != self._state
+                self._controller.inbox.closed_by is None
+                and self._saved_state != self._state
                 and self._controller.engine.phase != "failed"
             ):
-                self._take()
+                self._start_snapshot()
         if self._needs_another:
             self._needs_another = False
             self._request()

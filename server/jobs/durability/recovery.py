@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from paramserver.server.controller.controller import Controller
+from paramserver.server.engine import events as ev
 from paramserver.server.partition.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import LoggedEngine
@@ -13,7 +14,8 @@ from paramserver.server.storage.wal_format import Record
 from paramserver.server.storage.wal_reader import records, segments
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import StateError
-from paramserver.wire.job.methods import Loader
+from paramserver.wire.job.methods import Loader, resolve
+from paramserver.wire.job.schema import TrainSection
 
 log = logging.getLogger(__name__)
 
@@ -58,12 +60,29 @@ def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, unti
         # Restoring copies θ, so skip it if the log is empty.
         controller = controller or Controller(snapshot, {}, lambda: now, 0, load)  # noqa: B023 (the clock follows `now`)
         now = record.elapsed_s
-        controller.replay(record, train)
+        replay_record(controller, record, train, load)
         check_replayed(record, controller.store, controller.engine)
     if controller is None:
         return snapshot
     log.info("replayed the log from version %d to %d", snapshot.version, controller.engine.version)
     return controller.snapshot(is_brief=True)
+
+
+def replay_record(controller: Controller, record: Record, train: TrainSection, load: Loader) -> None:
+    """Apply a gradient from the write-ahead log again, under the policy `train` that applied at the time.
+
+    The controller must have no remotes: each server replays its own log.
+
+    Raises:
+        StateError: if the gradient does not belong to this job.
+    """
+    if train != controller.job.train:
+        job = controller.job.model_copy(update={"train": train})
+        controller.feed(ev.PolicyChanged(train, resolve(job, load)))
+    controller.partition.hold_logged(record.header.shard, record.values)
+    controller.replayed = record
+    controller.feed(ev.Replayed(record.header))
+    controller.replayed = None
 
 
 def check_replayed(record: Record, store: Store | None, engine: LoggedEngine) -> None:

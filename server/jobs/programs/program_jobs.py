@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-import time
 import uuid
 from contextlib import suppress
 from typing import NamedTuple
 
 from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine.placement import ranks
 from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.results import applied_steps
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
 from paramserver.wire.errors import JobFailed, JobLost, NotAllowed, NotReady, RequestError, did_you_mean
 from paramserver.wire.job.program import check_parameters, differing_arguments
@@ -161,7 +162,7 @@ class ProgramJobs:
                 f"the server has no job {job!r}{hint} Either nobody has created it, or the server was restarted "
                 "without its state directory (--state). `paramserver jobs` lists all jobs"
             )
-        running = self.running(record.job_id)
+        running = self._running_job(record.job_id)
         # The record alone cannot tell a program from a script with that name.
         if record.model != PROGRAM or (running is not None and running.job.program is None):
             error = NotAllowed if key.role == "worker" else RequestError
@@ -178,14 +179,18 @@ class ProgramJobs:
         return job
 
     def running(self, job_id: str) -> Controller | None:
-        """Return the controller of a job if it has started and not yet ended."""
+        """Return the controller of a training job if it has started and not yet ended."""
+        controller = self._running_job(job_id)
+        return controller if isinstance(controller, Controller) else None
+
+    def _running_job(self, job_id: str) -> RunningJob | None:
         controller = self._jobs.controller
         is_running = controller is not None and controller.job_id == job_id and not controller.engine.ended
         return controller if is_running else None
 
     def _end_of(self, job_id: str) -> JobOutcome | None:
         controller = self._jobs.controller
-        if self.running(job_id) or self._jobs.job_list.is_waiting(job_id):
+        if self._running_job(job_id) or self._jobs.job_list.is_waiting(job_id):
             return None
         if controller is not None and controller.job_id == job_id:
             return JobOutcome(controller.engine.phase, controller.engine.reason, cause=controller.engine.cause)
@@ -207,22 +212,21 @@ class ProgramJobs:
             async with self._deciding:
                 await self._resume_if_abandoned(job_id)
         if self._end_of(job_id) is not None and jobs.job_list.current_id == job_id:
-            await jobs.until_idle()
+            await jobs.persistence.until_idle()
             is_failed = jobs.controller is not None and jobs.controller.engine.phase == "failed"
-            if jobs.saver is not None and jobs.saver.disk_error and not is_failed:
-                return Progress("train", f"the server to save the result: {jobs.saver.disk_error}")
+            if jobs.persistence.saver is not None and jobs.persistence.saver.disk_error and not is_failed:
+                return Progress("train", f"the server to save the result: {jobs.persistence.saver.disk_error}")
         if (controller := self.running(job_id)) is not None:
             return Progress(controller.phase, _awaited_by(controller), tuple(controller.engine.clocks))
         if (end := self._end_of(job_id)) is None:
             return Progress("waiting", self._describe_running_job())
         clocks: tuple[int, ...] = ()
         with suppress(JobFailed):
-            state = (await jobs.find(job_id)).engine.state(time.monotonic())
-            clocks = () if state is None else tuple(shard.clock for shard in state.shards)
+            clocks = applied_steps(await jobs.find(job_id))
         return Progress(end.status, end.reason, clocks)
 
     def _describe_running_job(self) -> str:
-        controller = self.running(self._jobs.job_list.current_id)
+        controller = self._running_job(self._jobs.job_list.current_id)
         record = self._jobs.job_list.get(self._jobs.job_list.current_id)
         if controller is None or record is None:
             return f"its turn: {self._jobs.queue.obstacle or 'the previous job is ending'}"

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 from typing import Protocol
 
-from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.placement.ranks import SILENT_S, is_blocked
 from paramserver.server.jobs.job_list import JobList
@@ -27,10 +27,10 @@ RESULT_S = 10.0
 _POLL_S = 0.01
 
 
-class Host(Protocol):
-    """The job manager, as `ProgramWorkers` needs it."""
+class SessionRegistry(Protocol):
+    """The members of the `JobManager` that `ProgramWorkers` uses."""
 
-    controller: Controller | None
+    controller: RunningJob | None
     job_list: JobList
 
     @property
@@ -45,8 +45,8 @@ class ProgramWorkers:
     but keeps its session between calls.
     """
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
+    def __init__(self, manager: SessionRegistry) -> None:
+        self._manager = manager
         #: When a worker of the current job was last present, or else when the job began.
         self._present_at = time.monotonic()
         #: The ranks that have left the loop of the current job early, and have not returned.
@@ -57,7 +57,7 @@ class ProgramWorkers:
         self._departed.clear()
         self.note_presence()
 
-    def depart(self, controller: Controller, rank: int) -> bool:
+    def depart(self, controller: RunningJob, rank: int) -> bool:
         """Note that a rank leaves the running job early, and return whether the job can no longer finish."""
         if rank < controller.job.data.shards:
             self._departed.add(rank)
@@ -69,7 +69,7 @@ class ProgramWorkers:
 
     def sessions_of(self, job_id: str) -> list[Session]:
         """Return the sessions of a job's workers."""
-        return [each for each in self._host.sessions.values() if each.join.program == job_id]
+        return [each for each in self._manager.sessions.values() if each.join.program == job_id]
 
     def has_streams(self, job_id: str) -> bool:
         """Return whether a worker of a job is connected."""
@@ -90,7 +90,7 @@ class ProgramWorkers:
             Busy: if another process has the rank.
             Unreachable: if that process is silent. Its machine may be gone, so the new worker tries again.
         """
-        if join.program == self._host.job_list.current_id:
+        if join.program == self._manager.job_list.current_id:
             self._departed.difference_update(join.accepts)
         holder = self.holder_of(join.program, join.accepts[0]) if join.accepts else None
         if holder is None or holder.name == join.worker:
@@ -101,26 +101,26 @@ class ProgramWorkers:
             raise Busy(f"{taken}: give each worker its own rank, or close the earlier connection")
         if not holder.is_unary:
             raise Unreachable(f"{taken}, which is silent. The rank becomes free if that connection breaks")
-        self._host.leave(holder, "another worker has taken its rank")
+        self._manager.leave(holder, "another worker has taken its rank")
 
     def _is_silent(self, session: Session) -> bool:
-        controller = self._host.controller
+        controller = self._manager.controller
         worker = None if controller is None else controller.engine.workers.get(session.name)
         return worker is not None and time.monotonic() > worker.last_seen + SILENT_S
 
-    def patience_s(self, controller: Controller) -> float:
+    def patience_s(self, controller: RunningJob) -> float:
         """Return how long a job may have no worker while another job is waiting."""
         return ABANDONED_S if controller.engine.version or self.sessions_of(controller.job_id) else UNUSED_S
 
-    def stop_if_abandoned(self, controller: Controller) -> None:
+    def stop_if_abandoned(self, controller: RunningJob) -> None:
         """Stop a program's job that has no workers and holds up another job. Call this about once a second."""
         if controller.job.program is None or self.has_streams(controller.job_id):
             self.note_presence()
-        elif self._host.job_list.waiting and time.monotonic() > self._present_at + self.patience_s(controller):
+        elif self._manager.job_list.waiting and time.monotonic() > self._present_at + self.patience_s(controller):
             reason = f"it had no worker for {self.patience_s(controller):g} s, and another job was waiting"
             controller.feed(ev.StopRequested(reason, "abandoned"))
 
-    async def until_gone(self, controller: Controller) -> None:
+    async def until_gone(self, controller: RunningJob) -> None:
         """Give the workers of a job that has ended some time to read its result."""
         deadline = controller.engine.ended_at + RESULT_S
         is_abandoned = controller.engine.cause == "abandoned"
@@ -128,4 +128,4 @@ class ProgramWorkers:
             await asyncio.sleep(_POLL_S)
         for session in self.sessions_of(controller.job_id):
             if session.is_unary:
-                self._host.leave(session, "the job has ended")
+                self._manager.leave(session, "the job has ended")

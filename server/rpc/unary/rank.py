@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Callable
 
 from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.remote.pending import CompletePush
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.intake import Received, header_of, receive_push
@@ -23,7 +24,7 @@ class UnaryRank:
     because the shard's clock says which step comes next.
 
     Args:
-        on_grant: called whenever the engine lets the rank proceed; see `Session.takes_directly`.
+        on_grant: called whenever the engine lets the rank proceed; see `Session.on_grant`.
 
     Raises:
         Busy, Unreachable: if a worker on a stream has the rank.
@@ -47,7 +48,7 @@ class UnaryRank:
             jobs.programs.claim_rank(join)
             # A closed session discards the messages that a stream would carry.
             session = Session(join, key=key, totals=jobs.totals, is_unary=True, closed=True, has_left=True)
-            session.takes_directly = on_grant
+            session.on_grant = on_grant
             jobs.join(session)
         self.session = session
         jobs.programs.note_presence()
@@ -63,7 +64,7 @@ class UnaryRank:
         """Send the first θ, if it is this rank's turn. Then leave, because the caller may only be creating the job."""
         if self.ask_for_work():
             initial = pb.Initial(shard=self._rank, term=self._shard.term, tensors=layout.to_proto())
-            self._jobs.take(self.session, pb.TrainRequest(initial=initial), theta.data.cast("B"))
+            self._jobs.on_message(self.session, pb.TrainRequest(initial=initial), theta.data.cast("B"))
         self._jobs.leave(self.session, "it has created the job")
 
     def push(self, push: pb.Push, gradient: Array) -> str:
@@ -85,7 +86,7 @@ class UnaryRank:
         header = header_of(self.session.name, push)
         refusal = engine.check_gradient(header)
         if refusal is None:
-            self._controller.count(self.session.name, [self._receive(push, gradient)], pull=False)
+            self._controller.inbox.put(CompletePush([self._receive(push, gradient)], pulls=False))
             return ""
         if refusal.code is not ev.Code.INVALID:
             # The status counts refusals.

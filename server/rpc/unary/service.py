@@ -12,6 +12,7 @@ from paramserver.server.engine.events import Grant
 from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.programs.program_jobs import ProgramJobs
+from paramserver.server.jobs.results import outcome_of, read_parameters
 from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of
 from paramserver.server.rpc.unary import messages
 from paramserver.server.rpc.unary.rank import UnaryRank
@@ -55,7 +56,7 @@ class ParameterService(ParameterServiceServicer):
                 if controller.engine.phase == "failed":
                     raise JobFailed(controller.engine.reason)
             # After a crash, nobody would send the first θ again.
-            await self._jobs.until_idle()
+            await self._jobs.persistence.until_idle()
         return api.CreateResponse()
 
     async def Pull(self, request: api.PullRequest, context: Context) -> api.PullResponse:
@@ -120,17 +121,19 @@ class ParameterService(ParameterServiceServicer):
         return response if response.ended else None
 
     async def _read(self, job_id: str, as_bytes: bool) -> api.PullResponse:
-        controller = await self._jobs.find(job_id)
-        messages.check_supported(controller.job, None)
-        layout, engine = layout_of(controller.job), controller.engine
+        job = await self._jobs.find(job_id)
+        messages.check_supported(job.job, None)
+        layout = layout_of(job.job)
         messages.check_size(layout, as_bytes)
-        if engine.phase == "failed":
-            raise JobFailed(engine.reason)
-        has_ended = engine.ended
-        captured = await controller.capture()
+        outcome = outcome_of(job)
+        if outcome is not None and outcome.status == "failed":
+            raise JobFailed(outcome.reason)
+        captured = await read_parameters(job)
         theta = np.frombuffer(b"".join([piece async for piece in captured.theta]), layout.dtype)
         response = messages.to_response(theta, layout, captured.version, as_bytes)
-        response.ended, response.reason = has_ended, engine.reason
+        if outcome is not None:
+            response.ended = True
+            response.reason = outcome.reason
         return response
 
     def _check_single_server(self) -> None:

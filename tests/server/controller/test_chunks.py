@@ -94,7 +94,7 @@ class Pushing:
 
     def take(self, payload: np.ndarray | None = None, **kind: object) -> None:
         data = memoryview(b"") if payload is None else payload.data.cast("B")
-        self.controller.take(self.session, pb.TrainRequest(**kind), data)
+        self.controller.on_message(self.session, pb.TrainRequest(**kind), data)
 
     def push(self, offset: int, count: int) -> None:
         term = self.controller.engine.shards[0].term

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.controller.controller import Action, Controller
+from paramserver.server.controller.controller import Controller, Resumption
 from paramserver.server.engine import events as ev
-from paramserver.server.jobs.followers import begin_on_remotes
+from paramserver.server.jobs.followers import begin_on_remotes, release_remotes
 from paramserver.snapshots.engine_state import ValidationState
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
@@ -38,11 +38,7 @@ def controller(*remotes: Any) -> Controller:
 def waiting(run: Controller) -> asyncio.Future[pb.FollowResponse]:
     """Let a controller wait for an answer, and return the future for it."""
     answer: asyncio.Future[pb.FollowResponse] = asyncio.get_running_loop().create_future()
-
-    def wait() -> Action[None]:
-        yield answer
-
-    run._do(wait())
+    run.inbox.put(Resumption(lambda: run.inbox.pause([answer], Resumption(lambda: None))))
     return answer
 
 
@@ -64,7 +60,7 @@ def test_events_wait_for_a_missing_answer_and_keep_their_order() -> None:
         run = controller(Remote())
         answer = waiting(run)
         run.feed(ev.Joined("a"))
-        between = run.between_events(lambda: [*run.engine.workers])
+        between = run.inbox.between_events(lambda: [*run.engine.workers])
         run.feed(ev.Joined("b"))
         assert not run.engine.workers
         answer.set_result(pb.FollowResponse())
@@ -79,7 +75,7 @@ def test_a_lost_answer_abandons_the_controller_and_does_not_fail_the_job() -> No
         run = controller(Remote())
         waiting(run).set_exception(Unreachable("server 1 is gone"))
         with pytest.raises(Unreachable, match="server 1 is gone"):
-            await run.until_handled()
+            await run.inbox.until_handled()
         assert not run.engine.ended
 
     asyncio.run(scenario())
@@ -89,13 +85,13 @@ def test_a_job_that_is_being_replaced_sends_no_more_commands() -> None:
     async def scenario() -> None:
         run, sent = controller(Remote()), []
         answer = waiting(run)
-        released = asyncio.create_task(run.release_remotes())
+        released = asyncio.create_task(release_remotes(run))
         await asyncio.sleep(0)
         # The command is queued before the job is replaced, and would be sent afterwards.
-        asked = run.between_events(lambda: sent.append("command"))
+        asked = run.inbox.between_events(lambda: sent.append("command"))
         answer.set_result(pb.FollowResponse())
         await released
-        for late in (asked, run.until_handled()):
+        for late in (asked, run.inbox.until_handled()):
             with pytest.raises(NotReady, match="job j has made room"):
                 await late
         assert not sent

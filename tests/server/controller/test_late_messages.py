@@ -30,7 +30,7 @@ class TwoJobs:
         self.session._outbox.clear()
 
     def take(self, **kind: object) -> None:
-        self.controller.take(self.session, pb.TrainRequest(**kind), memoryview(b""))
+        self.controller.on_message(self.session, pb.TrainRequest(**kind), memoryview(b""))
 
     @property
     def works(self) -> int:
@@ -60,7 +60,7 @@ def test_messages_for_the_first_job_of_a_stream_need_no_job_id() -> None:
     session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
     controller = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
     controller.welcome(session)
-    controller.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+    controller.on_message(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
     assert controller.engine.shards[0].busy
 
 
@@ -69,7 +69,7 @@ def test_shared_memory_that_is_offered_too_late_is_not_opened() -> None:
     session = Session(pb.Join(protocol=PROTOCOL, worker="w"))
     controller = Controller(Snapshot("job", JOB), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
     controller.welcome(session)
-    controller.take(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+    controller.on_message(session, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
     controller.feed(ev.StopRequested("enough"))
-    controller.take(session, pb.TrainRequest(slot=pb.Slot(number=0, memory=1)), memoryview(b""))
+    controller.on_message(session, pb.TrainRequest(slot=pb.Slot(number=0, memory=1)), memoryview(b""))
     assert not session.slots

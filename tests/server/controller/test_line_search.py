@@ -15,6 +15,7 @@ import paramserver as ps
 from paramserver.models.batches import Batch
 from paramserver.models.loading.access import Access
 from paramserver.server.engine import events as ev
+from paramserver.server.rpc.status import describe_job
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
@@ -140,10 +141,10 @@ def test_with_validation_data_the_last_theta_is_scored_too() -> None:
     )
     controller = Training(job).finish(at_once).controller
     assert controller.engine.reason.startswith("converged")
-    assert controller.last_validation is not None
-    assert controller.last_validation.version == controller.engine.version
-    assert controller.best_validation is not None
-    assert controller.best_validation.loss == min(validation.loss for validation in controller.history.validations)
+    status = describe_job(controller)
+    assert status.validation.version == controller.engine.version
+    assert status.HasField("best")
+    assert status.best.loss == min(validation.loss for validation in controller.history.validations)
 
 
 @pytest.mark.long

@@ -40,7 +40,9 @@ class PartialPush:
         self.push(0)
 
     def take(self, payload: memoryview | None = None, **kind: object) -> None:
-        self.controller.take(self.session, pb.TrainRequest(**kind), memoryview(b"") if payload is None else payload)
+        self.controller.on_message(
+            self.session, pb.TrainRequest(**kind), memoryview(b"") if payload is None else payload
+        )
 
     def send(self, chunk: int, **kind: object) -> None:
         values = self.values[: SIZE - 1] if chunk == 0 else self.values[SIZE - 1 :]

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.server.controller.controller import Action
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Code, GradientHeader
@@ -34,14 +33,13 @@ def make_job(steps: int = STEPS, **train: Any) -> Job:
 def recorded(training: Training) -> list[ev.Apply]:
     """Return the updates as they are carried out; the list fills while the training runs."""
     applied: list[ev.Apply] = []
-    carry_out = training.controller._carry_out
+    apply = training.controller._apply
 
-    def listen(effect: ev.Effect) -> Action[ev.Event | None]:
-        if isinstance(effect, ev.Apply):
-            applied.append(effect._replace(gradients=tuple(ev.addends(effect.gradients))))
-        return carry_out(effect)
+    def record(update: ev.Apply) -> None:
+        applied.append(update._replace(gradients=tuple(ev.addends(update.gradients))))
+        apply(update)
 
-    training.controller._carry_out = listen  # type: ignore[method-assign]
+    training.controller._apply = record  # type: ignore[method-assign]
     return applied
 
 

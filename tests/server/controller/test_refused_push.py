@@ -52,7 +52,7 @@ class Training:
         return self.controller.engine.shards[shard].term
 
     def _take(self, message: pb.TrainRequest, *values: float) -> None:
-        self.controller.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
+        self.controller.on_message(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
 
 BAD = [{"samples": 0}, {"loss": float("nan")}, {"version": 1}]

@@ -48,7 +48,7 @@ class Training:
         self.take(pb.TrainRequest(push=push), 1.0, 1.0)
 
     def take(self, message: pb.TrainRequest, *values: float) -> None:
-        self.controller.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
+        self.controller.on_message(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
     def read(self) -> list[pb.TrainResponse]:
         """Return the messages sent to the worker since the last call."""
@@ -175,13 +175,13 @@ def test_training_does_not_start_if_the_data_of_workers_differ() -> None:
     described = []
     for each in sessions.values():
         controller.welcome(each)
-        controller.take(each, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+        controller.on_message(each, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
         described += [answer.work.assignments[0] for answer in read(each) if answer.HasField("work")]
     for (name, worker), work, features in zip(sessions.items(), described, (1, 2), strict=True):
         shard_stats = pb.ShardStats(shard=work.shard, term=work.term, rows=1, features=features)
-        controller.take(worker, pb.TrainRequest(shard_stats=shard_stats), memoryview(b""))
+        controller.on_message(worker, pb.TrainRequest(shard_stats=shard_stats), memoryview(b""))
         if name == "a":
-            controller.take(worker, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
+            controller.on_message(worker, pb.TrainRequest(pull=pb.PullWork()), memoryview(b""))
     assert (controller.engine.phase, "differ in their number of features" in controller.engine.reason) == (
         "failed",
         True,

@@ -11,6 +11,7 @@ import pytest
 
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.export import removed_rows
 from paramserver.server.partition.worker_session import Session
 from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.training.in_process.client import LocalStream
@@ -148,7 +149,7 @@ def test_recovery_from_any_snapshot_gives_the_same_bits() -> None:
         )
         again.finish(at_once, at_once, at_once)
         assert tables(again) == expected
-        assert again.controller.removed_rows == whole.controller.removed_rows > 0
+        assert removed_rows(again.controller) == removed_rows(whole.controller) > 0
         assert again.theta["b"].tobytes() == whole.theta["b"].tobytes()
 
 
@@ -257,7 +258,7 @@ class Handwritten:
 
     def say(self, *values: float, keys: Any = (), **kind: Any) -> None:
         payload = np.array(keys, "<i8").tobytes() + np.array(values, "<f8").tobytes()
-        self.controller.take(self.session, pb.TrainRequest(**kind), memoryview(payload))
+        self.controller.on_message(self.session, pb.TrainRequest(**kind), memoryview(payload))
         while self.session._outbox:
             self._heard += self.session._outbox.popleft()
 

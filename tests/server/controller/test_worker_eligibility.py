@@ -45,7 +45,7 @@ class Workers:
             self.controller.welcome(session)
 
     def say(self, name: str, payload: bytes = b"", **kind: Any) -> list[pb.TrainResponse]:
-        self.controller.take(self.sessions[name], pb.TrainRequest(**kind), memoryview(payload))
+        self.controller.on_message(self.sessions[name], pb.TrainRequest(**kind), memoryview(payload))
         return answers(self.sessions[name])
 
     def begin(self, name: str, **initial: Any) -> pb.Assignment:
@@ -151,7 +151,7 @@ def test_the_notes_name_each_site_that_came_too_late_even_before_the_statistics_
         crowd.begin_training()
         crowd.join()
         assert crowd.jobs.controller is not None
-        assert crowd.jobs.controller.stats is not None
-        return [note.partition(":")[0] for note in crowd.jobs.controller.stats.notes]
+        assert crowd.jobs.controller.statistics.stats is not None
+        return [note.partition(":")[0] for note in crowd.jobs.controller.statistics.stats.notes]
 
     assert asyncio.run(notes()) == [f"a worker of site w{number} was refused" for number in (2, 3, 4)]

@@ -51,7 +51,7 @@ class Training:
         self.take(pb.TrainRequest(pushes=pb.Pushes(pushes=pushes)), *[1.0] * len(shards))
 
     def take(self, message: pb.TrainRequest, *values: float) -> None:
-        self.controller.take(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
+        self.controller.on_message(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
     def read(self) -> list[pb.TrainResponse]:
         """Return the messages sent to the worker since the last call."""

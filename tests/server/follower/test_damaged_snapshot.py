@@ -42,7 +42,7 @@ def test_a_damaged_snapshot_is_not_mistaken_for_a_missing_one(
             controller = servers.coordinator.controller
             assert controller is not None
             await until(lambda: controller.engine.version >= 20)
-            await servers.coordinator.until_idle()
+            await servers.coordinator.persistence.until_idle()
             await servers.until_durable()
             servers.workers["a"].cancel()
             await asyncio.gather(servers.workers["a"], return_exceptions=True)

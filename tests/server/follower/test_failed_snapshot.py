@@ -36,12 +36,12 @@ def test_a_follower_without_memory_does_not_block_later_snapshots(
                 await coordinator.queue.submit("job", Job.from_dict(sections))
                 servers.workers = {"a": asyncio.create_task(servers.work("a", at_once))}
                 await until(lambda: coordinator.controller is not None and coordinator.controller.engine.version > 0)
-                await coordinator.until_idle()
+                await coordinator.persistence.until_idle()
                 with monkeypatch.context() as patch:
                     patch.setattr(StateDirectory, "save", no_memory)
                     with pytest.raises(StateError, match=r"a follower could not write it: .*MemoryError: too many"):
-                        await coordinator.save()
-                assert (await coordinator.save()).version > 0
+                        await coordinator.persistence.save()
+                assert (await coordinator.persistence.save()).version > 0
         finally:
             await servers.close()
 

@@ -12,7 +12,7 @@ import pytest
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine.events import Apply, GradientHeader
-from paramserver.server.jobs.durability.recovery import newest_common
+from paramserver.server.jobs.durability.recovery import newest_common, replay_record
 from paramserver.server.partition.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
@@ -133,7 +133,7 @@ def test_an_update_is_replayed_with_its_recorded_norm() -> None:
     run = Controller(Snapshot("job", clipped), {}, lambda: 0.0, 0, load=load_nothing)
     run.engine.phase, run.engine.total_steps = "train", 8
     run.partition.store = again = Store(clipped, BUILT_IN, part, [np.zeros(2)], 8)
-    run.replay(Record(1, 1, 0.0, header, [gradient.data], 169.0), clipped.train)
+    replay_record(run, Record(1, 1, 0.0, header, [gradient.data], 169.0), clipped.train, load_nothing)
     assert again.theta.tobytes() == before.theta.tobytes()
     np.testing.assert_allclose(before.theta, -0.1 * gradient / 13.0)
 

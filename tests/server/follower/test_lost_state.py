@@ -90,7 +90,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
             controller = servers.coordinator.controller
             assert controller is not None
             await until(lambda: controller.engine.version == middle)
-            await servers.coordinator.save()
+            await servers.coordinator.persistence.save()
             kept = files(tmp_path)
 
             servers.lose(1)
@@ -141,7 +141,7 @@ def test_a_server_refuses_the_state_directory_of_another_server(
         try:
             await servers.train(Job.from_dict(tables), {"a": at_once}, {})
             # Otherwise the last snapshot may not be on all disks yet, and the job would just begin again.
-            await servers.coordinator.save()
+            await servers.coordinator.persistence.save()
         finally:
             await servers.close()
 

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from paramserver.server.controller.export import table_rows
 from paramserver.server.engine.stopping import StopRule
 from paramserver.server.partition.embeddings.tablestore import exact_sum_terms
 from paramserver.server.partition.export import TablePiece, merge_pieces
@@ -124,7 +125,7 @@ def test_status_counts_the_rows_of_all_servers(monkeypatch: pytest.MonkeyPatch) 
             assert run is not None
             servers._jobs[1].beat()
             async with asyncio.timeout(30):
-                while run.table_rows["w"] != total:
+                while table_rows(run)["w"] != total:
                     await asyncio.sleep(0)
             assert run.store.tables is not None
             assert run.store.tables.counts["w"] < total

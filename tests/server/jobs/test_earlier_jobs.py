@@ -9,6 +9,7 @@ import pytest
 
 from paramserver.server.engine import events as ev
 from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.jobs.results import outcome_of, read_parameters
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import JobOutcome
 from paramserver.server.storage.state_directory import FINISHED
@@ -28,7 +29,7 @@ async def broken(jobs: JobManager, job_id: str) -> JobOutcome:
     controller = jobs.controller
     assert controller is not None
     await until(lambda: controller.engine.version > 3)
-    await jobs.save()
+    await jobs.persistence.save()
     controller.feed(ev.Broken("a file is gone", "data"))
     return JobOutcome("failed", "a file is gone", "data")
 
@@ -56,7 +57,7 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             assert (status, reason.split(":")[0]) == ("failed", "it is unknown how job unknown ended")
             controller = await jobs.find("broken")
             assert controller is not None
-            assert JobOutcome(controller.engine.phase, controller.engine.reason, controller.engine.failure) == failed
+            assert outcome_of(controller) == failed
             # If the job were started again, it would have a new store.
             await jobs.queue.submit("first", job())
             assert jobs.controller is not None
@@ -66,8 +67,10 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             assert [jobs.job_list.end_of(job_id) for job_id in ("first", "broken")] == [DONE, failed]
             controller = await jobs.find("first")
             assert controller is not None
-            assert b"".join([bytes(piece) async for piece in (await controller.capture()).theta]) == theta.tobytes()
-            assert JobOutcome(controller.engine.phase, controller.engine.reason, cause=controller.engine.cause) == DONE
+            assert (
+                b"".join([bytes(piece) async for piece in (await read_parameters(controller)).theta]) == theta.tobytes()
+            )
+            assert outcome_of(controller) == DONE
 
     asyncio.run(scenario())
 

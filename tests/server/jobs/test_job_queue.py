@@ -11,9 +11,11 @@ from typing import Any
 import pytest
 
 from paramserver.server.jobs import job_list, job_queue
+from paramserver.server.jobs.followers import Followers
 from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
-from paramserver.server.rpc.status import describe, describe_waiting, list_jobs
+from paramserver.server.jobs.kinds import JobKinds
+from paramserver.server.rpc.status import describe, describe_job, describe_waiting, list_jobs
 from paramserver.server.storage.job_records import RECORDS
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
@@ -135,7 +137,7 @@ def test_a_full_disk_refuses_new_jobs_and_keeps_the_waiting_ones(
             assert states(jobs) == {"a": "stopped", "b": "waiting"}
             disk.is_full = False
             await until(lambda: states(jobs)["b"] == "done")
-            assert (await jobs.find("a")).engine.phase == "stopped"
+            assert describe_job(await jobs.find("a")).state == pb.JOB_STATE_STOPPED
 
     asyncio.run(scenario())
 
@@ -156,12 +158,12 @@ def test_a_crash_after_any_write_neither_loses_a_job_nor_runs_it_twice(
             for job_id in "bc":
                 await jobs.queue.submit(job_id, job(), Caller(key=KeyIdentity(f"key of {job_id}", "admin")))
             await until(lambda: describe(jobs).version > 0)
-            await jobs.until_idle()
+            await jobs.persistence.until_idle()
             with monkeypatch.context() as patch:
                 patch.setattr(StateDirectory, "write_synced", staticmethod(copy_first))
                 await jobs.queue.stop("")
                 await until(lambda: states(jobs)["c"] == "done")
-                await jobs.until_idle()
+                await jobs.persistence.until_idle()
         # In the first copy, the stop is not on disk yet.
         assert len(copies) > 8
         for copy in copies[1:]:
@@ -172,7 +174,7 @@ def test_a_crash_after_any_write_neither_loses_a_job_nor_runs_it_twice(
                 await until(lambda: states(jobs)["c"] == "done")
                 assert [*states(jobs).items()] == [("a", "stopped"), ("b", "done"), ("c", "done")]
                 assert [each.key for each in list_jobs(jobs).jobs] == ["admin", "key of b", "key of c"]
-                assert (await jobs.find("b")).engine.version == 3
+                assert describe_job(await jobs.find("b")).version == 3
 
     asyncio.run(scenario())
 
@@ -198,12 +200,12 @@ def test_an_extended_job_that_is_stopped_in_the_queue_is_not_reported_as_done(tm
         async with serving(tmp_path) as jobs:
             await ended(jobs, "a", job())
             await jobs.queue.submit("b", ENDLESS)
-            assert (await jobs.find("a")).engine.phase == "done"
+            assert describe_job(await jobs.find("a")).state == pb.JOB_STATE_DONE
             for steps in (5, 7):
                 assert await jobs.queue.resume("a", job(steps), Caller("bob@laptop", KeyIdentity("bob", "admin")))
             assert (states(jobs), describe_waiting(jobs, "a").key) == ({"b": "running", "a": "waiting"}, "admin")
             await jobs.queue.stop("", job_id="a")
-            assert (await jobs.find("a")).engine.phase == "stopped"
+            assert describe_job(await jobs.find("a")).state == pb.JOB_STATE_STOPPED
             assert await jobs.queue.resume("a", job(7))
             await jobs.queue.stop("")
             await until(lambda: states(jobs)["a"] == "done")
@@ -256,7 +258,7 @@ def test_a_damaged_job_list_stops_the_server_and_results_are_readable_without_th
         (tmp_path / RECORDS).unlink()
         async with serving(tmp_path) as jobs:
             assert states(jobs) == {"a": "done", "b": "done"}
-            assert (await jobs.find("a")).engine.version == 3
+            assert describe_job(await jobs.find("a")).version == 3
 
     asyncio.run(scenario())
 
@@ -312,12 +314,12 @@ def test_the_queue_checks_the_owner_of_an_id_that_was_free_when_the_request_arri
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("step", ["new_controller", "_move_followers"])
+@pytest.mark.parametrize(("owner", "step"), [(JobKinds, "new_controller"), (Followers, "move_to")])
 @pytest.mark.parametrize("error", [MemoryError(), OverflowError()])
 def test_a_job_that_cannot_start_for_an_unexpected_reason_fails_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, error: Exception
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: type, step: str, error: Exception
 ) -> None:
-    usual = getattr(JobManager, step)
+    usual = getattr(owner, step)
 
     def fail_for_b(*arguments: Any) -> Any:
         if any(getattr(each, "job_id", "") == "b" for each in arguments):
@@ -332,7 +334,7 @@ def test_a_job_that_cannot_start_for_an_unexpected_reason_fails_alone(
             await until(lambda: states(jobs)["c"] == "done")
             assert list_jobs(jobs).jobs[1].reason == f"the job could not start: {error!r}"
 
-    monkeypatch.setattr(JobManager, step, fail_for_b)
+    monkeypatch.setattr(owner, step, fail_for_b)
     asyncio.run(scenario())
 
 

@@ -51,7 +51,9 @@ def test_the_states_of_earlier_edits_make_room_but_those_of_earlier_loops_do_not
                     key="alice", series="", job_id="a", attempt=edit, loop=loop, identity={"file": str(edit)}
                 )
                 jobs.quotas.make_room("alice", run)
-                await jobs.loop_states.add(SavedState(run=run, round=1, is_last=False, digest=""), [bytes(450_000)])
+                await jobs.persistence.loop_states.add(
+                    SavedState(run=run, round=1, is_last=False, digest=""), [bytes(450_000)]
+                )
 
             for edit in sorted([*range(6)] * 3):
                 await save(edit, 0)
@@ -68,7 +70,7 @@ def test_the_description_of_a_state_counts_for_more_than_its_bytes_on_disk(tmp_p
     async def scenario() -> None:
         async with limited(tmp_path) as jobs:
             run = RunIdentity(key="alice", series="", job_id="a", attempt=0, origin={"file": "x" * 20_000})
-            await jobs.loop_states.add(SavedState(run=run, round=1, is_last=True, digest=""), [b""])
+            await jobs.persistence.loop_states.add(SavedState(run=run, round=1, is_last=True, digest=""), [b""])
             with pytest.raises(Busy, match="the key alice is limited"):
                 jobs.quotas.make_room("alice", run)
 
@@ -79,7 +81,9 @@ def test_the_states_that_a_named_key_saves_for_a_job_of_the_server_key_count(tmp
     async def scenario() -> None:
         async with limited(tmp_path) as jobs:
             run = RunIdentity(key="admin", series="", job_id="a", attempt=0)
-            await jobs.loop_states.add(SavedState(run=run, round=1, is_last=True, digest=""), [bytes(2 * 10**6)])
+            await jobs.persistence.loop_states.add(
+                SavedState(run=run, round=1, is_last=True, digest=""), [bytes(2 * 10**6)]
+            )
             with pytest.raises(Busy, match="the key lent is limited"):
                 jobs.quotas.make_room("lent", run)
 

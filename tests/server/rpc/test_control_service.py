@@ -20,6 +20,7 @@ from paramserver.server.engine import events as ev
 from paramserver.server.jobs.durability import checkpointer as checkpoints
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.control_service import ControlService
+from paramserver.server.rpc.status import describe
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
@@ -99,7 +100,7 @@ def endless(**changes: Any) -> Job:
 async def started(jobs: JobManager, submitted: Job, version: int = 5) -> None:
     await jobs.queue.submit("one", submitted)
     await until(lambda: jobs.controller is not None and jobs.controller.engine.version >= version)
-    await jobs.until_idle()
+    await jobs.persistence.until_idle()
 
 
 @pytest.mark.parametrize("durability", ["snapshot", "log"])
@@ -118,7 +119,7 @@ def test_a_change_that_is_not_on_disk_is_an_error(tmp_path: Path, disk: Disk, du
                 await control.Snapshot(pb.SnapshotRequest(), context)
             with pytest.raises(Refused, match=no_space.format("the job is stopped at version")):
                 await control.Stop(pb.StopRequest(), context)
-            assert "No space left on device" in jobs.durability
+            assert "No space left on device" in jobs.persistence.describe()
             disk.is_full = False
             saved = await control.Snapshot(pb.SnapshotRequest(), context)
             assert jobs.controller is not None
@@ -152,11 +153,11 @@ def test_a_restarted_server_says_which_version_is_on_disk(tmp_path: Path) -> Non
         async with serving(tmp_path / "state") as jobs:
             await started(jobs, endless())
             await jobs.queue.stop("enough")
-            await jobs.until_idle()
+            await jobs.persistence.until_idle()
             assert jobs.controller is not None
             version = jobs.controller.engine.version
         async with serving(tmp_path / "state") as jobs:
-            assert jobs.durability == f"snapshot of version {version}"
+            assert jobs.persistence.describe() == f"snapshot of version {version}"
 
     run(scenario())
 
@@ -192,17 +193,17 @@ def test_a_refused_job_leaves_the_previous_job_unchanged(
             disk.is_full = is_full_at_the_end
             may_end.set()
             await until(lambda: jobs.controller is not None and jobs.controller.engine.ended)
-            await jobs.until_idle()
+            await jobs.persistence.until_idle()
             disk.is_full = True
-            before = jobs.durability
+            before = jobs.persistence.describe()
             for _ in range(2):
                 with pytest.raises(StateError, match=r"the server takes no (new|other) job.*No space left on device"):
                     await jobs.queue.submit("two", endless())
-            assert jobs.durability[:30] == before[:30]
+            assert jobs.persistence.describe()[:30] == before[:30]
             disk.is_full = False
-            saved = await jobs.save()
+            saved = await jobs.persistence.save()
             assert saved.version == steps * SHARDS
-            assert jobs.durability.startswith(f"snapshot of version {saved.version}")
+            assert jobs.persistence.describe().startswith(f"snapshot of version {saved.version}")
             await jobs.queue.submit("two", endless())
             assert "are not kept" not in caplog.text
 
@@ -252,7 +253,7 @@ def test_a_new_job_does_not_replace_an_unsaved_result(tmp_path: Path, disk: Disk
             assert jobs.controller.job_id == "one"
             disk.free = sys.maxsize
             await jobs.queue.submit("two", endless())
-            assert (await jobs.earlier.result("one")).engine.phase == "done"
+            assert (await jobs.earlier.result("one")).outcome.status == "done"
 
     run(scenario())
 
@@ -261,13 +262,13 @@ def test_a_full_disk_fills_neither_the_folder_nor_the_log(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(checkpoints, "RETRY_S", 0.001)
-    attempts, take = [], checkpoints.Checkpointer._take
+    attempts, take = [], checkpoints.Checkpointer._start_snapshot
 
     def count(checkpointer: checkpoints.Checkpointer) -> Any:
         attempts.append(checkpointer)
         return take(checkpointer)
 
-    monkeypatch.setattr(checkpoints.Checkpointer, "_take", count)
+    monkeypatch.setattr(checkpoints.Checkpointer, "_start_snapshot", count)
 
     async def scenario() -> None:
         async with serving(tmp_path / "state") as jobs:
@@ -284,7 +285,7 @@ def test_a_full_disk_fills_neither_the_folder_nor_the_log(
             # One message about the log, and one about the snapshots.
             assert len(errors) == 2
             disk.is_full = False
-            await jobs.save()
+            await jobs.persistence.save()
 
     run(scenario())
 
@@ -299,12 +300,12 @@ def test_a_job_that_fails_while_the_disk_is_full_keeps_its_parameters(
         async with serving(tmp_path / "state") as jobs:
             await started(jobs, endless(server__durability="log"))
             disk.is_full = True
-            await until(lambda: jobs.waits()[0].reason.startswith("the job waits for the disk"))
+            await until(lambda: describe(jobs).waiting_for[0].reason.startswith("the job waits for the disk"))
             assert jobs.controller is not None
             jobs.controller.feed(ev.Broken("a bug"))
             disk.is_full = False
-            assert jobs._checkpointer is not None
-            await until(lambda: jobs._checkpointer._requested is None)  # type: ignore[union-attr]
+            assert jobs.persistence.checkpointer is not None
+            await until(lambda: jobs.persistence.checkpointer._requested is None)  # type: ignore[union-attr]
         directory = StateDirectory(tmp_path / "state")
         found = directory.pop_newest()
         directory.close()

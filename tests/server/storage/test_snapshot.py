@@ -57,8 +57,8 @@ def test_a_restored_job_does_not_keep_the_bytes_of_the_snapshot_in_memory() -> N
     assert restored.optimizer_state["velocity"].tolist() == [0.0] * 5
     assert restored.best.theta.tolist() == [1.0] * 5
     assert restored.best.tables["t"].rows.tolist() == rows.tolist()
-    assert controller.moments is not None
-    assert controller.moments.mean.tolist() == [1.0, 1.0]
+    assert controller.statistics.moments is not None
+    assert controller.statistics.moments.mean.tolist() == [1.0, 1.0]
 
 
 def test_a_snapshot_copies_theta_only_if_an_update_can_follow() -> None:

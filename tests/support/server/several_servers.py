@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from paramserver.models.loading.access import Access
+from paramserver.server.controller.export import capture
 from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.follower.follower import Follower
 from paramserver.server.jobs.job_manager import JobManager
@@ -100,7 +101,7 @@ class LocalStream:
             assert self.session is not None
             if self.session.closed:
                 raise gone()
-            self._jobs.take(self.session, message, view)
+            self._jobs.on_message(self.session, message, view)
         await asyncio.sleep(0)
 
     async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
@@ -227,11 +228,11 @@ class Servers:
             call.cancel()
         jobs.end_streams()
         jobs.sessions.clear()
-        if isinstance(jobs, JobManager) and jobs._checkpointer is not None:
+        if isinstance(jobs, JobManager) and jobs.persistence.checkpointer is not None:
             # A dead server takes no more snapshots.
-            jobs._checkpointer._cancel_timers()
-            jobs._checkpointer._take = lambda: None  # type: ignore[assignment,method-assign,return-value]
-            jobs._checkpointer = None
+            jobs.persistence.checkpointer._cancel_timers()
+            jobs.persistence.checkpointer._start_snapshot = lambda: None  # type: ignore[assignment,method-assign,return-value]
+            jobs.persistence.checkpointer = None
         if directory is not None:
             # Its pending writes are lost.
             directory.save = killed  # type: ignore[method-assign]
@@ -315,7 +316,7 @@ class Servers:
         run = self.coordinator.controller
         assert run is not None
         assert run.store is not None
-        captured = await run.capture()
+        captured = await capture(run)
         flat = np.frombuffer(b"".join([bytes(piece) async for piece in captured.theta]), run.store.layout.dtype)
         found = run.store.layout.whole.views(flat)
         for name, table in zip(run.store.tables.tables if run.store.tables else (), captured.tables, strict=True):

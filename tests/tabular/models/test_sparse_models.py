@@ -207,11 +207,11 @@ def train(use: str, options: dict[str, Any], data: dict[str, Any], **sections: A
     job = Job.from_dict({"task": {"use": use, "options": options}, "data": data, **sections})
     training = Training(job, access=Access.unrestricted()).finish(at_once, at_once)
     assert training.controller.store.tables is not None
-    assert training.controller.stats is not None
+    assert training.controller.statistics.stats is not None
     theta = training.theta
     for name, contents in training.controller.store.tables.contents().items():
         theta |= dict(zip(tensor_names(name), contents.in_order()[:2], strict=True))
-    batch = open_test(job, Encoding(job.data, training.controller.stats))
+    batch = open_test(job, Encoding(job.data, training.controller.statistics.stats))
     return evaluate(job, theta, batch, Access.unrestricted()), theta
 
 

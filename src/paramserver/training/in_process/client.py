@@ -22,6 +22,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import method_loader
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine import events as ev
+from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe_job
@@ -79,7 +80,7 @@ class Training:
         self.sessions: dict[str, Session] = {}
         self.controller = Controller(start, self.sessions, clock, 0, method_loader(access))
         self.controller.logs_failures = False
-        self.controller.confirm_end()
+        self.controller.begin(Totals())
         #: Takes the steps of the only worker without messages; None if all steps use messages.
         self.direct: DirectSteps | None = None
         #: Delays signals while the controller handles an event, so that an interrupted job can be saved.
@@ -126,7 +127,8 @@ class Training:
     def join(self, join: pb.Join) -> Session:
         """Return the server's side of a new stream."""
         session = self.sessions[join.worker] = Session(join)
-        session.takes_directly = None if self.direct is None else self.direct.accept_grant
+        if self.direct is not None:
+            session.on_grant = self.direct.accept_grant
         secret = session.offer_memory() if self._offers_memory() else b""
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, memory_secret=secret)
         session.send(encode(pb.TrainResponse(welcome=welcome)))
@@ -157,7 +159,7 @@ class Training:
     def receive(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Handle a message of a worker."""
         with self.guard:
-            self.controller.take(session, message, payload)
+            self.controller.on_message(session, message, payload)
         self._after_message()
 
     async def work(self, session: Session) -> None:

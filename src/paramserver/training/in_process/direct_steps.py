@@ -9,6 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.remote.pending import CompletePush
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.intake import Received
 from paramserver.server.partition.round_sum import GradientValues
@@ -56,7 +57,7 @@ class DirectSteps:
         return self._grant is not None and not session.has_answers
 
     def accept_grant(self, grant: ev.Grant) -> bool:
-        """Take over a worker's assignments if they need no messages, see `Session.takes_directly`."""
+        """Take over a worker's assignments if they need no messages, see `Session.on_grant`."""
         if self._shares_memory is None and (store := self._controller.store) is not None:
             session = self._controller.sessions[grant.worker]
             self._shares_memory = store.theta.nbytes >= LARGE_BYTES and session.accept_memory()
@@ -77,9 +78,9 @@ class DirectSteps:
         except (Exception, SystemExit):
             self._controller.send_work(session, grant)
         else:
-            self._controller.add_warnings(user_warnings.pop_new())
+            self._controller.statistics.add_warnings(user_warnings.pop_new())
             with guard:
-                self._controller.count(session.name, received, pull=True)
+                self._controller.inbox.put(CompletePush(received, pulls=True))
 
     def _sums(self, grant: ev.Grant) -> list[Received]:
         """Compute the gradients, and add them as a worker would, so that few are in memory at a time."""

@@ -30,7 +30,7 @@ def test_a_gradient_is_released_once_when_the_last_server_has_it(
         where[shard].add(partition)
         assert found == (c if len(where[shard]) == partitions else None)
         assert arrivals.is_waited_for(c.worker) == (0 in where[shard] and len(where[shard]) < partitions)
-        assert arrivals.take_released() == ({c.worker} if found and partition else set())
+        assert arrivals.pop_released() == ({c.worker} if found and partition else set())
 
 
 def test_reports_of_another_lease_step_or_version_do_not_count() -> None:
@@ -60,11 +60,11 @@ def test_a_forgotten_gradient_must_arrive_at_every_server_again() -> None:
 def test_a_worker_is_released_when_another_has_computed_its_shard_further() -> None:
     arrivals = Arrivals[GradientHeader](2)
     arrive(arrivals, header("a", term=1))
-    assert arrivals.take_released() == set()
+    assert arrivals.pop_released() == set()
     later = header("b", term=2, step=1)
     arrive(arrivals, later)
     assert arrivals.reported(GradientId.of(later), 1) == later
-    assert arrivals.take_released() == {"a", "b"}
+    assert arrivals.pop_released() == {"a", "b"}
     assert not arrivals.is_waited_for("a")
 
 

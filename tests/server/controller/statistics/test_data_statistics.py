@@ -140,9 +140,9 @@ def test_moments_are_combined_if_the_job_asks_for_them(standardize: bool) -> Non
     data = {"source": "builtin:linear", "shards": 3, "standardize": standardize}
     job = Job.from_dict({"task": {"use": "linear_regression"}, "data": data, "train": {"steps": 1}})
     controller = Training(job, access=Access.unrestricted()).finish(at_once).controller
-    assert (controller.moments is not None) == standardize
-    if controller.moments is not None:
-        assert controller.moments.count == 1000
+    assert (controller.statistics.moments is not None) == standardize
+    if controller.statistics.moments is not None:
+        assert controller.statistics.moments.count == 1000
 
 
 @pytest.mark.parametrize(("large", "other"), [(1e160, 0.0), (-1e300, 1e300), (1e200, 1.0)])

@@ -153,7 +153,7 @@ def on_two_servers(monkeypatch: pytest.MonkeyPatch, job: Job, folder: Path) -> l
         try:
             async with asyncio.timeout(DEADLINE_S):
                 await servers.train(job, {"a": at_once}, {})
-                await servers.coordinator.until_idle()
+                await servers.coordinator.persistence.until_idle()
         finally:
             await servers.close()
 

@@ -1,0 +1,121 @@
+"""Copies of a running job's θ and state for clients, gathered from all partitions, and their sizes."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import AsyncIterator
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, receive_pieces, stream
+from paramserver.server.partition.selection import select_current
+from paramserver.snapshots.parameters import Frozen
+from paramserver.snapshots.snapshot import Snapshot
+from paramserver.snapshots.transfer import chunks
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import NotReady
+
+#: Capture numbers are unique across jobs, so that a late reader never gets the θ of another job.
+_capture_numbers = itertools.count(1)
+
+
+async def capture(controller: Controller, best: bool = False, selection: pb.Selection | None = None) -> Captured:
+    """Return the current θ of all partitions, unaffected by later updates; with `best`, the best θ if there is one.
+
+    With a `selection`, return only that part of the current θ.
+
+    Raises:
+        NotReady: if there are no parameters, or they may be incomplete.
+    """
+    number = next(_capture_numbers)
+    engine = controller.engine
+    remotes = controller.remotes
+
+    def copy() -> tuple[pb.Layout, Frozen]:
+        store = controller.store
+        if store is None or controller.pending.uninitialised:
+            raise NotReady("the parameters are not initialised yet")
+        if not store.is_whole:
+            raise NotReady(f"the job has failed, and its parameters may be incomplete: {engine.reason}")
+        is_best = best and engine.validation.state.best_version > 0
+        for remote in remotes:
+            remote.send(pb.FollowRequest(capture=pb.Capture(number=number, best=is_best, selection=selection)))
+        if selection is not None:
+            return store.describe(memory=None), select_current(store, selection)
+        return store.describe(memory=None), store.frozen(is_best, is_final=engine.ended)
+
+    layout, local = await controller.inbox.between_events(copy)
+    # All parts are requested at once, since followers keep their copies only for a while.
+    theta = chain_pieces([in_chunks(local.theta), *(remote.read_vector(number) for remote in remotes)])
+    tables = []
+    for table, contents in enumerate(local.tables.values()):
+        remote_rows = [receive_pieces(remote.read(number, table), contents) for remote in remotes]
+        tables.append(merge_pieces([stream(contents), *remote_rows]))
+    if controller.wal is not None:
+        await controller.wal.until_durable()
+    return Captured(local.version, layout, theta, tables)
+
+
+async def snapshot_chunks(controller: Controller) -> AsyncIterator[pb.SnapshotChunk]:
+    """Stream snapshots of the current state, one for each partition. Later updates do not affect them.
+
+    Raises:
+        NotReady: if the job has no parameters yet, or has failed.
+    """
+    number = next(_capture_numbers)
+
+    def copy() -> Snapshot:
+        snapshot = controller.snapshot()
+        if snapshot.parameters is None:
+            raise nothing_to_copy(controller.engine.phase)
+        for remote in controller.remotes:
+            remote.send(pb.FollowRequest(capture=pb.Capture(number=number, snapshot=True)))
+        return snapshot
+
+    local = await controller.inbox.between_events(copy)
+    if controller.wal is not None:
+        await controller.wal.until_durable()
+    # All parts are requested at once, since followers keep their copies only for a while.
+    remote_streams = [remote.read(number) for remote in controller.remotes]
+    for chunk in chunks(local, 0):
+        yield chunk
+    for replies in remote_streams:
+        async for reply in replies:
+            yield reply.chunk
+
+
+def nothing_to_copy(phase: str) -> NotReady:
+    """Return the error for a client that asks for the snapshot of a job without parameters."""
+    return NotReady(f"the job is in its {phase} phase: there is nothing to copy")
+
+
+def snapshot_bytes(controller: Controller) -> int:
+    """Estimate the size of a snapshot, summed over all servers; 0 before the first parameters."""
+    store = controller.store
+    if store is None:
+        return 0
+    # The optimizer's state and the best θ each count as further copies of θ.
+    local_bytes = store.theta.nbytes + sum(array.nbytes for array in store.updater.state)
+    copies = local_bytes / store.theta.nbytes if store.theta.size else 1
+    copies += len([best for best in (store.best, store.former_best) if best is not None])
+    tables = {} if store.tables is None else store.tables.tables
+    rows = table_rows(controller)
+    elements = store.layout.whole.size + sum(rows[name] * table.dim for name, table in tables.items())
+    key_bytes = 8 * sum(rows.values())
+    return int(copies * elements * store.theta.itemsize) + key_bytes + controller.history.nbytes
+
+
+def table_rows(controller: Controller) -> dict[str, int]:
+    """Return the number of rows of each embedding table. Other servers count as of their last report."""
+    store = controller.store
+    rows = Counter({} if store is None or store.tables is None else store.tables.counts)
+    for remote in controller.remotes:
+        rows.update(dict(zip(rows, remote.beat.table_rows, strict=False)))
+    return dict(rows)
+
+
+def removed_rows(controller: Controller) -> int:
+    """Return the number of rows that all servers have removed from embedding tables so far."""
+    store = controller.store
+    local = 0 if store is None or store.tables is None else store.tables.removed
+    return local + sum(remote.beat.removed_rows for remote in controller.remotes)

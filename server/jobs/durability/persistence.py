@@ -1,0 +1,244 @@
+"""Keeps the current job on disk, and lets callers wait until it is there."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext, suppress
+
+from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.running_job import RunningJob, WorkerStateSaver, is_given_up
+from paramserver.server.jobs.durability.checkpointer import Checkpointer
+from paramserver.server.jobs.durability.recovery import replay_log
+from paramserver.server.jobs.job_list import JobList
+from paramserver.server.storage.job_records import JobRecord
+from paramserver.server.storage.loop_states import LoopStates
+from paramserver.server.storage.state_directory import Saved, StateDirectory
+from paramserver.server.storage.wal import WriteAheadLog
+from paramserver.server.storage.wal_reader import remove_segments
+from paramserver.snapshots.snapshot import Snapshot
+from paramserver.wire.errors import NotReady, NotSaved, StateError
+from paramserver.wire.job.methods import Loader
+from paramserver.wire.limits import KEPT_JOBS
+
+log = logging.getLogger(__name__)
+
+
+class Persistence:
+    """Gives each job a `Checkpointer` and, if it asks for one, a write-ahead log. Belongs to the event loop.
+
+    Args:
+        directory: the state directory; None if nothing survives the process.
+        load: loads the user's methods that jobs name.
+        current: returns the current job.
+    """
+
+    def __init__(
+        self, directory: StateDirectory | None, load: Loader, current: Callable[[], RunningJob | None]
+    ) -> None:
+        self._directory = directory
+        self._load = load
+        self._current = current
+        #: None if the current job is not saved to disk.
+        self.checkpointer: Checkpointer | None = None
+        #: The states that workers have uploaded, see `WorkerStateSaver`.
+        self.loop_states = (
+            LoopStates(None, KEPT_JOBS) if directory is None else LoopStates(directory.path, directory.kept_jobs)
+        )
+
+    def save_submission(self, first: Snapshot, record: JobRecord, job_list: JobList) -> None:
+        """Write a new job to the state directory. It replaces the previous job there.
+
+        Raises:
+            StateError: if it cannot be written.
+        """
+        if self._directory is None:
+            return
+        # Blocking is harmless here: no job is running, so no worker has to wait.
+        try:
+            job_list.prepare_start(record, self._current())
+            if first.job.server.durability == "none":
+                self._directory.clear()
+                remove_segments(self._directory.path)
+            else:
+                self._directory.begin(first)
+        except StateError as error:
+            raise StateError(f"the server takes no new job, because it cannot save one: {error}") from None
+
+    def begin(self, job: RunningJob) -> None:
+        """Start saving a job that has just become the current one."""
+        self.checkpointer = None
+        directory = self._directory
+        if directory is None or job.job.server.durability == "none":
+            log.warning("durability is %s", self.describe())
+            return
+        remove_segments(directory.path, but_of=directory.tag)
+        if not isinstance(job, Controller):
+            self.checkpointer = Checkpointer(job, directory, wal=None, remotes=(), common_version=None)
+            return
+        if job.job.server.durability == "log":
+            job.wal = WriteAheadLog(job, directory, len(job.remotes))
+        common_version = None if job.store is None else job.engine.version
+        self.checkpointer = Checkpointer(job, directory, job.wal, job.remotes, common_version)
+
+    @asynccontextmanager
+    async def replacing_job(self) -> AsyncIterator[None]:
+        """Save the current job a last time, while the block saves the next. If the block fails, continue as before.
+
+        Raises:
+            StateError: if the current job cannot be saved.
+        """
+        job = self._current()
+        # The last snapshot of this job must not overwrite the first of the next one.
+        checkpointer, self.checkpointer = self.checkpointer, None
+        if checkpointer is None:
+            yield
+            return
+        try:
+            await checkpointer.save_and_pause()
+            yield
+        except BaseException:
+            # The job stays the current one, but the followers may have left it already.
+            if job is not None and job.inbox.closed_by is None:
+                checkpointer.resume()
+                self.checkpointer = checkpointer
+            else:
+                await checkpointer.drop()
+            raise
+        await checkpointer.drop()
+
+    async def stop_saving(self) -> None:
+        """Take no further snapshot of the current job, because it is about to be rolled back."""
+        if self.checkpointer is not None:
+            await self.checkpointer.drop()
+            self.checkpointer = None
+
+    def save_if_due(self) -> None:
+        """Take a snapshot if the job is durable, and has reached a new phase or has a new policy."""
+        if self.checkpointer is not None:
+            self.checkpointer.save_if_due()
+
+    async def save(self) -> Saved:
+        """Take a snapshot of the job now.
+
+        Raises:
+            NotReady: if there are no parameters.
+            StateError: if the server keeps no snapshots of the job, or cannot write one.
+        """
+        job = self._current()
+        if job is None:
+            raise NotReady("no job was submitted")
+        if job.state_saver is not None:
+            raise StateError(f"a script saves its state by itself, also when it is stopped: {self.describe()}")
+        if self.checkpointer is None:
+            raise StateError(f"durability is {self.describe()}")
+        return await self.checkpointer.save()
+
+    async def save_before_stop(self, stopped_by: str = "") -> None:
+        """Let the workers upload their state, if the job has one there; see `WorkerStateSaver.save_before_stop`."""
+        job = self._current()
+        if job is not None and job.state_saver is not None:
+            await job.state_saver.save_before_stop(stopped_by)
+
+    @asynccontextmanager
+    async def holding_snapshot(self) -> AsyncIterator[None]:
+        """Save the job, and complete no newer snapshot during the block. Training continues."""
+        # If the job cannot be saved now, for example on a full disk, its last saved state is still worth having.
+        with suppress(NotReady, StateError):
+            await self.save()
+        await self.loop_states.until_written()
+        async with nullcontext() if self.checkpointer is None else self.checkpointer.completing:
+            yield
+
+    @property
+    def saver(self) -> Checkpointer | WorkerStateSaver | None:
+        """The object that saves the progress of the current job; None if it is not saved."""
+        job = self._current()
+        if job is not None and job.state_saver is not None:
+            return job.state_saver
+        return self.checkpointer
+
+    def describe(self) -> str:
+        """Describe what survives the end of this process."""
+        if self.checkpointer is not None and self.saver is not None:
+            return self.saver.describe()
+        job = self._current()
+        if job is None:
+            return ""
+        if self._directory is None:
+            why = "the server has no state directory (--state)"
+        elif job.job.server.durability == "none":
+            why = "as the job asks for"
+        else:
+            why = "its files were removed for the next job"
+        return f"none: nothing of this job survives the server process; {why}"
+
+    async def until_idle(self) -> None:
+        """Wait until no server writes a snapshot. The last one may have failed, see `until_saved`.
+
+        Raises:
+            Unreachable: if a follower is lost, since all servers then return to an earlier version.
+        """
+        job = self._current()
+        if job is not None and not is_given_up(job):
+            # The last event may be only partly handled.
+            await job.inbox.until_handled()
+        if self.checkpointer is not None:
+            await self.checkpointer.until_idle()
+        await self.loop_states.until_written()
+        if isinstance(job, Controller) and not is_given_up(job):
+            _check_remotes(job)
+
+    async def until_saved(self, change: str) -> None:
+        """Wait until a change to a durable job is on disk; `change` describes it in the error message.
+
+        Raises:
+            NotSaved: if it could not be written. The change still takes effect.
+        """
+        await self.until_idle()
+        if self.checkpointer is not None and (error := self.checkpointer.error):
+            raise NotSaved(
+                f"{change}, but this is not on disk, so a restart of the server would undo it: {error}; once the disk "
+                "can be written, `paramserver checkpoint` saves it"
+            )
+
+    async def last_snapshot(self, job: RunningJob) -> Snapshot:
+        """Return the state from which the current job can continue, which may be its beginning."""
+        if is_given_up(job):
+            return Snapshot.first(job.job_id, job.submitted)
+        snapshot = await job.inbox.between_events(job.snapshot)
+        if snapshot.engine is not None or job.engine.phase != "failed" or not isinstance(job, Controller):
+            return snapshot
+        # The failure may have corrupted θ in memory.
+        await self.until_idle()
+        if job.wal is not None:
+            await job.wal.until_written()
+        saved = await asyncio.get_running_loop().run_in_executor(None, self._read_newest, job)
+        return saved or snapshot
+
+    def _read_newest(self, job: Controller) -> Snapshot | None:
+        if self._directory is None:
+            return None
+        snapshot = self._directory.newest(job.engine.version)
+        if snapshot is None or snapshot.job_id != job.job_id:
+            return None
+        # The logs of other servers may be shorter.
+        until = None if job.wal is None else max(snapshot.version, job.wal.durable)
+        return replay_log(self._directory, snapshot, self._load, until)
+
+    async def close(self) -> None:
+        """Save any unsaved state before the process ends."""
+        checkpointer, self.checkpointer = self.checkpointer, None
+        if checkpointer is not None:
+            await checkpointer.close()
+        await self.loop_states.close()
+
+
+def _check_remotes(job: Controller) -> None:
+    """Raise the error with which a follower was lost, if one was."""
+    if job.inbox.closed_by is not None:
+        raise job.inbox.closed_by
+    for remote in job.remotes:
+        if remote.broken.done():
+            remote.broken.result()

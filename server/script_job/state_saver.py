@@ -1,0 +1,114 @@
+"""When a script saves its state, and what becomes of the state on the server."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Sequence
+
+from paramserver.server.script.loops import Loops
+from paramserver.server.script.saved_state import SavedState
+from paramserver.server.script_job.watch import ScriptWatch
+from paramserver.server.storage.job_records import JobRecord
+from paramserver.server.storage.loop_states import LoopStates
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.limits import FOREIGN_STATE_S, LAST_STATE_S
+
+log = logging.getLogger(__name__)
+
+#: The pause between two saves is at least this many times as long as the last save took.
+PAUSE_FACTOR = 30
+
+#: A script that is stopped gets at least this long to reach its next step, where it saves its state.
+SAVE_S = 10.0
+
+
+class StateSaver:
+    """Schedules the saves of one script and writes its states to disk, as a `WorkerStateSaver`.
+
+    Args:
+        record: names the job and its owner.
+        states: keeps the states of all scripts.
+        notify: shows the owner a message.
+    """
+
+    def __init__(
+        self,
+        record: JobRecord,
+        loops: Loops,
+        watch: ScriptWatch,
+        states: LoopStates,
+        notify: Callable[[str], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._record = record
+        self._loops = loops
+        self._watch = watch
+        self._states = states
+        self._notify = notify
+        self._clock = clock
+        #: When the newest state was saved. Before the first, when the job began.
+        self.saved_at = clock()
+        #: When the next state is due; infinite while one is being written.
+        self.due_at = self.saved_at
+        self._interval_s = math.inf
+        #: When bytes of a state last arrived.
+        self.received_at = -math.inf
+        #: Why the last state could not be written; empty if it was.
+        self.disk_error = ""
+
+    def begin_loop(self, loop: pb.Loop) -> None:
+        """Schedule the first save of a loop."""
+        self._interval_s = loop.save_every_s
+        # If the processes are already in a round, they may have the only copy of its state.
+        self.due_at = -math.inf if loop.HasField("round") else self._clock() + loop.save_every_s
+
+    def write(self, state: SavedState, chunks: Sequence[bytes], upload_s: float) -> None:
+        """Write a state in the background, and then schedule the next save."""
+        began = self._clock() - upload_s
+        self.due_at = math.inf
+        self._states.add(state, chunks).add_done_callback(lambda done: self._on_written(done.result(), began))
+
+    def _on_written(self, error: str, began: float) -> None:
+        now = self._clock()
+        if not error:
+            self.saved_at = now
+        elif error != self.disk_error:
+            log.error("job %s: %s", self._record.job_id, error)
+            self._notify(f"{error}. Training continues, and the server keeps the newest state in memory")
+        self.disk_error = error
+        if self.due_at == math.inf:
+            self.due_at = now + max(self._interval_s, PAUSE_FACTOR * (now - began))
+
+    def describe(self) -> str:
+        """Describe what is saved."""
+        if self.disk_error:
+            return self.disk_error
+        loops = self._loops.all
+        saved = loops[max(loops)].saved if loops else None
+        return "no state is saved yet" if saved is None else f"step {saved.round} is saved"
+
+    async def save_before_stop(self, stopped_by: str) -> None:
+        """Give the script the time of a few steps to save its state, and more while a state is arriving."""
+        loop = self._loops.open
+        if loop is None:
+            return
+        stopped_in_round = loop.round
+        began = self._clock()
+        patience_s = min(SAVE_S + 3 * self._watch.longest_round_s, 60.0)
+        deadline = began + (LAST_STATE_S if stopped_by in ("", self._record.key) else FOREIGN_STATE_S)
+        has_notified = False
+        # The next state to arrive may still be that of an earlier round.
+        while (
+            (loop.saved is None or loop.saved.round <= stopped_in_round)
+            and not loop.is_finished
+            and self._loops.present
+            and self._clock() < min(max(began, self.received_at) + patience_s, deadline)
+        ):
+            self.due_at = -math.inf
+            if not has_notified and self.received_at > began + SAVE_S:
+                has_notified = True
+                self._notify("the script stops once its state has reached the server")
+            await asyncio.sleep(0.01)
+        await self._states.until_written()
