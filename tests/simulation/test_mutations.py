@@ -29,7 +29,8 @@ def _first_broken(mutation: Mutation) -> int:
             except Exception as error:
                 print(f"seed {seed}: {type(error).__name__}: {error}")
                 # After a renaming, the planted code may simply be invalid.
-                assert not re.search("NameError|AttributeError|TypeError", repr(error)), error
+                if re.search("NameError|AttributeError|TypeError", repr(error)):
+                    raise
                 return seed
     pytest.fail(f"{SEEDS} seeds find nothing wrong")
 
