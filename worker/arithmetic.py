@@ -22,13 +22,15 @@ def describe_platform(framework: Sample | None = None) -> pb.Platform:
     """Return the system, the versions and the hash of this process; `framework` is the sample of a job's framework."""
     system, versions, digest = _of_numpy()
     if framework is not None:
-        versions, digest = f"{versions}, {framework.library}", digest + framework.values.tobytes()
+        versions = f"{versions}, {framework.library}"
+        digest = digest + framework.values.tobytes()
     return pb.Platform(system=system, versions=versions, arithmetic=hashlib.sha256(digest).hexdigest()[:16])
 
 
 @cache
 def _of_numpy() -> tuple[str, str, bytes]:
-    digest, inputs = hashlib.sha256(), sample_inputs()
+    digest = hashlib.sha256()
+    inputs = sample_inputs()
     # The user's program may have asked for warnings about underflow.
     with single_threaded_blas(), np.errstate(all="ignore"):
         for dtype in ("float32", "float64"):

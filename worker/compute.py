@@ -1,4 +1,4 @@
-"""What a worker computes for one job. `shard_gradient` is the way from θ and a step to the gradient that is pushed.
+"""What a worker computes for one job. `shard_gradient` turns θ and a step into the gradient that is pushed.
 
 This module does not talk to the server. Any method may take a long time, because it may read data and run the user's
 code.
@@ -45,11 +45,11 @@ class Gradient:
     loss: float
     arrays: dict[str, Array]
     samples: int
-    #: See `Push.denominator`; None if the loss is a mean over the examples.
+    #: The number by which the loss was divided, see `Push.denominator`; None if the loss is a mean over the examples.
     denominator: float | None = None
     #: The tensors are already in the buffer for the push, times `scale`. `arrays` holds only table rows.
     is_packed: bool = False
-    #: The table rows have been through `Wanted.gather` already.
+    #: The table rows have been through `DistinctKeys.gather` already.
     is_gathered: bool = False
 
     @property
@@ -70,7 +70,9 @@ def shard_gradient(
     Every computation of a gradient must use this function: a different order of operations would change the last bits.
     """
     release_gaps()
-    job, model, data = computation.job, computation.model, computation.data
+    job = computation.job
+    model = computation.model
+    data = computation.data
     if job.privacy is not None:
         # The loss would reveal something about the examples.
         return Gradient(
@@ -84,11 +86,11 @@ def shard_gradient(
     try:
         loss, arrays = computation.gradient(theta, batch, shard, step, out)
     except NotFinite:
-        if not (step and job.optimizer.uses_line_search):
+        if step == 0 or not job.optimizer.uses_line_search:
             raise
         # The line search has overshot. A huge loss makes it backtrack.
         return Gradient(sys.float_info.max, {name: np.zeros_like(values) for name, values in theta.items()}, batch.n)
-    if not step and job.optimizer.curvature:
+    if step == 0 and job.optimizer.curvature:
         with data.in_step(shard, step):
             return Gradient(loss, curvature(model, theta, batch), batch.n)
     if not reads_examples(model):
@@ -111,11 +113,12 @@ class GradientComputation:
     """
 
     def __init__(self, job: Job, access: Access = NO_CODE) -> None:
-        self.job, self._access = job, access
-        # Not a method of this object: a reference cycle would keep the shards in memory after the job.
+        self.job = job
+        self._access = access
+        # A bound method would form a reference cycle, which would keep the shards in memory after the job.
         self._model = cache(partial(_load_model, job, access))
         self.data = JobData(job, self._model, access)
-        #: See `JobStarted.sampling_key`.
+        #: The secret from which a private job draws its batches. The server sends it.
         self.sampling_key = b""
         #: Shard, step and batch from the last call of `keys`, kept for the gradient that is computed next.
         self._batch: tuple[int, int, Batch] | None = None
@@ -151,13 +154,13 @@ class GradientComputation:
         return tables
 
     def online_learning(self) -> OnlineLearning | None:
-        """Return what takes the steps if the job has local steps and the model has embedding tables; otherwise None."""
+        """Return the online learner if the job has local steps and the model has embedding tables; otherwise None."""
         if self._online is None and self.tables and self.job.train.uses_local_steps:
             self._online = OnlineLearning(self.model, self.tables, self.data)
         return self._online
 
     def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
-        """Take the statistics of all shards, with which rows are encoded."""
+        """Store the statistics of all shards, with which rows are encoded."""
         self.data.prepare(stats, moments)
 
     def site_digests(self) -> Digests:
@@ -182,7 +185,8 @@ class GradientComputation:
     def batch(self, shard: int, step: int) -> Batch:
         """Return the batch of (shard, step)."""
         if self._batch is not None and self._batch[:2] == (shard, step):
-            batch, self._batch = self._batch[2], None
+            batch = self._batch[2]
+            self._batch = None
             return batch
         return (self.online_learning() or self.data).batch(shard, step)
 
@@ -241,7 +245,7 @@ class GradientComputation:
             ModelError: if the model fails.
         """
         if self.online_learning() is not None:
-            theta = theta | {name: theta[name][..., : t.dim - t.memory] for name, t in self.tables.items()}
+            theta = theta | {name: theta[name][..., : table.dim - table.memory] for name, table in self.tables.items()}
         batch = self.data.held_out(key)
         try:
             loss, scores = evaluate(self.model, theta, batch)

@@ -28,7 +28,8 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
     Raises:
         ModelError: if the model fails, or does not suit the data or the job.
     """
-    job, earlier = data.job, data.earlier_model
+    job = data.job
+    earlier = data.earlier_model
     rng = np.random.Generator(np.random.Philox(job.train.seed))
     if job.privacy is not None:
         # The initial parameters must not depend on the data.
@@ -45,20 +46,20 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
 def _check_settings(job: Job, model: Model, tables: dict[str, Table], initial: Params) -> None:
     """Refuse settings of the job that do not suit the tensors of the model."""
     server = job.server
-    if (server.table_max_rows or server.table_max_age) and (whole := sorted(initial.keys() & tables.keys())):
+    if (server.table_max_rows or server.table_max_age) and (prefilled := sorted(initial.keys() & tables.keys())):
         key = "table_max_rows" if server.table_max_rows else "table_max_age"
         raise ModelError(
-            f"server.{key} cannot be combined with {whole[0]}, an embedding whose removed rows would begin again "
+            f"server.{key} cannot be combined with {prefilled[0]}, an embedding whose removed rows would begin again "
             f"with 0: leave out {key}"
         )
     needed = getattr(model, "averaged", ())
     averaged = job.optimizer.averaged(needed)
-    left = [name for name in needed if name not in averaged]
-    if left:
+    not_averaged = [name for name in needed if name not in averaged]
+    if not_averaged:
         raise ModelError(
-            f"{', '.join(left[:3])} must be averaged, not optimised: set "
-            f'groups=[{{"tensors": {left}, "average": True}}] (in a job file: optimizer.groups = '
-            f"[{{ tensors = {left}, average = true }}])"
+            f"{', '.join(not_averaged[:3])} must be averaged, not optimised: set "
+            f'groups=[{{"tensors": {not_averaged}, "average": True}}] (in a job file: optimizer.groups = '
+            f"[{{ tensors = {not_averaged}, average = true }}])"
         )
     known = [*dict.fromkeys([*initial, *tables])]
     for group in job.optimizer.groups:

@@ -30,7 +30,8 @@ class Heartbeats:
     """
 
     def __init__(self, stream: Stream, meter: Meter | None = None) -> None:
-        self._stream, self._meter = stream, meter
+        self._stream = stream
+        self._meter = meter
         #: How long the worker may be silent before a heartbeat is due. None without a job, when the server expects no
         #: heartbeats.
         self._pause_s: float | None = None

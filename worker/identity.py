@@ -22,7 +22,7 @@ class WorkerIdentity:
     site: str = ""
     #: Whether the server acknowledges each gradient.
     acknowledge: bool = False
-    #: See `Join.program`.
+    #: The id of the job, if the worker is a user's program; otherwise empty.
     program: str = ""
     #: A random number. Process ids do not identify a process: containers often have the same ones.
     instance: int = field(default_factory=lambda: int.from_bytes(os.urandom(8), "little"))

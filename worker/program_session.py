@@ -17,7 +17,7 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.compute import Gradient
 from paramserver.worker.exchange.buffers import Buffer
-from paramserver.worker.exchange.embedding_rows import Wanted, pull_rows
+from paramserver.worker.exchange.embedding_rows import DistinctKeys, pull_rows
 from paramserver.worker.exchange.exchange import Exchange
 from paramserver.worker.exchange.initial import send_initial
 from paramserver.worker.exchange.server import WorkGivenUp
@@ -38,7 +38,7 @@ class Push(NamedTuple):
 
     gradient: Gradient
     #: The keys of the gradient's rows, for every table.
-    wanted: Mapping[str, Wanted]
+    wanted: Mapping[str, DistinctKeys]
     #: The version of θ at which it was computed.
     version: int
     computing_s: float
@@ -64,7 +64,7 @@ class Step:
     job: Job
     assignment: pb.Assignment
     version: int
-    #: Read-only.
+    #: Read-only views of the tensors of θ.
     theta: dict[str, Array]
     buffer: Buffer
     #: In rounds, the push also asks for the next step. Otherwise the program asks later, and so gets a newer θ.
@@ -72,7 +72,7 @@ class Step:
 
 
 class Rows(NamedTuple):
-    """The answer to `PullRows`, by table; None if the step is obsolete, and takes no more requests."""
+    """The answer to `PullRows`, by table; None if the step is obsolete, and accepts no more requests."""
 
     rows: dict[str, Array] | None
 
@@ -84,7 +84,7 @@ Event = Step | Rows | pb.JobStarted | pb.Acknowledged | pb.Refusal | pb.JobEnded
 class Program(Protocol):
     """The side that computes."""
 
-    def tell(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         """Pass an event to the program, without waiting."""
 
     async def next_request(self, step: Step) -> Request:
@@ -104,7 +104,7 @@ class ProgramSession:
 
     leave = pb.Leave(reason="its program has ended")
 
-    #: Set for each connection.
+    #: These three attributes are set again for each connection.
     _servers: Servers
     _heartbeats: Heartbeats
     _job: Job
@@ -116,7 +116,10 @@ class ProgramSession:
         program: Program,
         transport: str = "auto",
     ) -> None:
-        self._identity, self._init, self._program, self._transport = identity, init, program, transport
+        self._identity = identity
+        self._init = init
+        self._program = program
+        self._transport = transport
         #: True once the first server has welcomed the worker on the current stream.
         self.joined = False
         #: None until the first server describes θ on the current stream.
@@ -127,15 +130,16 @@ class ProgramSession:
 
     async def follow(self, *streams: Stream) -> None:
         """Join the servers, and work until the first one ends its stream; see `WorkerSession.follow`."""
-        self.joined, self._exchange = False, None
-        self._servers = Servers(streams, self._handle)
+        self.joined = False
+        self._exchange = None
+        self._servers = Servers(streams, self._on_message)
         await self._servers.join(self._identity.join())
         self._heartbeats = Heartbeats(streams[0])
         with self._heartbeats.running():
             while (received := await self._servers.receive()) is not None:
-                await self._handle(*received)
+                await self._on_message(*received)
 
-    async def _handle(self, message: pb.TrainResponse, payload: memoryview) -> None:
+    async def _on_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
         match message.WhichOneof("kind"):
             case "work":
                 await self._receive_work(message.work, payload)
@@ -144,22 +148,23 @@ class ProgramSession:
                 self.joined = True
                 await self._servers.connect(self._transport)
             case "job":
-                self._job, self._exchange = Job.from_json(message.job.job_json), None
+                self._job = Job.from_json(message.job.job_json)
+                self._exchange = None
                 self._servers.start_job(message.job.job_id)
                 self._heartbeats.set_interval(message.job.heartbeat_s)
                 await self._servers.send(pb.TrainRequest(pull=pb.PullWork(job_id=message.job.job_id)))
-                self._program.tell(message.job)
+                self._program.on_event(message.job)
             case "layout":
                 self._exchange = Exchange(self._servers, message.layout, self._job, BUILT_IN)
                 await self._servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(platform=describe_platform())))
             case "acknowledged":
-                self._program.tell(message.acknowledged)
+                self._program.on_event(message.acknowledged)
             case "refusal":
                 if message.refusal.code != pb.Refusal.CODE_DUPLICATE:
                     self._servers.sent.refuse(message.refusal.shard, message.refusal.step)
-                    self._program.tell(message.refusal)
+                    self._program.on_event(message.refusal)
             case "ended":
-                self._program.tell(message.ended)
+                self._program.on_event(message.ended)
             case "rows":
                 # These rows belong to an obsolete step.
                 pass
@@ -199,35 +204,38 @@ class ProgramSession:
         computing_s = 0.0
         for count, assignment in enumerate(work.assignments, start=1):
             step = Step(self._job, assignment, work.version, exchange.theta, exchange.buffer(), is_in_round)
-            self._program.tell(step)
+            self._program.on_event(step)
             push = await self._until_pushed(exchange, step)
             computing_s += push.computing_s
             total = await exchange.prepare(assignment, push.version, push.gradient, step.buffer, push.wanted)
-            asks = is_in_round and count == len(work.assignments)
-            await exchange.push(total, work.in_step, computing_s if asks else None)
+            pulls_next = is_in_round and count == len(work.assignments)
+            await exchange.push(total, work.in_step, computing_s if pulls_next else None)
         if not is_in_round:
             while await self._program.next_request(step) is Ask.OUTCOME:
                 await self._receive_outcome(step.assignment)
             await self._servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version, computing_s=computing_s)))
 
     async def _until_pushed(self, exchange: Exchange, step: Step) -> Push:
-        while isinstance(request := await self._program.next_request(step), PullRows):
+        request = await self._program.next_request(step)
+        while isinstance(request, PullRows):
             rows = None
             try:
                 rows = await pull_rows(self._servers, step.assignment, exchange.tables, request.keys)
             finally:
-                self._program.tell(Rows(rows))
+                self._program.on_event(Rows(rows))
+            request = await self._program.next_request(step)
         if not isinstance(request, Push):
             raise WorkGivenUp(asks_again=True)
         return request
 
     async def _receive_outcome(self, pushed: pb.Assignment) -> None:
         while (received := await self._servers.receive()) is not None:
-            message, kind = received[0], received[0].WhichOneof("kind")
+            message, payload = received
+            kind = message.WhichOneof("kind")
             if kind == "work":
                 # A duplicate: the server sends no work before it is asked.
                 continue
-            await self._handle(*received)
+            await self._on_message(message, payload)
             if kind in ("job", "ended"):
                 break
             if kind in ("acknowledged", "refusal"):

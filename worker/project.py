@@ -40,7 +40,8 @@ T = TypeVar("T")
 #: Number of earlier jobs whose written files stay on this machine.
 KEPT_FOLDERS = 20
 
-#: A folder of the base with more entries is linked as a whole. Otherwise each file is, so that new files stay apart.
+#: A folder of the base with more entries is linked as a whole. A smaller one is linked file by file, so that the
+#: files that a job adds do not end up in the base.
 _FEW_ENTRIES = 200
 
 #: The locks of the folders that this process has opened.
@@ -63,29 +64,31 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
 
     if not (data := read(returned=False)):
         raise RequestError(f"the server does not have the files of job {job_id}: submit the job again")
-    project, returned = unpack(data), read(returned=True) if job.is_script else b""
+    project = unpack(data)
+    returned = read(returned=True) if job.is_script else b""
     try:
         folder = _claim(job_id)
         sent_code = {name for name in project.files if not can_return(name)}
-        kept = {name for name in _written(folder).keys() - sent_code if not (folder / name).is_symlink()}
+        earlier_results = {name for name in _written(folder).keys() - sent_code if not (folder / name).is_symlink()}
         # If this process is killed now, the next one must not mistake files of the project for results.
-        write_text(folder.with_name("given.json"), json.dumps({"kept": [*kept]}))
-        for name in _files(folder).keys() - kept:
+        write_text(folder.with_name("given.json"), json.dumps({"kept": [*earlier_results]}))
+        for name in _files(folder).keys() - earlier_results:
             (folder / name).unlink()
         # Any worker may have sent these files. If they are missing or refused, the job runs without them.
         with suppress(ProtocolError):
             # A finished script runs its last lines again, which may read what it wrote the first time. If the project
             # has changed, only files that cannot be sent are restored: the user may have replaced or deleted others.
-            earlier, stayed = unpack_results(returned), tuple(f"{name}/" for name in project.stayed)
+            earlier = unpack_results(returned)
+            stayed = tuple(f"{name}/" for name in project.stayed)
             _write_missing(earlier, folder, ("",) if earlier.project == project.version else stayed)
         written = _files(folder)
         _write_missing(project, folder)
         _link(base.resolve(), folder)
         _copy_small_files(folder, project.stayed)
-        given = {name: version for name, version in _files(folder).items() if name not in written}
+        input_files = {name: version for name, version in _files(folder).items() if name not in written}
         missing = {name: why for name, why in project.stayed.items() if not os.path.exists(folder / name)}
-        about = {"files": given, "missing": missing, "project": project.version}
-        write_text(folder.with_name("given.json"), json.dumps(about))
+        manifest = {"files": input_files, "missing": missing, "project": project.version}
+        write_text(folder.with_name("given.json"), json.dumps(manifest))
     except OSError as error:
         raise RequestError(f"this worker cannot write the job's files: {error}. Set XDG_CACHE_HOME") from None
     return folder
@@ -94,7 +97,7 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
 def why_missing(folder: Path, error: str) -> str:
     """Return a line to append to an error that mentions a file that was not sent; otherwise an empty string."""
     last = error.strip().rpartition("\n")[2]
-    for name, why in _given(folder).get("missing", {}).items():
+    for name, why in _read_manifest(folder).get("missing", {}).items():
         if name in last:
             return (
                 f"\n{name} was not sent with the job, because {why}. Copy it to the same place below the --base of the "
@@ -116,7 +119,9 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
     Raises:
         Unreachable: if the server does not answer. The call can be repeated.
     """
-    written, sent, why = _written(folder), [], ""
+    written = _written(folder)
+    sent = []
+    why = ""
     if returns:
         inside = (name for name in written if (folder / name).resolve().is_relative_to(folder))
         sent = _smallest({name: written[name] for name in inside if can_return(name)})
@@ -124,12 +129,13 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
         why = f": {kinds} and more than {MOST_BYTES // 10**6} MB are not returned"
         try:
             # Even an empty archive is sent, because it replaces that of an earlier attempt.
-            data = pack(folder, sent, project=_given(folder).get("project", ""))
+            data = pack(folder, sent, project=_read_manifest(folder).get("project", ""))
             _call(server, lambda service: service.WriteResults(pieces(pb.WriteResultsRequest, job_id, data)))
         except Unreachable:
             raise
         except (ParamserverError, OSError) as error:
-            sent, why = [], f": {error}"
+            sent = []
+            why = f": {error}"
     for name in sent:
         (folder / name).unlink(missing_ok=True)
     if not (left := sorted(written.keys() - sent)):
@@ -138,7 +144,7 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
         lock.close()
     if not left:
         return ""
-    names = ", ".join(left[:3]) + (f" and {len(left) - 3} more" if left[3:] else "")
+    names = ", ".join(left[:3]) + (f" and {len(left) - 3} more" if len(left) > 3 else "")
     return f"the {'main process' if was_main else 'job'} has left {names} on {socket.gethostname()} in {folder}{why}"
 
 
@@ -167,11 +173,13 @@ def _root() -> Path:
 
 def _claim(job_id: str) -> Path:
     """Lock the first free folder of a job, and delete the oldest ones of other jobs."""
-    root, prefix = _root(), hashlib.sha256(job_id.encode()).hexdigest()[:12]
-    with (root / ".lock").open("ab") as changing:
-        disk.lock(changing.fileno(), wait=True)
+    root = _root()
+    prefix = hashlib.sha256(job_id.encode()).hexdigest()[:12]
+    with (root / ".lock").open("ab") as root_lock:
+        disk.lock(root_lock.fileno(), wait=True)
         for number in count():
-            (folder := root / f"{prefix}-{number}" / "files").parent.mkdir(exist_ok=True)
+            folder = root / f"{prefix}-{number}" / "files"
+            folder.parent.mkdir(exist_ok=True)
             if (held := _lock(folder.parent)) is not None:
                 _locks[folder] = held
                 break
@@ -205,16 +213,16 @@ def _link(source: Path, folder: Path) -> None:
     for path in source.glob("[!.]*"):
         # Without the right to make links, as on Windows, the job finds only what was sent.
         with suppress(OSError):
-            own = folder / path.name
-            is_code = path.suffix == ".py" or (not own.exists() and (path / "__init__.py").exists())
+            target = folder / path.name
+            is_code = path.suffix == ".py" or (not target.exists() and (path / "__init__.py").exists())
             if is_code or path.name in ("runs", "__pycache__") or folder.is_relative_to(path.resolve()):
                 continue
             is_folder = path.is_dir() and not path.is_symlink()
-            if own.is_dir() or (is_folder and len([*islice(path.rglob("*"), _FEW_ENTRIES)]) < _FEW_ENTRIES):
-                own.mkdir(exist_ok=True)
-                _link(path, own)
+            if target.is_dir() or (is_folder and len([*islice(path.rglob("*"), _FEW_ENTRIES)]) < _FEW_ENTRIES):
+                target.mkdir(exist_ok=True)
+                _link(path, target)
             else:
-                own.symlink_to(path, path.is_dir())
+                target.symlink_to(path, path.is_dir())
 
 
 def _copy_small_files(folder: Path, stayed: Collection[str]) -> None:
@@ -235,17 +243,17 @@ def _smallest(files: dict[str, list[int]]) -> list[str]:
 
 def _files(folder: Path) -> dict[str, list[int]]:
     """Return the size and the time of each file. A link to a folder, or to nothing, has zeros."""
-    found = {}
+    versions = {}
     for parent, folders, files in os.walk(folder):
         for path in (Path(parent, name) for name in (*folders, *files)):
             with suppress(OSError):
                 if path.is_file() or path.is_symlink():
                     version = [path.stat().st_size, path.stat().st_mtime_ns] if path.is_file() else [0, 0]
-                    found[path.relative_to(folder).as_posix()] = version
-    return found
+                    versions[path.relative_to(folder).as_posix()] = version
+    return versions
 
 
-def _given(folder: Path) -> dict[str, Any]:
+def _read_manifest(folder: Path) -> dict[str, Any]:
     with suppress(OSError, ValueError):
         return dict(json.loads(folder.with_name("given.json").read_bytes()))
     return {}
@@ -253,7 +261,12 @@ def _given(folder: Path) -> dict[str, Any]:
 
 def _written(folder: Path) -> dict[str, list[int]]:
     """Return the files that the job has made or changed."""
-    about, files = _given(folder), _files(folder).items()
-    if (given := about.get("files")) is None:
-        return {name: now for name, now in files if name in about.get("kept", ())}
-    return {name: now for name, now in files if any(now) and now != given.get(name) and "__pycache__/" not in name}
+    manifest = _read_manifest(folder)
+    files = _files(folder).items()
+    if (input_files := manifest.get("files")) is None:
+        return {name: version for name, version in files if name in manifest.get("kept", ())}
+    return {
+        name: version
+        for name, version in files
+        if any(version) and version != input_files.get(name) and "__pycache__/" not in name
+    }

@@ -24,9 +24,9 @@ from paramserver.worker.exchange.stream import Stream
 
 log = logging.getLogger(__name__)
 
-#: Short, since a worker that starts together with its server is often ready a moment earlier.
+#: The first pause is short, because a worker that starts together with its server is often ready a moment earlier.
 FIRST_BACKOFF_S = 0.02
-#: Short, since nothing is computed until the worker has found a restarted server.
+#: Even the longest pause is short, because nothing is computed until the worker has found a restarted server.
 LONGEST_BACKOFF_S = 1.0
 #: The backoff grows by this factor after each attempt.
 BACKOFF_FACTOR = 1.3
@@ -61,8 +61,13 @@ async def work_until_signalled(locate: Locate, worker_session: Conversation, pat
     """Run `work` until a signal ends the process, see `signals`."""
     working = asyncio.current_task()
     assert working is not None
-    # A second cancellation would interrupt the message that returns the leases.
-    on_end(lambda: working.cancelling() or working.cancel())
+
+    def stop() -> None:
+        # A second cancellation would interrupt the message that returns the leases.
+        if not working.cancelling():
+            working.cancel()
+
+    on_end(stop)
     with single_threaded_blas():
         await work(locate, worker_session, patience_s)
 
@@ -85,57 +90,66 @@ async def work(locate: Locate, worker_session: Conversation, patience_s: float, 
 
 
 async def _work_and_reconnect(locate: Locate, worker_session: Conversation, patience_s: float, name_s: float) -> None:
-    backoff_s, alone_since = FIRST_BACKOFF_S, time.monotonic()
-    # `untaken_at` is the last attempt at which the worker's name was not refused.
-    reminded_at = untaken_at = alone_since
+    backoff_s = FIRST_BACKOFF_S
+    waiting_since = time.monotonic()
+    reminded_at = waiting_since
+    #: The time of the last attempt at which the worker's name was not refused.
+    name_free_at = waiting_since
     limit = "without a time limit" if math.isinf(patience_s) else f"for up to {duration(patience_s)}"
     addresses: Sequence[str] = ()
     #: Why no server answers. None: not looked up yet. Empty: none was found, or the worker has joined since.
     cause: str | None = None
     #: Reasons that were logged since the worker last joined. Each is logged once.
-    said: set[str] = set()
+    logged_reasons: set[str] = set()
     while True:
-        before, joined, taken = addresses, False, None
+        last_addresses = addresses
+        joined = False
+        name_clash = None
         try:
             addresses = locate()
         except Unreachable as error:
-            addresses, reason = (), str(error)
+            addresses = ()
+            reason = str(error)
         else:
-            reason, taken = await _follow(addresses, worker_session)
+            reason, name_clash = await _follow(addresses, worker_session)
             joined = worker_session.joined
-        now, where = time.monotonic(), f" at {','.join(addresses)}" if addresses else ""
-        if addresses != before:
+        now = time.monotonic()
+        where = f" at {','.join(addresses)}" if addresses else ""
+        if addresses != last_addresses:
             cause = None
         if joined:
-            backoff_s, alone_since, reminded_at, cause = FIRST_BACKOFF_S, now, now, ""
-            said.clear()
-        elif taken is None:
+            backoff_s = FIRST_BACKOFF_S
+            waiting_since = now
+            reminded_at = now
+            cause = ""
+            logged_reasons.clear()
+        elif name_clash is None:
             # Check on every attempt, because the server may have been restarted with another key.
-            for each in addresses:
-                await asyncio.to_thread(check_key, each)
+            for address in addresses:
+                await asyncio.to_thread(check_key, address)
             if cause is None:
                 cause = await _likely_cause(addresses)
                 if cause:
                     log.warning("no server answers%s: %s", where, cause)
-        if taken is None:
-            untaken_at = now
-        elif now - untaken_at > name_s:
-            raise taken
-        if now - alone_since > patience_s:
-            if taken is not None:
-                raise taken
+        if name_clash is None:
+            name_free_at = now
+        elif now - name_free_at > name_s:
+            raise name_clash
+        if now - waiting_since > patience_s:
+            if name_clash is not None:
+                raise name_clash
             # If no cause is known yet, look for one before giving up.
             cause = cause or await _likely_cause(addresses)
             raise Unreachable(f"no server answers{where} for {patience_s:g} s: {cause or reason}")
         # Jitter spreads the load when many workers reconnect.
         delay = backoff_s * random.uniform(0.5, 1.0)
         # Do not warn about a missing address at once: the server may still be starting.
-        if reason not in said and (addresses or backoff_s == LONGEST_BACKOFF_S):
-            said.add(reason)
-            log.warning("%s; trying again %s", reason, limit if taken is None else f"for up to {duration(name_s)}")
+        if reason not in logged_reasons and (addresses or backoff_s == LONGEST_BACKOFF_S):
+            logged_reasons.add(reason)
+            log.warning("%s; trying again %s", reason, limit if name_clash is None else f"for up to {duration(name_s)}")
         elif now - reminded_at >= REMIND_S:
             reminded_at = now
-            log.warning("still waiting for a server%s after %s", where, duration(now - alone_since))
+            log.warning("still waiting for a server%s after %s", where, duration(now - waiting_since))
         await asyncio.sleep(delay)
         backoff_s = min(BACKOFF_FACTOR * backoff_s, LONGEST_BACKOFF_S)
 
@@ -165,7 +179,7 @@ async def _follow(addresses: Sequence[str], worker_session: Conversation) -> tup
 
 async def _likely_cause(addresses: Sequence[str]) -> str:
     """Return why no server answers and what to do; empty if unknown."""
-    return "; ".join([cause for each in addresses if (cause := await asyncio.to_thread(likely_cause, each))])
+    return "; ".join([cause for address in addresses if (cause := await asyncio.to_thread(likely_cause, address))])
 
 
 async def _leave(stream: Stream, leave: pb.Leave) -> None:

@@ -74,7 +74,7 @@ class WorkerSession:
     #: Sent when the worker is cancelled.
     leave = pb.Leave(reason="it was stopped")
 
-    #: Set by `follow`.
+    #: The servers of the current connection. `follow` sets them.
     servers: Servers
 
     def __init__(
@@ -86,7 +86,10 @@ class WorkerSession:
         transport: str = "auto",
         runner: Runner | None = None,
     ) -> None:
-        self._identity, self._access, self._on_end, self._transport = identity, access, on_end, transport
+        self._identity = identity
+        self._access = access
+        self._on_end = on_end
+        self._transport = transport
         self.runner = runner or Runner()
         self._compute = compute or self.runner.gradient
 
@@ -108,7 +111,7 @@ class WorkerSession:
         self._last_steps: dict[int, int] = {}
 
     async def attach(self, streams: Sequence[Stream]) -> None:
-        """See `Link.attach`."""
+        """Watch new streams for transfers, and measure the speed of the link."""
         await self.link.attach(streams)
 
     async def follow(self, *streams: Stream) -> None:
@@ -119,7 +122,8 @@ class WorkerSession:
             PeerGone: if another server has ended its stream.
             ProtocolError: if a server breaks the protocol.
         """
-        self.joined, self._exchange = False, None
+        self.joined = False
+        self._exchange = None
         self.servers = Servers(streams, self.on_message)
         await self.servers.join(self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s))
         self.runner.heartbeats = Heartbeats(streams[0], self.link.meter)
@@ -169,7 +173,7 @@ class WorkerSession:
 
     async def _begin_turn(self, work: pb.Work) -> Turn | None:
         """Answer the assignments that are not gradients, and return the rest. If none remain, ask for more work."""
-        computation = self._current
+        computation = self._job_computation
         exchange = self._exchange
         stopwatch = Stopwatch(self.runner.clock)
         self._forget_shards(work)
@@ -207,7 +211,7 @@ class WorkerSession:
             case "job":
                 await self._on_job_started(message.job)
             case "stats":
-                with self._keeping_fault():
+                with self._deferring_errors():
                     await self._on_stats(message.stats, payload)
             case "layout":
                 await self._on_layout(message.layout)
@@ -230,26 +234,29 @@ class WorkerSession:
         slowest = min((assignment.step for assignment in work.assignments), default=0)
         for shard in [shard for shard, step in self._last_steps.items() if step + 1 < slowest]:
             del self._last_steps[shard]
-            self._current.forget(shard)
+            self._job_computation.forget(shard)
 
     async def _on_job_started(self, started: pb.JobStarted) -> None:
-        last_id, kept = self._job_id, self._computation
-        self._job_id, self._reported_end = started.job_id, ""
+        last_id = self._job_id
+        computation = self._computation
+        self._job_id = started.job_id
+        self._reported_end = ""
         self._computation = self._exchange = self._fault = None
         self.servers.start_job(started.job_id)
         self.runner.heartbeats.set_interval(started.heartbeat_s)
         pull = pb.PullWork(job_id=self._job_id)
-        with self._keeping_fault():
+        with self._deferring_errors():
             job = Job.from_json(started.job_json)
             # If the same job continues on a new stream, keep its shards in memory. A restarted server may reuse an id,
             # so the job itself is compared too.
-            if kept is None or (started.job_id, job) != (last_id, kept.job):
-                kept, self._last_steps = await self._begin_job(started.job_id, job), {}
-            kept.sampling_key = started.sampling_key
-            self._computation = kept
+            if computation is None or (started.job_id, job) != (last_id, computation.job):
+                computation = await self._begin_job(started.job_id, job)
+                self._last_steps = {}
+            computation.sampling_key = started.sampling_key
+            self._computation = computation
             log.info("job %s: %s on %s", started.job_id, job.task.use, job.data.source)
             if self._identity.site:
-                pull.site.exact, pull.site.unordered = await self.runner.in_thread(kept.site_digests)
+                pull.site.exact, pull.site.unordered = await self.runner.in_thread(computation.site_digests)
         await self.servers.send(pb.TrainRequest(pull=pull))
         if self._identity.site and self._fault is not None:
             # Without its digests, the worker would never get the work that reports the fault.
@@ -278,8 +285,8 @@ class WorkerSession:
                 "process's memory; use auto"
             )
         self._exchange = None
-        with self._keeping_fault():
-            computation = self._current
+        with self._deferring_errors():
+            computation = self._job_computation
             declared, platform = await self.runner.in_thread(lambda: (computation.tables, computation.platform))
             exchange = Exchange(self.servers, layout, computation.job, computation.methods, self.runner.has_children)
             if (tables := exchange.tables) != declared:
@@ -303,20 +310,22 @@ class WorkerSession:
 
     def _on_job_ended(self, ended: pb.JobEnded) -> None:
         log.info("job %s is %s: %s", ended.job_id, to_word(pb.JobState, ended.status), ended.reason)
-        self._job_id, self._computation, self._exchange = "", None, None
+        self._job_id = ""
+        self._computation = None
+        self._exchange = None
         self.servers.start_job("")
         self.runner.heartbeats.set_interval(None)
         release_free_memory()
         self._report_end(ended)
 
     @property
-    def _current(self) -> GradientComputation:
+    def _job_computation(self) -> GradientComputation:
         if self._computation is None:
             raise ProtocolError("the server sent work without a job")
         return self._computation
 
     @contextlib.contextmanager
-    def _keeping_fault(self) -> Iterator[None]:
+    def _deferring_errors(self) -> Iterator[None]:
         """Defer an error until the server assigns work: a faulty job must not end the process."""
         try:
             yield
@@ -330,9 +339,9 @@ class WorkerSession:
     async def _fail(self, error: Exception) -> None:
         """Tell the server that this worker cannot do the job."""
         await send_warnings(self.servers)
-        is_own = isinstance(error, ParamserverError)
-        reason = (str(error) if is_own else describe_error(error))[:TEXT]
-        if self.logs_failures or not is_own:
+        is_expected = isinstance(error, ParamserverError)
+        reason = (str(error) if is_expected else describe_error(error))[:TEXT]
+        if self.logs_failures or not is_expected:
             log.error("%s", reason, exc_info=traced(error))
         kind = to_enum(pb.FailureKind, failure_kind(error))
         await self.servers.send(pb.TrainRequest(failure=pb.Failure(reason=reason, kind=kind)))

@@ -49,4 +49,4 @@ class Summation:
         else:
             ranges = exchange.ranges(self._runner.processes)
             await self._stopwatch.gather([self._runner.in_thread(exchange.add, left, right, part) for part in ranges])
-        return exchange.joined(left, right)
+        return exchange.finish_sum(left, right)

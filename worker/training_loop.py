@@ -11,7 +11,7 @@ from paramserver.wire.errors import PeerGone, Unreachable
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.sum_tree import sum_tree
 from paramserver.worker.compute import GradientComputation
-from paramserver.worker.exchange.embedding_rows import Wanted
+from paramserver.worker.exchange.embedding_rows import DistinctKeys
 from paramserver.worker.exchange.exchange import Exchange
 from paramserver.worker.exchange.sums import Sum
 from paramserver.worker.reports import send_warnings
@@ -132,7 +132,7 @@ class Turn:
 
     async def _pull_rows(
         self, assignments: Sequence[pb.Assignment]
-    ) -> list[tuple[dict[str, Array], dict[str, Wanted]]]:
+    ) -> list[tuple[dict[str, Array], dict[str, DistinctKeys]]]:
         """Return, for each assignment, θ with the embedding rows that its batch needs, and the keys of those rows."""
         calls = [self._runner.in_thread(self._computation.keys, each.shard, each.step) for each in assignments]
         all_keys = await self._stopwatch.gather(calls)

@@ -736,7 +736,7 @@ MUTATIONS = (
     ),
     Mutation(
         "write a gradient into the buffer of a sum that waits",
-        "worker.exchange.exchange:Exchange.joined",
+        "worker.exchange.exchange:Exchange.finish_sum",
         "release(right.buffer)",
         "release(left.buffer)",
         FAULTLESS_SUMS,
@@ -844,8 +844,8 @@ MUTATIONS = (
     ),
     Mutation(
         "hide a refusal from a program",
-        "worker.program_session:ProgramSession._handle",
-        "self._program.tell(message.refusal)",
+        "worker.program_session:ProgramSession._on_message",
+        "self._program.on_event(message.refusal)",
         "pass",
         replace(UNEVEN_SPEEDS, ranks=(True, False)),
     ),

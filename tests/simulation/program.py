@@ -49,7 +49,7 @@ class LedgerProgram:
         dense, rows = first_parameters(theta, self._computation.tables, "float64")
         return dense | rows
 
-    def tell(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         match event:
             case Step():
                 if self._rank not in (None, event.assignment.shard):

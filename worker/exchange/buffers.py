@@ -22,11 +22,11 @@ class Buffer:
         self.shared = SharedVector.create(layout.size, layout.dtype) if is_shared else None
         self.flat: Array = np.empty(layout.size, layout.dtype) if self.shared is None else self.shared.values
         self.views = layout.views(self.flat)
-        #: The first shard of the push that it still holds; None if it was used for something else since.
+        #: The first shard of the push that the buffer holds; None if it has been reused since.
         self.pushed: int | None = None
-        #: A server reads it in shared memory to update θ to this version; -1 if no server does.
+        #: A server reads the buffer in shared memory to update θ to this version; -1 if no server does.
         self.lent_for = -1
-        #: The last turn in which it was taken.
+        #: The last turn in which the buffer was acquired.
         self.used_in = 0
 
 
@@ -45,7 +45,7 @@ class SendBuffers:
     def begin(self, version: int) -> None:
         """Begin work at this version of θ: free all buffers except those that a server has yet to apply."""
         self._turn += 1
-        # Freeing one that a server has mapped would save nothing.
+        # Freeing a buffer that a server has mapped would save nothing.
         if self._all and self._all[-1].used_in < self._turn - IDLE_TURNS and self._all[-1].lent_for < 0:
             self._all.pop().pushed = None
             self._last = {shard: buffer for shard, buffer in self._last.items() if buffer.pushed == shard}
@@ -57,16 +57,18 @@ class SendBuffers:
             self._all.append(Buffer(next(self._numbers), self._layout, is_shared))
             self._free.append(self._all[-1])
         buffer = self._free.pop()
-        buffer.pushed, buffer.used_in = None, self._turn
+        buffer.pushed = None
+        buffer.used_in = self._turn
         return buffer
 
     def release(self, buffer: Buffer) -> None:
-        """Take back a buffer whose values are no longer needed."""
+        """Return a buffer to the pool, because its values are no longer needed."""
         self._free.append(buffer)
 
     def note_push(self, buffer: Buffer, shard: int, version: int, is_lent: bool) -> None:
         """Note that a buffer was pushed at a version of θ. If it `is_lent`, it must not change until the next one."""
-        buffer.pushed, self._last[shard] = shard, buffer
+        buffer.pushed = shard
+        self._last[shard] = buffer
         if is_lent:
             buffer.lent_for = version + 1
         else:

@@ -38,7 +38,7 @@ class Encoder:
         self._vector_codec = vector_codec(job, methods, layout)
         parts = partition_layouts(layout, job)
         #: For each server, its own range of the vector, and the enclosing range that it needs for decoding.
-        self._own = [slice(part.start, part.start + part.size) for part in parts]
+        self._ranges = [slice(part.start, part.start + part.size) for part in parts]
         self._covering = [covering(part, self._codec) for part in parts]
         #: For each shard, its next step and the residual for that step.
         self._residuals: dict[int, tuple[int, Array]] = {}
@@ -88,9 +88,9 @@ class Encoder:
             ModelError: as `encode`, now or when a chunk is encoded.
         """
         codec = self._codec
-        if codec is None or len(self._own) > 1:
+        if codec is None or len(self._ranges) > 1:
             return [*self.encode(flat, node, step)]
-        [plain] = self._cut(flat, self._own)
+        [plain] = self._cut(flat, self._ranges)
         buffer = np.empty(codec.nbytes(min(flat.size, self._sizes[0])), np.uint8)
         return [LazyChunks(plain, partial(self._encode_chunk, flat, node, step, buffer=buffer))]
 
@@ -110,10 +110,10 @@ class Encoder:
             flat += residual
         elif self._in_rounds:
             # All shards are at the same step, so older residuals belong to shards of other workers.
-            self._residuals = {other: kept for other, kept in self._residuals.items() if kept[0] >= step}
+            self._residuals = {other: entry for other, entry in self._residuals.items() if entry[0] >= step}
         self._check_finite(flat, flat, origin)
         if self._wire.flushes_residual(step):
-            return self._cut(flat, self._own)
+            return self._cut(flat, self._ranges)
         whole = flat.copy()
         coded = self._vector_codec.encode(whole, origin)
         # A copy, because the user's method may overwrite its argument.
@@ -127,7 +127,8 @@ class Encoder:
     ) -> Array:
         """Return the bytes for some values of `flat`, at the start of `buffer` if there is one."""
         assert self._codec is not None
-        nbytes, origin = self._codec.nbytes(values.size), Origin(self._seed, node[0], step, offset, node[1])
+        nbytes = self._codec.nbytes(values.size)
+        origin = Origin(self._seed, node[0], step, offset, node[1])
         out = np.empty(nbytes, np.uint8) if buffer is None else buffer[:nbytes]
         if not self._codec.encode(values, out, origin):
             check_flat(flat, self._layout, f"{name_of(node)}, step {step}: ")
@@ -138,10 +139,10 @@ class Encoder:
 
     def _cut(self, vector: Array, places: list[slice]) -> list[list[Chunk]]:
         """Cut these ranges of a vector into chunks. Offsets count from the start of each range."""
-        owns = [vector[place] for place in places]
+        parts = [vector[place] for place in places]
         return [
-            [(start, own[start : start + size]) for start in range(0, own.size, size)]
-            for own, size in zip(owns, self._sizes, strict=True)
+            [(start, part[start : start + size]) for start in range(0, part.size, size)]
+            for part, size in zip(parts, self._sizes, strict=True)
         ]
 
     def _check_finite(self, values: Array, decoded: Array, origin: Origin) -> None:

@@ -19,12 +19,12 @@ from paramserver.wire.tensors.partitions import partition_of
 from paramserver.worker.exchange.server import Server
 from paramserver.worker.exchange.servers import Servers, gather_all
 
-#: Which of some keys a server holds, by table: indices, or a slice of all of them, which copies nothing.
+#: The keys that one server holds, by table: indices, or a slice of all of them, which copies nothing.
 Share = dict[str, Array | slice]
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class DistinctKeys:
     """The keys that a model has returned for a table, sorted and without duplicates."""
 
     #: Shape of the array that the model has returned.
@@ -34,12 +34,12 @@ class Wanted:
     inverse: NDArray[Any] | None
 
     @classmethod
-    def of(cls, named: Keys) -> Wanted:
+    def of(cls, model_keys: Keys) -> DistinctKeys:
         """Return the wanted keys for an array of any shape."""
-        if named.ndim == 1 and ascending(named):
-            return cls(named.shape, named, None)
-        keys, inverse = np.unique(named.ravel(), return_inverse=True)
-        return cls(named.shape, keys, inverse.ravel())
+        if model_keys.ndim == 1 and ascending(model_keys):
+            return cls(model_keys.shape, model_keys, None)
+        keys, inverse = np.unique(model_keys.ravel(), return_inverse=True)
+        return cls(model_keys.shape, keys, inverse.ravel())
 
     def spread(self, rows: Array) -> Array:
         """Expand the rows of `keys`, (n, dim), to a read-only array (*shape, dim) in the order of the model's keys."""
@@ -65,7 +65,7 @@ class Wanted:
 async def pull_rows(
     servers: Servers, assignment: pb.Assignment, tables: Mapping[str, Table], keys: Mapping[str, Keys]
 ) -> dict[str, Array]:
-    """Return the rows of these keys, see `Server.pull_rows`."""
+    """Return the rows of these keys by table, shape (n, dim), from the servers that hold them."""
     shares = _shares(servers, keys)
     parts = await gather_all([server.pull_rows(assignment, tables, _select(keys, share)) for server, share in shares])
     if len(parts) == 1:
@@ -82,7 +82,9 @@ async def push_rows(
 ) -> list[int]:
     """Send the gradients of rows for the next push, and return how many each server received."""
     shares = _shares(servers, keys)
-    return await gather_all([each.push_rows(assignment, _select(keys, at), _select(sums, at)) for each, at in shares])
+    return await gather_all(
+        [server.push_rows(assignment, _select(keys, share), _select(sums, share)) for server, share in shares]
+    )
 
 
 def _shares(servers: Servers, keys: Mapping[str, Keys]) -> list[tuple[Server, Share]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -20,12 +21,13 @@ from paramserver.worker.compute import Gradient
 from paramserver.worker.exchange.buffers import Buffer, SendBuffers
 from paramserver.worker.exchange.chunks import Chunks, in_chunks
 from paramserver.worker.exchange.compression import Encoder
-from paramserver.worker.exchange.embedding_rows import Wanted, pull_rows, push_rows
+from paramserver.worker.exchange.embedding_rows import DistinctKeys, pull_rows, push_rows
+from paramserver.worker.exchange.server import Server
 from paramserver.worker.exchange.servers import Servers, gather_all
 from paramserver.worker.exchange.sums import Addend, Sum
 
 #: A smaller θ takes about as long to arrive as any other message.
-MUCH_BYTES = 1 << 16
+SLOW_MESSAGE_BYTES = 1 << 16
 
 #: At this size and above, it is worth saving a buffer, see `adds_directly`.
 LARGE_BYTES = 1 << 22
@@ -42,7 +44,7 @@ class Exchange:
     shared memory if it is on this machine, and otherwise in messages.
 
     Args:
-        described: the first server's description of θ.
+        description: the first server's description of θ.
         has_processes: whether computing processes need θ and the buffers in shared memory.
 
     Raises:
@@ -50,23 +52,23 @@ class Exchange:
     """
 
     def __init__(
-        self, servers: Servers, described: pb.Layout, job: Job, methods: Methods, has_processes: bool = False
+        self, servers: Servers, description: pb.Layout, job: Job, methods: Methods, has_processes: bool = False
     ) -> None:
-        self.servers, self._job, self._has_processes = servers, job, has_processes
+        self.servers = servers
+        self._job = job
+        self._has_processes = has_processes
         #: The memory of `theta`, if it is a copy that computing processes read.
         self._shared_theta: SharedVector | None = None
-        self._layout = layout = Layout.from_proto(described.tensors, job.train.dtype)
+        self._layout = layout = Layout.from_proto(description.tensors, job.train.dtype)
         self._parts = partition_layouts(layout, job)
-        self.tables = tables_from_proto(described.tables, (tensor.name for tensor in layout.tensors))
+        self.tables = tables_from_proto(description.tables, (tensor.name for tensor in layout.tensors))
         #: Read-only views of the tensors of θ, in a local copy or in the server's memory.
-        self.theta = layout.views(self._place_theta(described))
+        self.theta = layout.views(self._place_theta(description))
         #: Maximum number of tensor bytes in a message to each server.
-        self._limits = [
-            (each.stream.uses_data_channel and described.chunk_bytes) or each.welcome.chunk_bytes for each in servers
-        ]
+        self._limits = [_chunk_bytes(server, description) for server in servers]
         #: Whether each server shares memory. The other servers say so with their first θ.
-        self._shares = [server.shares_memory for server in servers]
-        self._is_large = layout.size * layout.dtype.itemsize > MUCH_BYTES
+        self._shares_memory = [server.shares_memory for server in servers]
+        self._is_large = layout.size * layout.dtype.itemsize > SLOW_MESSAGE_BYTES
         self._buffers = SendBuffers(layout)
         #: Whether `add_directly` should be used. It saves a buffer if the model has its own memory for a gradient.
         self.adds_directly = False
@@ -75,12 +77,13 @@ class Exchange:
         if job.wire.push != "full":
             self._encoder = Encoder(job, methods, layout, [chunk_elements(job, limit) for limit in self._limits])
 
-    def _place_theta(self, described: pb.Layout) -> Array:
+    def _place_theta(self, description: pb.Layout) -> Array:
         """Tell each server where its range of θ belongs, and return a read-only view of the whole vector."""
-        first, codecs = self.servers.first, [pull_codecs(self._job, part) for part in self._parts]
-        first.on_layout(described)
+        first = self.servers.first
+        codecs = [pull_codecs(self._job, part) for part in self._parts]
+        first.on_layout(description)
         shared = first.map(self._parts[0]).values if first.shares_memory else None
-        if shared is not None and not described.moves and codecs[0][0] is None and len(self._parts) == 1:
+        if shared is not None and not description.moves and codecs[0][0] is None and len(self._parts) == 1:
             flat = _read_only(shared)
         elif self._has_processes:
             self._shared_theta = SharedVector.create(self._layout.size, self._layout.dtype)
@@ -92,17 +95,18 @@ class Exchange:
         return _read_only(flat)
 
     async def pull(self, work: pb.Work) -> int:
-        """Complete θ for work whose messages the first server has taken, and return the version to report.
+        """Pull the other servers' ranges of θ after the first server's, and return the version to report.
 
         Every range then has the version of the work. If the policy allows stale gradients, it may have a later one.
 
         Raises:
             WorkGivenUp: if the job has ended.
         """
-        first, others = self.servers.first, self.servers.others
+        first = self.servers.first
+        others = self.servers.others
         if others and self._reads_all_servers(work):
             await gather_all([server.pull(work.version, work.in_step) for server in others])
-            self._shares = [server.shares_memory for server in self.servers]
+            self._shares_memory = [server.shares_memory for server in self.servers]
         self._buffers.begin(work.version)
         # A later version of one range says nothing about the other ranges.
         return first.version if first.version and self._parts[0].size == self._layout.size else work.version
@@ -127,27 +131,34 @@ class Exchange:
 
     async def with_rows(
         self, assignment: pb.Assignment, keys: Mapping[str, Keys]
-    ) -> tuple[dict[str, Array], dict[str, Wanted]]:
+    ) -> tuple[dict[str, Array], dict[str, DistinctKeys]]:
         """Return θ with the embedding rows of these keys, and the distinct keys of each table for `prepare`.
 
         Raises:
             WorkGivenUp: if the step is obsolete.
         """
-        wanted = {name: Wanted.of(keys[name]) for name in self.tables}
-        rows = await pull_rows(self.servers, assignment, self.tables, {name: w.keys for name, w in wanted.items()})
+        wanted = {name: DistinctKeys.of(keys[name]) for name in self.tables}
+        rows = await pull_rows(
+            self.servers, assignment, self.tables, {name: table.keys for name, table in wanted.items()}
+        )
         return self.theta | {name: wanted[name].spread(values) for name, values in rows.items()}, wanted
 
     @property
     def receives_large_messages(self) -> bool:
         """Whether θ arrives in messages that may take a noticeable time."""
-        return self._is_large and not all(self._shares)
+        return self._is_large and not all(self._shares_memory)
 
     def buffer(self) -> Buffer:
         """Return a buffer for the next gradient."""
-        return self._buffers.acquire(self._has_processes or any(self._shares))
+        return self._buffers.acquire(self._has_processes or any(self._shares_memory))
 
     async def prepare(
-        self, assignment: pb.Assignment, version: int, gradient: Gradient, buffer: Buffer, wanted: Mapping[str, Wanted]
+        self,
+        assignment: pb.Assignment,
+        version: int,
+        gradient: Gradient,
+        buffer: Buffer,
+        wanted: Mapping[str, DistinctKeys],
     ) -> Sum:
         """Write a gradient to its buffer, and send the gradients of its embedding rows, which have to arrive first.
 
@@ -163,31 +174,34 @@ class Exchange:
         return Sum([Addend(_header(assignment, version, gradient), row_counts)], buffer)
 
     async def _push_rows(
-        self, assignment: pb.Assignment, gradient: Gradient, buffer: Buffer, wanted: Mapping[str, Wanted]
+        self, assignment: pb.Assignment, gradient: Gradient, buffer: Buffer, wanted: Mapping[str, DistinctKeys]
     ) -> list[int]:
         """Check the whole gradient, send its embedding rows, and return how many rows each server received."""
         where = f"shard {assignment.shard}, step {assignment.step}: "
         check_flat(buffer.flat, self._layout, where)
         sums = gradient.arrays
         if not gradient.is_gathered:
-            sums = {name: w.gather(gradient.arrays[name], gradient.scale) for name, w in wanted.items()}
+            sums = {name: table.gather(gradient.arrays[name], gradient.scale) for name, table in wanted.items()}
         check_finite(sums, where)
-        return await push_rows(self.servers, assignment, {name: w.keys for name, w in wanted.items()}, sums)
+        return await push_rows(self.servers, assignment, {name: table.keys for name, table in wanted.items()}, sums)
 
     def ranges(self, count: int) -> list[slice]:
         """Return up to `count` ranges of the vector that can be added independently."""
         size = self._layout.size
-        length = -(-size // (count * GRID)) * GRID
+        length = math.ceil(size / (count * GRID)) * GRID
         return [slice(start, min(start + length, size)) for start in range(0, size, length)]
 
     def add(self, left: Sum, right: Sum, place: slice) -> None:
-        """Add a range of the right half of a subtree to the left half, as the server would. `joined` follows.
+        """Add a range of the right half of a subtree to the left half, as the server would.
+
+        Call `finish_sum` after the last range.
 
         Raises:
             ModelError: if a value is not finite, or exceeds the range of the codec.
         """
         for half in (left, right):
-            flat, step = half.buffer.flat, half.first.step
+            flat = half.buffer.flat
+            step = half.first.step
             if self._encoder is not None:
                 self._encoder.round(flat, half.node, step, place)
             elif len(half.addends) == 1 and not is_finite(flat[place]):
@@ -212,7 +226,7 @@ class Exchange:
                 check_finite(scaled, f"shard {assignment.shard}, step {assignment.step}: ")
         return Sum([*left.addends, Addend(_header(assignment, version, gradient), ())], left.buffer)
 
-    def joined(self, left: Sum, right: Sum) -> Sum:
+    def finish_sum(self, left: Sum, right: Sum) -> Sum:
         """Return the sum of two halves, all of whose ranges were added."""
         self._buffers.release(right.buffer)
         return Sum(left.addends + right.addends, left.buffer)
@@ -221,28 +235,34 @@ class Exchange:
         """Send each server its range of a gradient or a sum.
 
         Args:
-            in_step: from the current work.
+            in_step: whether the other servers may already be asked for the next version; see `Work.in_step`.
             computing_s: if it is set, the push reports these seconds and asks for the next work.
         """
         self.servers.sent.add(total)
-        asks, servers, buffer = computing_s is not None, self.servers, total.buffer
-        header, chunks = total.header(0), self._chunks(total)
+        pulls_next = computing_s is not None
+        servers = self.servers
+        buffer = total.buffer
+        header = total.header(0)
+        chunks = self._chunks(total)
         header.computing_s = computing_s or 0.0
-        pushing = servers.first.push(header, chunks[0], asks, buffer)
+        pushing = servers.first.push(header, chunks[0], pulls_next, buffer)
         if not servers.others:
             await pushing
         else:
             # All links are used at once. The first server holds a pull back until every server has the gradient.
             others = [
-                server.push(total.header(number), chunks[number], asks and in_step and not server.shares_memory, buffer)
+                server.push(
+                    total.header(number), chunks[number], pulls_next and in_step and not server.shares_memory, buffer
+                )
                 for number, server in enumerate(servers.others, start=1)
             ]
             await gather_all([pushing, *others])
-        self._buffers.note_push(buffer, header.shard, header.version, any(self._shares))
+        self._buffers.note_push(buffer, header.shard, header.version, any(self._shares_memory))
 
     def _chunks(self, total: Sum) -> list[Chunks]:
         """Return the chunks of a sum for each server. In shared memory, store what a message would deliver."""
-        flat, shares = total.buffer.flat, self._shares
+        flat = total.buffer.flat
+        shares = self._shares_memory
         chunks: Sequence[Chunks]
         if self._encoder is None and all(shares):
             return [_NO_VALUES] * len(shares)
@@ -270,14 +290,17 @@ class Exchange:
 
     async def push_together(self, sums: Sequence[Sum], computing_s: float) -> None:
         """Send several gradients or sums in one message, and ask for the next work."""
-        first, headers = self.servers.first, [total.header(0) for total in sums]
-        headers[-1].pull, headers[-1].computing_s = True, computing_s
+        first = self.servers.first
+        headers = [total.header(0) for total in sums]
+        headers[-1].pull = True
+        headers[-1].computing_s = computing_s
         values: list[Array] = []
         for total, header in zip(sums, headers, strict=True):
             self.servers.sent.add(total)
             values += [chunk for _, chunk in self._chunks(total)[0]]
             if first.shares_memory:
-                header.shared, header.slot = True, total.buffer.number
+                header.shared = True
+                header.slot = total.buffer.number
                 await first.offer(total.buffer)
         payload = None if first.shares_memory else np.concatenate(values)
         await self.servers.send(pb.TrainRequest(pushes=pb.Pushes(pushes=headers)), payload)
@@ -292,6 +315,12 @@ class Exchange:
         """
         if (buffer := self._buffers.last(shard)) is not None:
             check_flat(buffer.flat, self._layout, f"shard {shard}, step {step}: ")
+
+
+def _chunk_bytes(server: Server, description: pb.Layout) -> int:
+    if server.stream.uses_data_channel and description.chunk_bytes:
+        return description.chunk_bytes
+    return server.welcome.chunk_bytes
 
 
 def _header(assignment: pb.Assignment, version: int, gradient: Gradient) -> pb.Push:

@@ -38,27 +38,31 @@ async def send_initial(
 
 def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> Iterator[Chunk]:
     """Yield the chunks of a part of the flat vector, at least one, without building the whole vector."""
-    size, tensors = chunk_bytes // part.dtype.itemsize, part.whole.tensors
+    size = chunk_bytes // part.dtype.itemsize
+    tensors = part.whole.tensors
     flat = [np.ravel(arrays[tensor.name]) for tensor in tensors]
     for start in range(0, max(1, part.size), size):
-        first, stop = part.start + start, part.start + min(start + size, part.size)
+        first = part.start + start
+        stop = part.start + min(start + size, part.size)
         pieces = [
-            each[max(0, first - t.offset) : stop - t.offset]
-            for t, each in zip(tensors, flat, strict=True)
-            if t.offset <= stop
+            values[max(0, first - tensor.offset) : stop - tensor.offset]
+            for tensor, values in zip(tensors, flat, strict=True)
+            if tensor.offset <= stop
         ]
         yield start, np.concatenate(pieces or [np.empty(0)], dtype=part.dtype)
 
 
 async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows) -> None:
-    streams, sent = [server.stream for server in servers], [0] * len(servers)
+    streams = [server.stream for server in servers]
+    sent = [0] * len(servers)
     header.has_versions = table.versions is not None
     # There may be millions of rows, so only those of one message are copied at a time.
     for block in in_blocks(table.keys.size, servers.first.welcome.chunk_bytes // table.row_bytes):
         owners = partition_of(table.keys[block], len(servers))
         for owner in np.unique(owners).tolist():
             places = block.start + np.flatnonzero(owners == owner)
-            header.count, header.offset = places.size, sent[owner]
+            header.count = places.size
+            header.offset = sent[owner]
             payload = np.frombuffer(table.select(places).payload(), np.uint8)
             await streams[owner].send(pb.TrainRequest(initial=header), payload)
             sent[owner] += places.size

@@ -13,25 +13,28 @@ from paramserver.worker.exchange.stream import Stream
 #: A measurement sends payloads of these sizes, 1 MB in all. It stops early once they have taken `ENOUGH_S`.
 SIZES = tuple(16_000 << doublings for doublings in range(6))
 ENOUGH_S = 0.3
-#: Longest wait for the answer to a payload, and to the first request, which also makes the connection.
-PAYLOAD_S, CONNECT_S = 1.5, 5.0
+#: Longest wait for the answer to a payload.
+PAYLOAD_S = 1.5
+#: Longest wait for the answer to the first request, which also makes the connection.
+CONNECT_S = 5.0
 
 
 class Link:
-    """Lives as long as the worker. Without a network, as with a Unix socket, it measures nothing."""
+    """Measures the network between a worker and its servers. With a Unix socket, there is nothing to measure."""
 
     def __init__(self) -> None:
         #: The speed towards the first server; 0 if it is unknown.
         self.bytes_per_s = 0.0
         self._streams: Sequence[Stream] = ()
-        #: None without a network.
+        #: Notices transfers in progress; None without a network.
         self.meter: Meter | None = None
 
     async def attach(self, streams: Sequence[Stream]) -> None:
         """Watch new streams, and measure the speed unless it is known. Errors are left for the streams to report."""
         if not streams[0].ports:
             return
-        self._streams, self.meter = streams, Meter(self._descriptors, counts_sent=True)
+        self._streams = streams
+        self.meter = Meter(self._descriptors, counts_sent=True)
         if not self.bytes_per_s:
             self.bytes_per_s = await measure(streams[0].probe)
 
@@ -57,7 +60,8 @@ async def measure(
         # The round trip varies, and must not cancel out the whole time.
         return max(took_s - round_trip_s, took_s / 4)
 
-    size, total_s = 0, 0.0
+    size = 0
+    total_s = 0.0
     try:
         await timed(0, CONNECT_S)
         round_trip_s = await timed(0)

@@ -82,7 +82,10 @@ class Server:
 
     def hold(self, part: Layout, values: Array, codec: Codec | None, changes: Changes | None = None) -> None:
         """Keep this server's range `part` of θ in `values` from now on; `codec` is None for full precision."""
-        self._part, self._values, self._codec, self._changes = part, values, codec, changes
+        self._part = part
+        self._values = values
+        self._codec = codec
+        self._changes = changes
         #: Collects the chunks of a change, which is applied only when it is complete.
         self._change = np.empty(0 if changes is None else changes.nbytes, np.uint8)
         #: The version in `values`; None while they are incomplete.
@@ -101,7 +104,7 @@ class Server:
         """Let a server that shares memory map a buffer, unless it already has.
 
         Raises:
-            PeerGone: if the server does not take it.
+            PeerGone: if the server does not accept it.
         """
         if buffer.number in self._slots:
             return
@@ -117,7 +120,8 @@ class Server:
     def on_layout(self, layout: pb.Layout) -> None:
         """Note whether the server shares its range in memory."""
         self._memory = layout.theta or None
-        self._mapped, self._has_layout = None, True
+        self._mapped = None
+        self._has_layout = True
 
     def map(self, part: Layout) -> SharedVector:
         """Return the range `part` in the memory of a server that shares it.
@@ -160,7 +164,8 @@ class Server:
             self.fault = f"parameter {name!r} exceeds the range of wire.pull at element {element}; use 'full'"
 
     def _on_change(self, work: pb.Work, payload: memoryview) -> None:
-        end, size = work.offset + payload.nbytes, self._change.size
+        end = work.offset + payload.nbytes
+        size = self._change.size
         if self._changes is None or end > size or (work.last and end < size):
             raise ProtocolError(f"{payload.nbytes} bytes of a change of θ at offset {work.offset} do not fit")
         self._change[work.offset : end] = np.frombuffer(payload, np.uint8)
@@ -180,7 +185,8 @@ class Server:
         Raises:
             WorkGivenUp: if the job has ended.
         """
-        prefetched, self._prefetched = self._prefetched, None
+        prefetched = self._prefetched
+        self._prefetched = None
         self._receive_in_place()
         if not (in_step and prefetched == version):
             if prefetched is not None:
@@ -216,32 +222,34 @@ class Server:
         if self._codec is None and self._changes is None and self._memory is None:
             self.stream.destination = partial(bytes_of_chunk, self._values)
 
-    async def push(self, push: pb.Push, chunks: Chunks, asks: bool, buffer: Buffer | None = None) -> None:
+    async def push(self, push: pb.Push, chunks: Chunks, pulls_next: bool, buffer: Buffer | None = None) -> None:
         """Send this server's part of a gradient.
 
         Args:
             push: the gradient's header, which is not changed.
             chunks: this server's part; one empty chunk if the gradient is in shared memory.
             buffer: holds the whole gradient, which a server that shares memory reads there.
-            asks: also ask for what comes next, which saves a round trip: the first server for work, another one for
-                the next version. `pull` then only waits for it.
+            pulls_next: also ask the first server for the next work, or another server for the next version. This
+                saves a round trip, because `pull` then only waits for the answer.
         """
         message = pb.TrainRequest(push=push)
         header = message.push
         if buffer is not None and self._memory is not None:
-            header.shared, header.slot = True, buffer.number
+            header.shared = True
+            header.slot = buffer.number
             if buffer.number not in self._slots:
                 await self.offer(buffer)
 
         def framed(start: int, chunk: Array, is_last: bool) -> Message:
             header.offset = start
-            if asks and is_last:
+            if pulls_next and is_last:
                 self._receive_in_place()
                 if self._hands_out_work:
                     header.pull = True
                 else:
                     self._pulls += 1
-                    header.number, self._prefetched = self._pulls, push.version + 1
+                    header.number = self._pulls
+                    self._prefetched = push.version + 1
             return frame(message, chunk)
 
         await send_chunks(self.stream, chunks, framed)
@@ -312,7 +320,8 @@ class Server:
             case "layout":
                 self.on_layout(message.layout)
             case "refusal":
-                address, refusal = self.stream.address, message.refusal
+                address = self.stream.address
+                refusal = message.refusal
                 log.warning("%s refused shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason)
             case "rows" | "ended":
                 # These messages belong to abandoned work.

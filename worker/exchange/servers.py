@@ -55,7 +55,7 @@ class Servers:
         return await self.first.stream.receive()
 
     async def join(self, join: pb.Join) -> None:
-        """Join the first server last, so that every server knows each worker that gets work. `connect` follows.
+        """Join the first server last, so that every server knows each worker that gets work.
 
         Raises:
             grpc.RpcError: if a server refuses the worker; if several do, the error of the earliest in the list.
@@ -65,30 +65,32 @@ class Servers:
         async def join_one(partition: int, server: Server) -> None:
             request = pb.TrainRequest(join=join)
             if self.others:
-                request.join.partition, request.join.partitions = partition, len(self)
+                request.join.partition = partition
+                request.join.partitions = len(self)
             await server.stream.send(request)
             if partition:
                 received = await server.stream.receive()
                 if received is None or not received[0].HasField("welcome"):
                     raise ProtocolError(f"{server.stream.address} did not welcome the worker")
                 server.welcome = received[0].welcome
-                server.stream.ended.add_done_callback(self._lose)
+                server.stream.ended.add_done_callback(self._on_stream_lost)
 
         self._lost = asyncio.get_running_loop().create_future() if self.others else None
-        await gather_all([join_one(*each) for each in enumerate(self.others, start=1)])
+        await gather_all([join_one(partition, server) for partition, server in enumerate(self.others, start=1)])
         await join_one(0, self.first)
 
-    def _lose(self, _ended: asyncio.Future[None]) -> None:
+    def _on_stream_lost(self, _ended: asyncio.Future[None]) -> None:
         if self._lost is not None and not self._lost.done():
             self._lost.set_result(None)
 
     def on_welcome(self, welcome: pb.Welcome) -> None:
-        """Take the first server's welcome, which completes `join`.
+        """Store the first server's welcome, which completes `join`.
 
         Raises:
             PeerGone: if the first server is not connected to one of the others, or has just connected again.
         """
-        self.first.welcome, address = welcome, self.first.stream.address
+        self.first.welcome = welcome
+        address = self.first.stream.address
         for other in self.others:
             if other.welcome.cluster != welcome.cluster:
                 raise PeerGone(f"{other.stream.address} is not connected to the coordinator at {address}")
@@ -101,21 +103,26 @@ class Servers:
         """
         if transport == "grpc":
             return
-        for server in reversed(self._all) if transport != "stream" else ():
-            server.stream.memory = MemorySocket.connect(server.welcome.memory_secret)
-            if server.stream.memory is None and transport == "shm":
-                why = "runs on another machine, in another container or as another user"
-                why = why if server.welcome.memory_secret else "offers no shared memory"
-                raise RequestError(
-                    f"transport shm is impossible: the server at {server.stream.address} {why}; use auto"
-                )
+        if transport != "stream":
+            for server in reversed(self._all):
+                _share_memory(server, is_required=transport == "shm")
         offering = [server for server in self if server.welcome.port]
-        await gather_all([each.stream.connect(each.welcome.port, each.welcome.token) for each in offering])
+        await gather_all([server.stream.connect(server.welcome.port, server.welcome.token) for server in offering])
 
     def start_job(self, job_id: str) -> None:
         """Forget the previous job and free its θ. The id is empty if there is no job."""
         for server in self:
             server.start_job(job_id)
+
+
+def _share_memory(server: Server, is_required: bool) -> None:
+    server.stream.memory = MemorySocket.connect(server.welcome.memory_secret)
+    if server.stream.memory is None and is_required:
+        if server.welcome.memory_secret:
+            reason = "runs on another machine, in another container or as another user"
+        else:
+            reason = "offers no shared memory"
+        raise RequestError(f"transport shm is impossible: the server at {server.stream.address} {reason}; use auto")
 
 
 async def gather_all(calls: Sequence[Awaitable[T]]) -> list[T]:

@@ -68,7 +68,7 @@ class Stream:
         self.address = address
         #: The server's TCP ports that this stream is connected to.
         self.ports = [] if address.startswith("unix:") else [port_of(address)]
-        #: `limit_unsent` was called. Only large messages need it, and the connection does not exist at first.
+        #: Whether `limit_unsent` was called. Only large messages need it, and the connection does not exist at first.
         self._limits_unsent = False
         self._grpc_channel = open_async_channel(address, OPTIONS)
         self._call: Any = self._grpc_channel.stream_stream(METHOD)()
@@ -333,17 +333,25 @@ class Stream:
             raise self._fault
 
     async def _failure(self) -> grpc.aio.AioRpcError:
-        code, details = await self._call.code(), await self._call.details()
+        code = await self._call.code()
+        details = await self._call.details()
         if code is grpc.StatusCode.OK:
-            code, details = grpc.StatusCode.UNAVAILABLE, "the server ended the stream"
+            code = grpc.StatusCode.UNAVAILABLE
+            details = "the server ended the stream"
         return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), details=details)
 
 
 def start_task(operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task whose error is not logged if nobody waits for it. The next use of the stream fails anyway."""
     task = asyncio.create_task(operation)
-    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    task.add_done_callback(_ignore_error)
     return task
+
+
+def _ignore_error(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled():
+        # asyncio logs an error only if nobody has retrieved it.
+        task.exception()
 
 
 async def _result_of(task: asyncio.Task[T]) -> T:

@@ -13,7 +13,7 @@ from paramserver.worker.exchange.buffers import Buffer
 class Addend(NamedTuple):
     """One shard's gradient in a `Sum`."""
 
-    #: Its shard, step, sample count and loss.
+    #: The gradient's shard, step, sample count and loss.
     push: pb.Push
     #: The number of its embedding rows on each server; empty without tables.
     rows: Sequence[int]
@@ -22,7 +22,7 @@ class Addend(NamedTuple):
 class Sum(NamedTuple):
     """One gradient, or the gradients of a subtree added up. With a codec, its values are not rounded yet."""
 
-    #: In the order of their shards.
+    #: The gradients, in the order of their shards.
     addends: list[Addend]
     buffer: Buffer
 
@@ -33,7 +33,7 @@ class Sum(NamedTuple):
 
     @property
     def node(self) -> Node:
-        """Its place in the sum tree."""
+        """The sum's place in the sum tree."""
         return self.first.shard, len(self.addends)
 
     def header(self, server: int) -> pb.Push:

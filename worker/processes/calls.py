@@ -26,7 +26,7 @@ class Setup(NamedTuple):
     access: Access
     #: The dataset statistics and the moments; None before they are known.
     statistics: tuple[pb.DatasetStats, Moments | None] | None
-    #: See `JobData.site_digest`.
+    #: The digest of the site's rows; empty without a site.
     site_digest: str = ""
 
 
@@ -38,7 +38,7 @@ class Call(NamedTuple):
     sampling_key: bytes
     #: Shards to forget first.
     forgotten: tuple[int, ...]
-    #: None if the process has it already.
+    #: The job's setup; None if the process has it already.
     setup: Setup | None
 
 
@@ -47,13 +47,14 @@ class Reply(NamedTuple):
 
     value: Any
     error: Exception | None
-    #: See `user_warnings`.
+    #: The warnings that the user's code has issued during the call.
     warnings: list[str]
 
 
 def dumps(value: object) -> bytes:
     """Serialise a call, together with the places of all shared vectors that still exist."""
-    vectors, file = [vector for vector in mapped_vectors() if vector.location.descriptor >= 0], io.BytesIO()
+    vectors = [vector for vector in mapped_vectors() if vector.location.descriptor >= 0]
+    file = io.BytesIO()
     pickle.dump({vector.location for vector in vectors}, file)
     _Pickler(file, vectors).dump(value)
     return file.getvalue()
@@ -78,7 +79,7 @@ class Loader:
 
     def __init__(self) -> None:
         self._vectors: dict[Location, SharedVector] = {}
-        #: The same array every time, since a model may keep what it has derived from one.
+        #: Views are reused, because a model may cache what it has derived from an array.
         self._views: dict[tuple[Location, int, tuple[int, ...], bool], Array] = {}
 
     def loads(self, data: bytes) -> Any:

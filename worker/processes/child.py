@@ -31,13 +31,13 @@ log = logging.getLogger(__name__)
 
 
 class Callee:
-    """The job in this process."""
+    """Holds the job in a computing process, and answers the worker's calls."""
 
     def __init__(self) -> None:
         self._loader = Loader()
         self._setup: Setup | None = None
         self._computation: GradientComputation | None = None
-        #: The computation has the statistics of `_setup`.
+        #: Whether the computation has the statistics of `_setup`.
         self._is_prepared = False
 
     def answer(self, data: bytes) -> Reply:
@@ -46,7 +46,8 @@ class Callee:
             try:
                 call: Call = self._loader.loads(data)
                 if call.setup is not None:
-                    self._setup, self._is_prepared = call.setup, False
+                    self._setup = call.setup
+                    self._is_prepared = False
                 assert self._setup is not None
                 stack.enter_context(withheld(self._setup.access.is_restricted, self._setup.access.shows_errors))
                 return Reply(self._run(call, self._setup), None, user_warnings.pop_new())
@@ -57,7 +58,8 @@ class Callee:
         if self._computation is None:
             self._computation = GradientComputation(Job.from_json(setup.job_json), setup.access)
         computation = self._computation
-        computation.sampling_key, computation.data.site_digest = call.sampling_key, setup.site_digest
+        computation.sampling_key = call.sampling_key
+        computation.data.site_digest = setup.site_digest
         for shard in call.forgotten:
             computation.forget(shard)
         if setup.statistics is not None and not self._is_prepared:
@@ -88,8 +90,8 @@ def _portable_error(error: Exception) -> Exception:
     if cause := traced(error):
         log.error("the model has failed", exc_info=cause)
     if isinstance(error, ParamserverError):
-        ours: type[Exception] = next(each for each in type(error).__mro__ if each.__module__ == errors.__name__)
-        return ours(str(error))
+        error_class: type[Exception] = next(each for each in type(error).__mro__ if each.__module__ == errors.__name__)
+        return error_class(str(error))
     return ParamserverError(describe_error(error))
 
 

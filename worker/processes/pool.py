@@ -64,15 +64,15 @@ class ComputingProcess(Supervised):
             self._connection.send(sys.path)
         return process
 
-    def call(self, setup: Setup, sampling_key: bytes, what: str, method: str, *arguments: Any) -> Any:
+    def call(self, setup: Setup, sampling_key: bytes, label: str, method: str, *arguments: Any) -> Any:
         """Call a method in the process and wait for it. If the process dies, a new one repeats the call.
 
         Raises:
-            ParamserverError: if the call fails, or if it kills one process after another; `what` names the call.
+            ParamserverError: if the call fails, or if it kills one process after another; `label` names the call.
         """
         with self._lock:
             forgotten, self.forgotten = tuple(self.forgotten), set()
-            # Only deaths at the same call count.
+            # Each call has its own limit of restarts.
             supervisor = None
             while True:
                 call = Call(method, arguments, sampling_key, forgotten, None if setup is self._setup else setup)
@@ -83,7 +83,9 @@ class ComputingProcess(Supervised):
                     if reply.error is not None:
                         raise reply.error
                     return reply.value
-                self._restart(supervisor := supervisor or Supervisor(), what)
+                if supervisor is None:
+                    supervisor = Supervisor()
+                self._restart(supervisor, label)
 
     def _ask(self, call: Call) -> Reply | None:
         """Return the reply; None if the process has died."""
@@ -98,13 +100,13 @@ class ComputingProcess(Supervised):
             return None
         return reply
 
-    def _restart(self, supervisor: Supervisor, what: str) -> None:
+    def _restart(self, supervisor: Supervisor, label: str) -> None:
         self.stop()
         dead = self.process
         while self.process is dead:
             if not supervisor.keep_running(self):
                 raise ModelError(
-                    f"{self.exit_reason()} at {what}, and has had all its {MAX_RESTARTS} restarts. The model or the "
+                    f"{self.exit_reason()} at {label}, and has had all its {MAX_RESTARTS} restarts. The model or the "
                     "data probably kills the process, for example because memory runs out or a C library crashes"
                 )
             time.sleep(_POLL_S)
@@ -129,12 +131,13 @@ class ProcessRunner(Runner):
         self.placed: dict[int, ComputingProcess] = {}
 
     def begin_job(self, job: Job, access: Access) -> GradientComputation:
-        """See `Runner.begin_job`."""
+        """Return a computation that runs in the child processes."""
         return _RemoteComputation(self, job, Setup(job.to_json(), access, None))
 
     def place(self, shards: Sequence[int]) -> None:
         """Choose a different process for each shard, if possible one that has its data."""
-        free, new = list(self.children), []
+        free = list(self.children)
+        new = []
         for shard in shards:
             if (child := next((each for each in free if shard in each.shards), None)) is None:
                 new.append(shard)
@@ -154,15 +157,15 @@ class ProcessRunner(Runner):
         Both θ and `out` are shared memory if the system has it. Otherwise they are copied through the socket.
         """
         assert isinstance(computation, _RemoteComputation)
-        what = f"step {step} of shard {shard}"
+        label = f"step {step} of shard {shard}"
         if shared_memory.AVAILABLE:
             gradient: Gradient = await self.in_thread(
-                computation.call, shard, what, "gradient", theta, shard, step, out
+                computation.call, shard, label, "gradient", theta, shard, step, out
             )
             return gradient
         forms = {name: (values.shape, values.dtype) for name, values in out.items()}
         arguments = "copied_gradient", theta, shard, step, forms
-        copied: tuple[Gradient, dict[str, Array]] = await self.in_thread(computation.call, shard, what, *arguments)
+        copied: tuple[Gradient, dict[str, Array]] = await self.in_thread(computation.call, shard, label, *arguments)
         for name, values in copied[1].items():
             out[name][...] = values
         return copied[0]
@@ -173,11 +176,12 @@ class _RemoteComputation(GradientComputation):
 
     def __init__(self, runner: ProcessRunner, job: Job, setup: Setup) -> None:
         super().__init__(job, setup.access)
-        self._runner, self._setup = runner, setup
+        self._runner = runner
+        self._setup = setup
 
-    def call(self, shard: int, what: str, method: str, *arguments: Any) -> Any:
+    def call(self, shard: int, label: str, method: str, *arguments: Any) -> Any:
         child = self._runner.placed.get(shard, self._runner.children[0])
-        return child.call(self._setup, self.sampling_key, what, method, *arguments)
+        return child.call(self._setup, self.sampling_key, label, method, *arguments)
 
     def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
         # Each process prepares its shards at its next call.

@@ -20,8 +20,10 @@ from paramserver.worker.data.job_data import JobData
 _TOLERANCE = 1e-4
 #: The steps after which `check_additive` runs. At first, all examples may have the same loss, which would hide a fault.
 _CHECKED_STEPS = (0, 4, 16, 64)
-#: Number of shards that it checks, and the maximum number of rows from each.
-_CHECKED_SHARDS, _CHECKED_ROWS = 4, 64
+#: Number of shards that `check_additive` checks.
+_CHECKED_SHARDS = 4
+#: Maximum number of rows that are checked in each shard.
+_CHECKED_ROWS = 64
 
 
 def last_denominator(job: Job, model: FrameworkModel, samples: int) -> float | None:
@@ -71,19 +73,20 @@ def check_additive(model: FrameworkModel, data: JobData, theta: Params, shard: i
     # A loss that is in doubt has a warning already.
     if step not in _CHECKED_STEPS or shard >= _CHECKED_SHARDS or doubt or not _combines_losses(data.job):
         return
-    opened = data.shard(shard)
-    if not (half := min(max(2, rows), opened.rows, _CHECKED_ROWS) // 2):
+    shard_data = data.shard(shard)
+    half = min(max(2, rows), shard_data.rows, _CHECKED_ROWS) // 2
+    if half == 0:
         return
 
     def loss_of(chosen: NDArray[np.int64], step: int = step) -> tuple[float, float]:
-        return model.loss_without_gradient(theta, opened.batch_of(chosen, step)) or (0.0, 0.0)
+        return model.loss_without_gradient(theta, shard_data.batch_of(chosen, step)) or (0.0, 0.0)
 
-    chosen = np.random.default_rng([shard, step]).choice(opened.rows, 2 * half, replace=False)
+    chosen = np.random.default_rng([shard, step]).choice(shard_data.rows, 2 * half, replace=False)
     try:
         if _is_additive(loss_of, chosen):
             return
         # A `collate_fn` may mix or pad the examples, so that a position does not keep its random numbers.
-        examples = opened.batch_of(chosen, step).examples
+        examples = shard_data.batch_of(chosen, step).examples
         if examples is not None and not examples.are_in_memory and loss_of(chosen) != loss_of(chosen, step + 1):
             return
     except Exception:
@@ -122,5 +125,6 @@ def _is_additive(loss_of: Callable[[NDArray[np.int64]], tuple[float, float]], ro
         total = sum(count for _, count in losses)
         return sum(loss * count for loss, count in losses if count) / total if total else 0.0
 
-    mixed, apart = combined((a, b), (b, a)), combined((a, a), (b, b))
+    mixed = combined((a, b), (b, a))
+    apart = combined((a, a), (b, b))
     return not math.isfinite(mixed) or math.isclose(mixed, apart, rel_tol=_TOLERANCE, abs_tol=1e-6)

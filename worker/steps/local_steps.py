@@ -37,7 +37,8 @@ def local_steps(
     Warning: on shards with different distributions, each local θ drifts towards the optimum of its own shard, and more
     so for a larger H. θ then does not reach the optimum of all data.
     """
-    train, optimizer = data.job.train, data.job.optimizer
+    train = data.job.train
+    optimizer = data.job.optimizer
     rate = optimizer.learning_rate if train.local_learning_rate is None else train.local_learning_rate
     if train.local_update == "difference" and hasattr(model, "local_steps"):
         raise ModelError(
@@ -50,7 +51,8 @@ def local_steps(
     for values in readonly.values():
         values.flags.writeable = False
     gradients = {name: np.zeros_like(values) for name, values in theta.items()}
-    loss_sum, samples = 0.0, 0
+    loss_sum = 0.0
+    samples = 0
     for number in range(step * train.local_steps, (step + 1) * train.local_steps):
         batch = data.batch(shard, number)
         loss, arrays = gradient_of(readonly, batch, shard, number)

@@ -41,7 +41,9 @@ class OnlineLearning:
     """Takes the steps of one job. For each step, the worker calls `keys`, pulls these rows, and calls `learn`."""
 
     def __init__(self, model: Model, tables: dict[str, Table], data: JobData) -> None:
-        self._model, self._tables, self._data = model, tables, data
+        self._model = model
+        self._tables = tables
+        self._data = data
         #: For each shard, the step and examples from the last call of `keys`.
         self._indexed: dict[int, tuple[int, IndexedBatch]] = {}
         #: For each shard, the next step and its prefetched examples.
@@ -50,8 +52,8 @@ class OnlineLearning:
 
     def batch(self, shard: int, step: int) -> Batch:
         """Return the examples of all local steps of (shard, step)."""
-        opened = self._data.shard(shard)
-        return opened.batch_of(opened.order.rows_to_learn(step, self._data.job.train.local_steps), step)
+        shard_data = self._data.shard(shard)
+        return shard_data.batch_of(shard_data.order.rows_to_learn(step, self._data.job.train.local_steps), step)
 
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         """Return the distinct keys of the rows that (shard, step) needs, by table."""
@@ -72,9 +74,10 @@ class OnlineLearning:
         if shard not in self._indexed:
             # This computing process replaces one that has died after `keys`.
             self.keys(shard, step)
-        rate, (known, indexed) = self._data.job.train.local_learning_rate, self._indexed.pop(shard)
+        rate = self._data.job.train.local_learning_rate
+        indexed_step, indexed = self._indexed.pop(shard)
         assert rate is not None
-        assert known == step
+        assert indexed_step == step
         new = {name: values.copy() for name, values in theta.items()}
         with self._data.in_step(shard, step):
             loss = checked_loss(call(self._model, "learn", new, indexed.places, indexed.batch, rate))
@@ -111,8 +114,9 @@ def unique_keys(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
         raise ModelError("learning example by example needs numba, which is missing: pip install 'paramserver[sparse]'")
     bits = max(10, (2 * keys.size).bit_length())
     slots = np.full(1 << bits, -1, np.int32)
-    unique, places = np.empty(keys.size, np.uint64), np.empty(keys.size, np.int32)
-    count = _loop()(keys.ravel().view(np.uint64), slots, np.uint64(64 - bits), unique, places)
+    unique = np.empty(keys.size, np.uint64)
+    places = np.empty(keys.size, np.int32)
+    count = _compiled_distinct()(keys.ravel().view(np.uint64), slots, np.uint64(64 - bits), unique, places)
     different = unique[:count].view(np.int64)
     order = np.argsort(different)
     ranks = np.empty(count, np.int32)
@@ -121,16 +125,18 @@ def unique_keys(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
 
 
 @lru_cache
-def _loop() -> Callable[..., Any]:
+def _compiled_distinct() -> Callable[..., Any]:
     import numba  # an extra, and slow to import
 
-    keys, places = numba.types.Array(numba.uint64, 1, "C", readonly=True), numba.int32[::1]
+    keys = numba.types.Array(numba.uint64, 1, "C", readonly=True)
+    places = numba.int32[::1]
     return kernels.compiled(_distinct, keys, places, numba.uint64, numba.uint64[::1], places)
 
 
 def _distinct(keys: Any, slots: Any, shift: Any, unique: Any, places: Any) -> int:
     """Number the unique keys in the order of their first occurrence, and return how many there are."""
-    count, mask = 0, slots.size - 1
+    count = 0
+    mask = slots.size - 1
     for i in range(keys.size):
         slot = np.int64((keys[i] * _GOLDEN) >> shift)
         while slots[slot] >= 0 and unique[slots[slot]] != keys[i]:

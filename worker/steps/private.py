@@ -24,14 +24,15 @@ def private_gradient(
     model: Model, data: JobData, theta: Params, shard: int, step: int, key: bytes, clip: float
 ) -> tuple[Params, int]:
     """Return the mean clipped gradient of a secret batch, and the expected number of samples that it is divided by."""
-    opened, all_rows = data.shard(shard), data.stats.rows
+    shard_data = data.shard(shard)
+    all_rows = data.stats.rows
     rate = expected_batch_size(data.job.data.batch_size, all_rows) / all_rows
-    rows = poisson_sample(key, shard, step, opened.rows, rate)
-    samples = max(1, round(rate * opened.rows))
+    rows = poisson_sample(key, shard, step, shard_data.rows, rate)
+    samples = max(1, round(rate * shard_data.rows))
     if not rows.size:
         return {name: np.zeros_like(values) for name, values in theta.items()}, samples
     with data.in_step(shard, step):
-        total = clipped_sum(model, theta, opened.batch_of(rows, step), rows, clip)
+        total = clipped_sum(model, theta, shard_data.batch_of(rows, step), rows, clip)
     return {name: np.asarray(total[name] / samples, theta[name].dtype) for name in theta}, samples
 
 

@@ -16,7 +16,7 @@ from paramserver.wire.limits import PROGRAM_SAMPLES
 from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, ascending, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array, is_finite
 from paramserver.worker.compute import Gradient
-from paramserver.worker.exchange.embedding_rows import Wanted
+from paramserver.worker.exchange.embedding_rows import DistinctKeys
 
 NO_KEYS: Keys = np.empty(0, np.int64)
 
@@ -69,13 +69,13 @@ def _finite_copy(name: str, value: Any, dtype: str) -> Array:
     return array
 
 
-def _numbers(what: str, value: Any) -> Array:
+def _numbers(label: str, value: Any) -> Array:
     try:
         array = np.asarray(as_numpy(value))
     except ValueError:
         array = np.asarray(None)
     if array.dtype.kind not in "iuf" or np.ma.is_masked(value):
-        raise ModelError(f"{what} is {reprlib.repr(value)}, but must be an array of real numbers")
+        raise ModelError(f"{label} is {reprlib.repr(value)}, but must be an array of real numbers")
     return array
 
 
@@ -91,33 +91,33 @@ def checked_keys(table: str, keys: Any) -> Keys:
     return array.astype(np.int64, order="C")
 
 
-def wanted_rows(rows: Any) -> dict[str, Wanted]:
+def wanted_rows(rows: Any) -> dict[str, DistinctKeys]:
     """Return the distinct keys of each table in the argument `rows`.
 
     Raises:
         RequestError: if it does not map names to keys.
     """
     check_mapping("rows", rows, '{"table": keys}')
-    return {name: Wanted.of(checked_keys(name, keys)) for name, keys in rows.items()}
+    return {name: DistinctKeys.of(checked_keys(name, keys)) for name, keys in rows.items()}
 
 
-def check_mapping(what: str, value: Any, example: str) -> None:
+def check_mapping(label: str, value: Any, example: str) -> None:
     """Check that an argument maps names to values; raise `ModelError` if it does not."""
     if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value):
-        raise ModelError(f"{what} is {reprlib.repr(value)}, but must be a dict with names, such as {example}")
+        raise ModelError(f"{label} is {reprlib.repr(value)}, but must be a dict with names, such as {example}")
 
 
-def check_names(what: str, given: Collection[str], known: Collection[str]) -> None:
+def check_names(label: str, names: Collection[str], known: Collection[str]) -> None:
     """Check that the job has tensors or tables with these names; raise `ModelError` if it does not."""
-    for name in given:
+    for name in names:
         if name not in known:
             hint = did_you_mean(name, known) or "."
-            raise ModelError(f"the job has no {what} {name!r}{hint} It has: {', '.join(known) or 'none'}")
+            raise ModelError(f"the job has no {label} {name!r}{hint} It has: {', '.join(known) or 'none'}")
 
 
 def write_gradient(
     gradient: Any, samples: Any, loss: Any, out: Mapping[str, Array], tables: Mapping[str, Table], dtype: np.dtype[Any]
-) -> tuple[Gradient, dict[str, Wanted]]:
+) -> tuple[Gradient, dict[str, DistinctKeys]]:
     """Check the arguments of `push`, and copy them. The dense tensors go to `out`, multiplied by `samples`.
 
     Returns:
@@ -127,17 +127,21 @@ def write_gradient(
         ModelError: if a name, a shape or a type is wrong, or a value is not finite.
     """
     if gradient is None:
-        gradient, samples, loss = {name: np.zeros_like(view) for name, view in out.items()}, 0, 0.0
+        gradient = {name: np.zeros_like(view) for name, view in out.items()}
+        samples = 0
+        loss = 0.0
     elif not isinstance(samples, int | Integral) or not 1 <= int(samples) <= PROGRAM_SAMPLES:
         raise ModelError(
             f"samples is {samples!r}, but must be a whole number from 1 to {PROGRAM_SAMPLES:,}. If this rank has no "
             "data for the step, call push(None)"
         )
     # A numpy integer would make the products float64.
-    samples, loss = int(samples), math.nan if loss is None else checked_loss(loss)
+    samples = int(samples)
+    loss = math.nan if loss is None else checked_loss(loss)
     if not isinstance(gradient, dict) or gradient.keys() != out.keys():
         _check_gradient_names(gradient, out, tables)
-    rows, wanted = {}, {}
+    rows = {}
+    wanted = {}
     with np.errstate(over="ignore", invalid="ignore"):
         for name, view in out.items():
             values = _gradient_of(name, gradient[name], view.shape, dtype)
@@ -146,9 +150,10 @@ def write_gradient(
             pair = gradient.get(name, (NO_KEYS, np.empty((0, table.dim), dtype)))
             if not isinstance(pair, tuple | list) or len(pair) != 2:
                 raise ModelError(f"{name!r} is a table, so its gradient must be a pair (keys, gradients)")
-            given = Wanted.of(checked_keys(name, pair[0]))
-            values = _gradient_of(name, pair[1], (*given.shape, table.dim), dtype)
-            rows[name], wanted[name] = given.gather(values, samples), given
+            keys = DistinctKeys.of(checked_keys(name, pair[0]))
+            values = _gradient_of(name, pair[1], (*keys.shape, table.dim), dtype)
+            rows[name] = keys.gather(values, samples)
+            wanted[name] = keys
             _check_finite(name, values, rows[name])
     return Gradient(loss, rows, samples, is_packed=True, is_gathered=True), wanted
 

@@ -25,7 +25,7 @@ from paramserver.wire.security.printable import make_printable
 from paramserver.wire.tensors.embeddings import tensor_names
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, likely_cause
-from paramserver.worker.exchange.embedding_rows import Wanted
+from paramserver.worker.exchange.embedding_rows import DistinctKeys
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +47,8 @@ class Calls:
         check_not_forked()
         if not timeout_s >= 0:
             raise RequestError(f"timeout_s is {timeout_s!r}, but must be 0 or more")
-        self.server, self.timeout_s = server, timeout_s
+        self.server = server
+        self.timeout_s = timeout_s
         self._logged_at: dict[str, float] = {}
         #: The addresses of all servers, the coordinator first.
         self.addresses = self.repeat(lambda: addresses_of(server), Unreachable)
@@ -76,7 +77,8 @@ class Calls:
 
     def _locate(self) -> str:
         with suppress(Unreachable):
-            before, self.addresses = self.addresses, addresses_of(self.server)
+            before = self.addresses
+            self.addresses = addresses_of(self.server)
             if before != self.addresses:
                 self._reconnect()
         return self.addresses[0]
@@ -143,7 +145,7 @@ class Calls:
         theta, version, _ = self._call(lambda: assemble(each.chunk for each in self._stub.ReadProgram(request)))
         return theta, version
 
-    def read_rows(self, job: str, wanted: Mapping[str, Wanted]) -> tuple[dict[str, Array], int]:
+    def read_rows(self, job: str, wanted: Mapping[str, DistinctKeys]) -> tuple[dict[str, Array], int]:
         """Return the rows of the distinct keys by table, shape (n, dim), and their version."""
         if (count := sum(each.keys.size for each in wanted.values())) > SELECTED_KEYS:
             raise RequestError(f"rows has {count:,} keys, but one read can have {SELECTED_KEYS:,}: read them in parts")

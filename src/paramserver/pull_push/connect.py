@@ -63,7 +63,7 @@ def connect(
             coordinator first: `"a:50051,b:50051"`.
         name: identifies one run. A job that was interrupted continues; one that has ended is an error.
         rank: from 0 to `workers` − 1, if each worker has its own data. None if workers are interchangeable.
-        workers: the number of ranks. With `rank=None`, the most workers that compute at the same time.
+        workers: the number of ranks. With `rank=None`, the maximum number that compute at the same time.
         init: the first θ, as arrays by name, all float32 or all float64. In mode sync, the values of rank 0 count;
             otherwise, the first to arrive. `t.keys` and `t.rows` are the first rows of a table `t`.
         tables: embedding tables by name, whose rows are pulled and pushed by key.
@@ -80,7 +80,8 @@ def connect(
     if not isinstance(name, str) or not name:
         raise RequestError(f"name is {name!r:.80}, but the job needs a name, such as 'line'")
     check_job_name(name)
-    rank, workers = _plain(rank), _plain(workers)
+    rank = _plain(rank)
+    workers = _plain(workers)
     settings = {key: _plain(value) for key, value in (settings | {"steps": steps}).items() if value is not None}
     if "dtype" in settings:
         settings["dtype"] = _dtype_name(settings["dtype"])
@@ -93,7 +94,8 @@ def connect(
             job_id, job = _join_by_name(calls, name, rank, workers, settings, finished_ok)
             first = dense = None
         else:
-            init, tables = {} if init is None else init, {} if tables is None else tables
+            init = {} if init is None else init
+            tables = {} if tables is None else tables
             _check_parameters(init, tables)
             settings["dtype"] = settings.get("dtype") or dtype_of(init, tables)
             dense, rows = first_parameters(init, tables, settings["dtype"])

@@ -20,7 +20,7 @@ from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, Reque
 from paramserver.wire.job.program import layout_of, tables_of, why_invalid_push
 from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.tensors.layout import Array
-from paramserver.worker.exchange.embedding_rows import Wanted
+from paramserver.worker.exchange.embedding_rows import DistinctKeys
 from paramserver.worker.program_session import Push, Step
 
 #: How long a program that ends with an exception waits for the server to confirm its last push.
@@ -48,7 +48,10 @@ class Connection:
         init: Mapping[str, Array] | None,
     ) -> None:
         self.rank = rank
-        self._calls, self._job_id, self._job, self._has_rank = calls, job_id, job, rank is not None
+        self._calls = calls
+        self._job_id = job_id
+        self._job = job
+        self._has_rank = rank is not None
         self._tables = tables_of(job)
         #: The names of the dense tensors, in the order in which the program has given them.
         self._order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
@@ -57,9 +60,9 @@ class Connection:
         self._source = StepSource(calls, session, job_id, label, self._number_of)
         #: The step that has arrived and is not pushed yet.
         self._step: Step | None = None
-        #: When `steps` yielded that step; None if it has not.
+        #: When `steps` yielded `_step`; None if it has not.
         self._yielded_at: float | None = None
-        #: That step was lost during a pull of rows, or the job was stopped. Its push is dropped.
+        #: Whether `_step` was lost during a pull of rows, or the job was stopped. Its push is dropped.
         self._is_obsolete = False
         self._has_looped = self._has_finished = self._is_closed = False
         self._source.until_joined()
@@ -88,12 +91,14 @@ class Connection:
             number = self._number_of(step.assignment)
             if self._yielded_at is not None:
                 raise RequestError(f"step {number} was not pushed. If this rank has no data for it, call push(None)")
-            self.rank, self._yielded_at = step.assignment.shard, time.perf_counter()
+            self.rank = step.assignment.shard
+            self._yielded_at = time.perf_counter()
             yield number
         self._has_finished = True
 
     def _begin_loop(self) -> None:
-        step, self._has_looped = self._current_step(), True
+        step = self._current_step()
+        self._has_looped = True
         if step is None:
             return
         if step.assignment.step or (step.version and not self._has_rank):
@@ -103,7 +108,7 @@ class Connection:
         elif self._has_other_init(step):
             self._source.warn("init is ignored, because the job already has other values. To use it, choose a new name")
         if not step.is_in_round:
-            # Its θ has aged since `connect`, for example while the program loaded its data.
+            # The step's θ has aged since `connect`, for example while the program loaded its data.
             self._source.give_back(step)
             self._step = None
 
@@ -141,7 +146,7 @@ class Connection:
         distinct = self._pull_rows(wanted)
         return {name: keys.spread(distinct[name]).copy() for name, keys in wanted.items()}
 
-    def _pull_rows(self, wanted: Mapping[str, Wanted]) -> dict[str, Array]:
+    def _pull_rows(self, wanted: Mapping[str, DistinctKeys]) -> dict[str, Array]:
         keys = {name: wanted[name].keys if name in wanted else NO_KEYS for name in self._tables}
         while (step := self._current_step()) is not None and not self._is_obsolete:
             if (rows := self._source.pull_rows(step, keys)) is not None:
@@ -178,7 +183,8 @@ class Connection:
             ModelError: if a name, a shape or a type is wrong, or a value is not finite. You can then push again.
             RequestError: if the step was already pushed, or the call is outside the loop.
         """
-        step, yielded_at = self._step, self._yielded_at
+        step = self._step
+        yielded_at = self._yielded_at
         if step is None or yielded_at is None:
             self._check_open()
             raise RequestError("there is no step to push: call push once in each pass of `for step in server.steps()`")
@@ -187,9 +193,12 @@ class Connection:
         if self._is_obsolete:
             why = "the server has withdrawn the step" if self._source.end is None else "the job has ended"
             self._source.warn(f"the push of step {self._number_of(step.assignment)} does not count, because {why}")
-            self._step, self._yielded_at, self._is_obsolete = None, None, False
+            self._step = None
+            self._yielded_at = None
+            self._is_obsolete = False
             return
-        version, dtype = step.version, step.buffer.flat.dtype
+        version = step.version
+        dtype = step.buffer.flat.dtype
         while step is not None:
             copied, wanted = write_gradient(gradient, samples, loss, step.buffer.views, self._tables, dtype)
             self._step = self._yielded_at = None
@@ -272,7 +281,8 @@ class Connection:
             self._release(reason)
 
     def _release(self, reason: str = "") -> None:
-        self._is_closed, self._step = True, None
+        self._is_closed = True
+        self._step = None
         atexit.unregister(self._abort)
         self._source.close(reason)
         self._calls.close()

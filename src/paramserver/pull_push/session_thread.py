@@ -54,15 +54,15 @@ class SessionThread:
         except Exception as error:
             self._events.put(error)
 
-    def tell(self, event: Event) -> None:
-        """In the session's thread: see `Program`."""
+    def on_event(self, event: Event) -> None:
+        """Queue an event for the program. The session calls this in its own thread."""
         self._events.put(event)
 
     async def next_request(self, step: Step) -> Request:
-        """In the session's thread: see `Program`. Requests about the steps of an earlier connection are dropped."""
+        """Wait, in the session's thread, for a request about this step. Requests about earlier steps are dropped."""
         while True:
             try:
-                about, request = self._requests.get(timeout=_BLOCK_S)
+                requested_step, request = self._requests.get(timeout=_BLOCK_S)
             except queue.Empty:
                 self._wake = asyncio.Event()
                 # A request may have come before `_wake` was set.
@@ -70,7 +70,7 @@ class SessionThread:
                     await self._wake.wait()
                 self._wake = None
                 continue
-            if about is step:
+            if requested_step is step:
                 return request
 
     @property

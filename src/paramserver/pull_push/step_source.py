@@ -25,7 +25,8 @@ POLL_S = 1.0
 class StepSource:
     """The steps of one worker, and the end of its job.
 
-    Every wait also ends with the job. It raises `JobFailed` if the job fails, and the session's error if that does.
+    Every wait also ends with the job. It raises `JobFailed` if the job fails, and the session's error if the session
+    fails.
 
     Args:
         label: begins each line of the log, such as "job line, rank 0".
@@ -35,8 +36,11 @@ class StepSource:
     def __init__(
         self, calls: Calls, session: SessionThread, job_id: str, label: str, number_of: Callable[[pb.Assignment], int]
     ) -> None:
-        self._calls, self._session, self._job_id = calls, session, job_id
-        self._label, self._number_of = label, number_of
+        self._calls = calls
+        self._session = session
+        self._job_id = job_id
+        self._label = label
+        self._number_of = number_of
         #: Set once the job is done or stopped, and its result is saved.
         self.end: pb.PollProgramResponse | None = None
         #: The dense tensors of the result and their version, or why they cannot be read; None before the end.
@@ -49,12 +53,12 @@ class StepSource:
         self._unconfirmed: pb.Assignment | None = None
         #: The last push of each shard, unless it was refused.
         self._pushed: dict[int, pb.Assignment] = {}
-        #: The server has returned to a snapshot, and the program has yet to begin repeating its steps.
+        #: Whether the server has returned to a snapshot, and the program has yet to begin repeating its steps.
         self._has_gone_back = False
         #: The version of the last step.
         self._version = 0
         self._rows: Rows | None = None
-        #: No step has arrived since the session last joined the job.
+        #: True from the moment the session joins the job until a step arrives.
         self._has_just_joined = False
         #: The server's answer to the last push; None if none has arrived.
         self._outcome: pb.Acknowledged | pb.Refusal | None = None
@@ -67,7 +71,8 @@ class StepSource:
     def next_step(self) -> Step | None:
         """Wait for the next step; return None if the job has ended. In mode sync, this is the barrier."""
         self._until_offered()
-        step, self._offered = self._offered, None
+        step = self._offered
+        self._offered = None
         return step
 
     def _until_offered(self) -> None:
@@ -84,15 +89,18 @@ class StepSource:
         """Return the rows of these keys; None if the step has become obsolete."""
         self._session.request(step, PullRows(keys))
         self._wait(lambda: self._rows is not None)
-        answer, self._rows = self._rows, None
+        answer = self._rows
+        self._rows = None
         return None if answer is None else answer.rows
 
     def push(self, step: Step, push: Push) -> None:
         """Send a gradient, without waiting."""
         if self._has_gone_back:
-            self._pushed, self._has_gone_back = {}, False
+            self._pushed = {}
+            self._has_gone_back = False
         self._unconfirmed = self._pushed[step.assignment.shard] = step.assignment
-        self._paused, self._outcome = None if step.is_in_round else step, None
+        self._paused = None if step.is_in_round else step
+        self._outcome = None
         self._session.request(step, push)
 
     def until_confirmed(self, timeout_s: float = math.inf) -> None:
@@ -145,15 +153,18 @@ class StepSource:
             if event is None or isinstance(event, pb.JobEnded):
                 self._poll(began)
             if event is not None:
-                self._handle(event)
+                self._on_event(event)
 
-    def _handle(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         match event:
             case Step():
                 if self._has_just_joined:
                     self._report_lost_steps(event)
-                self._offered, self._version = event, event.version
-                self._paused, self._unconfirmed, self._has_just_joined = None, None, False
+                self._offered = event
+                self._version = event.version
+                self._paused = None
+                self._unconfirmed = None
+                self._has_just_joined = False
             case Rows():
                 self._rows = event
             case pb.JobStarted():
@@ -162,13 +173,15 @@ class StepSource:
                 raise JobFailed(printable(event.reason))
             case pb.Acknowledged() | pb.Refusal():
                 if self._unconfirmed is not None and _is_same_step(event, self._unconfirmed):
-                    self._unconfirmed, self._outcome = None, event
+                    self._unconfirmed = None
+                    self._outcome = event
                 if isinstance(event, pb.Refusal):
                     self._report_refusal(event)
 
     def _report_lost_steps(self, step: Step) -> None:
         """Say which pushes a broken connection has cost, given the first step after it."""
-        number, last = self._number_of(step.assignment), self._pushed.get(step.assignment.shard)
+        number = self._number_of(step.assignment)
+        last = self._pushed.get(step.assignment.shard)
         if step.version < self._version or (last is not None and step.assignment.step < last.step):
             self.warn(f"the server has gone back to its last snapshot, so the steps are repeated from step {number}")
             self._has_gone_back = True
@@ -206,7 +219,9 @@ class StepSource:
         except (JobFailed, NotReady) as error:
             self.result = error
         self._session.close()
-        self.end, self._offered, self._unconfirmed = end, None, None
+        self.end = end
+        self._offered = None
+        self._unconfirmed = None
         if lost := self.lost_pushes(end.clock):
             self.warn(f"the job has ended without {lost}: {end.reason}")
         elif end.state == pb.JOB_STATE_STOPPED:

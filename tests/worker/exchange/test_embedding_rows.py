@@ -7,14 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays
 
-from paramserver.worker.exchange.embedding_rows import Wanted
+from paramserver.worker.exchange.embedding_rows import DistinctKeys
 
 NAMED = arrays(np.int64, array_shapes(min_dims=1, max_dims=3, max_side=6), elements=st.integers(-5, 5))
 
 
 @given(NAMED, st.integers(1, 3))
 def test_every_occurrence_of_a_key_gets_its_row(named: np.ndarray, dim: int) -> None:
-    wanted = Wanted.of(named)
+    wanted = DistinctKeys.of(named)
     assert wanted.keys.tolist() == sorted(set(named.ravel().tolist()))
     rows = wanted.keys[:, None] * 10.0 + np.arange(dim)
     spread = wanted.spread(rows)
@@ -29,7 +29,7 @@ def test_gradients_of_one_key_are_summed_in_order_of_occurrence(
 ) -> None:
     rng = np.random.default_rng(0)
     gradient = (rng.standard_normal((*named.shape, dim)) * 10.0 ** rng.integers(-6, 6, (*named.shape, 1))).astype(dtype)
-    wanted = Wanted.of(named)
+    wanted = DistinctKeys.of(named)
     found = wanted.gather(gradient, samples)
     assert (found.dtype, found.shape) == (dtype, (wanted.keys.size, dim))
     flat = gradient.reshape(-1, dim).astype(np.float64)
@@ -43,8 +43,8 @@ def test_gradients_of_one_key_are_summed_in_order_of_occurrence(
 
 def test_ascending_keys_are_used_unchanged() -> None:
     named = np.array([-3, 0, 8])
-    wanted = Wanted.of(named)
+    wanted = DistinctKeys.of(named)
     assert wanted.inverse is None
     gradient = np.array([[1.5], [2.5], [3.5]], np.float32)
     assert wanted.gather(gradient, 4).tolist() == [[6], [10], [14]]
-    assert Wanted.of(np.empty((0, 3), np.int64)).spread(np.empty((0, 2))).shape == (0, 3, 2)
+    assert DistinctKeys.of(np.empty((0, 3), np.int64)).spread(np.empty((0, 2))).shape == (0, 3, 2)

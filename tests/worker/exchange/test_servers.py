@@ -116,7 +116,7 @@ def prefetched(
         partition = holding(theta, stream)
         await partition.pull(3, in_step=True)
         assert stream.destination is None
-        await partition.push(pb.Push(version=3), [(0, np.ones(1)), (1, np.ones(1))], asks=True)
+        await partition.push(pb.Push(version=3), [(0, np.ones(1)), (1, np.ones(1))], pulls_next=True)
         assert stream.destination(0, 8).tobytes() == theta.tobytes()
         await partition.pull(wanted, in_step=in_step)
         return stream
