@@ -53,15 +53,15 @@ def test_a_change_is_applied_once_and_only_to_the_version_before_it() -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("servers", [1, 2])
 def test_after_the_first_version_all_servers_send_only_changes(monkeypatch: pytest.MonkeyPatch, servers: int) -> None:
-    full_versions, take = set(), Server.take
+    full_versions, on_work = set(), Server.on_work
 
     def watch(server: Server, work: pb.Work, payload: Any) -> None:
         if payload.nbytes and not work.is_change:
             full_versions.add(work.version)
-        take(server, work, payload)
+        on_work(server, work, payload)
 
     exact = train(monkeypatch, make_job("full"), servers)
-    monkeypatch.setattr(Server, "take", watch)
+    monkeypatch.setattr(Server, "on_work", watch)
     # A change of several messages would otherwise need millions of parameters.
     in_messages = Store._change_messages
     monkeypatch.setattr(Store, "_change_messages", lambda store, last, change, _: in_messages(store, last, change, 300))
