@@ -15,7 +15,7 @@ from paramserver.client.gitignore import IgnoreRule, ignored_by_git, is_excluded
 from paramserver.models.files.archive import can_travel, pack
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.section import is_custom
@@ -114,16 +114,22 @@ def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dic
         log.warning("%s is not the folder of one project, so only the script and what it imports are sent", folder)
     # The first selection that is within the limit counts.
     for only in (None, named) if code and not is_home else (named,):
-        reasons = dict(islice(_walk(folder, "", ignored_by_git(folder, only), [], only), 2 * MOST_FILES))
+        reasons = dict(islice(_walk(folder, "", ignored_by_git(folder, only), [], only), 2 * MAX_PROJECT_FILES))
         files = code | {name for name, why in reasons.items() if not why}
         sizes = {name: (folder / name).stat().st_size for name in files}
-        if len(reasons) < 2 * MOST_FILES and len(sizes) <= MOST_FILES and sum(sizes.values()) <= MOST_BYTES:
+        if (
+            len(reasons) < 2 * MAX_PROJECT_FILES
+            and len(sizes) <= MAX_PROJECT_FILES
+            and sum(sizes.values()) <= MAX_PROJECT_BYTES
+        ):
             return {*sizes}, {name: why for name, why in reasons.items() if why and name not in code}
         if job.is_script:
             raise RequestError(_too_large(folder, sizes))
         if only is None:
             log.warning("%s. This job takes only the files that it names or imports", _too_large(folder, sizes))
-    return code, dict.fromkeys(named, f"the data has more than {MOST_FILES} files or {MOST_BYTES // 10**6} MB")
+    return code, dict.fromkeys(
+        named, f"the data has more than {MAX_PROJECT_FILES} files or {MAX_PROJECT_BYTES // 10**6} MB"
+    )
 
 
 def _too_large(folder: Path, sizes: dict[str, int]) -> str:
@@ -133,15 +139,16 @@ def _too_large(folder: Path, sizes: dict[str, int]) -> str:
         top = "".join(name.partition("/")[:2])
         total[top] += size
         count[top] += 1
-    exceeded = count if len(sizes) > MOST_FILES else total
+    exceeded = count if len(sizes) > MAX_PROJECT_FILES else total
     parts = []
     for top, _ in exceeded.most_common(3):
         in_files = f" in {count[top]} files" if count[top] > 1 else ""
         parts.append(f"{top} ({total[top] / 1e6:.1f} MB{in_files})")
     largest = ", ".join(parts)
     return (
-        f"{folder} is too large to send: the limit is {MOST_BYTES // 10**6} MB and {MOST_FILES} files, and the largest "
-        f"parts are {largest}. List what should stay here in {folder / '.gitignore'}, which needs no Git"
+        f"{folder} is too large to send: the limit is {MAX_PROJECT_BYTES // 10**6} MB and {MAX_PROJECT_FILES} "
+        f"files, and the largest parts are {largest}. List what should stay here in {folder / '.gitignore'}, "
+        "which needs no Git"
     )
 
 
@@ -200,8 +207,8 @@ def why_protected(folder: Path, name: str) -> str:
         return "is in a Python environment, a run directory or a state directory"
     if not path.is_file():
         return ""
-    if path.stat().st_size > MOST_BYTES:
-        return f"would replace a file of more than {MOST_BYTES // 10**6} MB"
+    if path.stat().st_size > MAX_PROJECT_BYTES:
+        return f"would replace a file of more than {MAX_PROJECT_BYTES // 10**6} MB"
     with path.open("rb") as file:
         content = file.read(LARGE_BYTES)
     if _may_be_key(path) or key_search()(content):

@@ -20,7 +20,7 @@ from paramserver.system.sockets import run
 from paramserver.wire.command_line import LogFormat, LogFormatOption
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.methods import Loader, load_nothing
-from paramserver.wire.limits import KEPT_JOBS, MOST_FINISHED, QUOTA_GB
+from paramserver.wire.limits import KEPT_JOBS, MAX_FINISHED, QUOTA_GB
 from paramserver.wire.logs import log_to_stderr, report_error
 from paramserver.wire.security.backup_key import restore_key
 from paramserver.wire.security.keys import ensure_server_key, use_no_key
@@ -76,7 +76,7 @@ def serve(
         int,
         typer.Option(
             min=1,
-            max=MOST_FINISHED,
+            max=MAX_FINISHED,
             metavar="N",
             help="Keep the results of this many earlier jobs of each key in --state.",
         ),

@@ -30,7 +30,7 @@ from paramserver.system.processes import user_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import FileServiceStub
 from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable, from_rpc_error
-from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.address import Server, addresses_of
 from paramserver.wire.transport.grpc_channels import PINGS, open_channel
@@ -126,7 +126,7 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
         inside = (name for name in written if (folder / name).resolve().is_relative_to(folder))
         sent = _smallest({name: written[name] for name in inside if can_return(name)})
         kinds = "links out of the folder, code, names that end with .key or .old, hidden files"
-        why = f": {kinds} and more than {MOST_BYTES // 10**6} MB are not returned"
+        why = f": {kinds} and more than {MAX_PROJECT_BYTES // 10**6} MB are not returned"
         try:
             # Even an empty archive is sent, because it replaces that of an earlier attempt.
             data = pack(folder, sent, project=_read_manifest(folder).get("project", ""))
@@ -236,9 +236,9 @@ def _copy_small_files(folder: Path, stayed: Collection[str]) -> None:
 
 def _smallest(files: dict[str, list[int]]) -> list[str]:
     """Return the smallest of `_files` that are within the limits together."""
-    names = sorted(files, key=files.__getitem__)[:MOST_FILES]
+    names = sorted(files, key=files.__getitem__)[:MAX_PROJECT_FILES]
     totals = accumulate(files[name][0] for name in names)
-    return [name for name, total in zip(names, totals, strict=True) if total <= MOST_BYTES]
+    return [name for name, total in zip(names, totals, strict=True) if total <= MAX_PROJECT_BYTES]
 
 
 def _files(folder: Path) -> dict[str, list[int]]:

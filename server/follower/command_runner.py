@@ -91,8 +91,8 @@ class CommandRunner:
         The job may have become longer since the snapshot; `total_steps` is its length now, or 0 if it is unknown.
 
         Raises:
-            NotReady: if they do not lead to this version.
-            StateError: if they are those of another server or job.
+            NotReady: if the snapshot and the log do not lead to this version.
+            StateError: if the files belong to another server or job.
         """
         snapshot = None if directory is None else directory.newest(version)
         if directory is None or snapshot is None or snapshot.job_id != self.job_id:
@@ -128,7 +128,8 @@ class CommandRunner:
         """Undo an extra validation of the last θ, if the previous best θ has this version; 0 means there was none."""
         store = self.store
         if store is not None and store.former_best is not None and store.former_best.version == version:
-            store.best, store.former_best = store.former_best, None
+            store.best = store.former_best
+            store.former_best = None
         elif store is not None and not version:
             store.best = None
 
@@ -179,7 +180,7 @@ class CommandRunner:
             session.has_begun = message.pull.job_id in ("", self.job_id)
         if not session.has_begun and kind != "initial":
             # The message is about an earlier job.
-            answer_over(session, message)
+            send_job_ended(session, message)
             return
         if kind == "pull":
             pull = message.pull
@@ -199,7 +200,8 @@ class CommandRunner:
 
     def _fetch(self, session: Session, version: int, number: int, held: int | None) -> None:
         if number >= session.number:
-            session.number, session.held = number, held
+            session.number = number
+            session.held = held
         self._carry_out(self.engine.fetch(Fetch(session.name, version, number)))
 
     def _on_pushes(self, session: Session, pushes: Sequence[tuple[pb.Push, memoryview]]) -> None:
@@ -245,15 +247,16 @@ class CommandRunner:
         """Carry out the engine's effects; `received` is the gradient to accept. Report errors, which end the job."""
         for effect in effects:
             try:
-                if not (self._fault and self._answer_with_fault(effect)):
-                    self._carry_out_one(effect, received)
+                if self._fault and self._answer_with_fault(effect):
+                    continue
+                self._carry_out_one(effect, received)
             except Exception as error:
                 self._fault = log_failure(error, self.engine.version)
                 self._send(pb.FollowResponse(broken=pb.Failure(reason=self._fault)))
                 self._answer_with_fault(effect)
 
     def _answer_with_fault(self, effect: Effect) -> bool:
-        """Answer a command after a failure; return whether that settles it."""
+        """Answer a command after a failure; return whether the command must be skipped."""
         match effect:
             case Measure():
                 self._send(pb.FollowResponse(sums=pb.Sums(fault=self._fault)))
@@ -266,7 +269,8 @@ class CommandRunner:
         return True
 
     def _carry_out_one(self, effect: Effect, received: Received | None) -> None:
-        partition, store = self.partition, self.store
+        partition = self.partition
+        store = self.store
         match effect:
             case ev.Refuse():
                 self._refuse(effect)
@@ -289,9 +293,13 @@ class CommandRunner:
             case ev.Accept(shard, step):
                 assert received is not None
                 partition.hold(received)
-                c = received.header
+                header = received.header
                 held = pb.Held(
-                    shard=shard, term=c.term, step=step, version=c.version, rest_terms=[each.term for each in c.rest]
+                    shard=shard,
+                    term=header.term,
+                    step=step,
+                    version=header.version,
+                    rest_terms=[addend.term for addend in header.rest],
                 )
                 self._send(pb.FollowResponse(held=held))
             case Measure(update):
@@ -320,7 +328,7 @@ class CommandRunner:
                     captured.set_result(self.snapshot() if effect.snapshot else store.frozen(best))
 
 
-def answer_over(session: Session, message: pb.TrainRequest) -> None:
+def send_job_ended(session: Session, message: pb.TrainRequest) -> None:
     """If a worker waits for an answer about an earlier job, tell it that there is none."""
     if message.WhichOneof("kind") in ("pull", "pull_rows"):
         session.send(encode(pb.TrainResponse(ended=pb.JobEnded(job_id=message.pull.job_id))))

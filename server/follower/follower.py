@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from paramserver.server.engine import events as ev
-from paramserver.server.follower.command_runner import CommandRunner, Send, answer_over
+from paramserver.server.follower.command_runner import CommandRunner, Send, send_job_ended
 from paramserver.server.follower.follower_engine import Measure
 from paramserver.server.jobs.durability.checkpointer import why_no_snapshot
 from paramserver.server.partition.worker_host import WorkerHost
@@ -71,8 +71,10 @@ class Follower(WorkerHost):
                 f"this is {self.place}, the coordinator takes it for {Place(lead.partition, lead.partitions)}; "
                 "check the order and number of its --peers"
             )
-        self.leave_lead(self.cluster)
-        self.cluster, self._send, self._end_lead = lead.cluster, send, end
+        self.stop_following(self.cluster)
+        self.cluster = lead.cluster
+        self._send = send
+        self._end_lead = end
         self._set_runner(None)
         self._receiver = SnapshotReceiver(1, self.place.partition)
         await self._close_wal()
@@ -87,16 +89,19 @@ class Follower(WorkerHost):
         return following
 
     async def _close_wal(self) -> None:
-        wal, self._wal = self._wal, None
+        wal = self._wal
+        self._wal = None
         if wal is not None:
             await wal.close()
 
-    def leave_lead(self, cluster: bytes) -> None:
+    def stop_following(self, cluster: bytes) -> None:
         """Stop following the coordinator of `cluster`, if it still leads. Workers then have to reconnect."""
         if self.cluster != cluster:
             return
         self._end_lead()
-        self.cluster, self._send, self._end_lead = b"", lambda _: None, lambda: None
+        self.cluster = b""
+        self._send = lambda _: None
+        self._end_lead = lambda: None
         self.end_streams()
 
     async def begin(self, begin: pb.Begin) -> None:
@@ -143,7 +148,7 @@ class Follower(WorkerHost):
 
     async def _begin(self, begin: pb.Begin) -> int:
         """Begin a job, and return the version of its best θ that is kept here."""
-        given = self._pop_received_snapshot(begin)
+        received_snapshot = self._pop_received_snapshot(begin)
         # Free θ of the previous job first.
         self._set_runner(None)
         self.owner = begin.owner
@@ -152,28 +157,29 @@ class Follower(WorkerHost):
         if self._directory is not None:
             self._directory.keeps = dict(begin.keeps)
         job = Job.from_json(begin.job_json)
-        keeps = self._directory if job.server.durability != "none" else None
+        directory = self._directory if job.server.durability != "none" else None
         runner = CommandRunner(
             begin.job_id, job, self.sessions, self.place.partition, self._send, self._save, begin.term
         )
-        loop, cluster = asyncio.get_running_loop(), self.cluster
-        if given is not None:
+        loop = asyncio.get_running_loop()
+        cluster = self.cluster
+        if received_snapshot is not None:
             with _as_job_error():
-                runner.restore(given, begin.total_steps)
+                runner.restore(received_snapshot, begin.total_steps)
         elif begin.HasField("version"):
             runner.restore_version(self._directory, begin.version, begin.total_steps)
         if begin.HasField("best"):
             runner.return_to_best(begin.best)
         runner.switch_policy(TrainSection.model_validate_json(begin.train_json))
-        if keeps is not None:
+        if directory is not None:
             version = begin.version if begin.HasField("version") else None
-            if given is None:
-                await loop.run_in_executor(self._thread, keeps.continue_from, Snapshot(begin.job_id, job), version)
+            if received_snapshot is None:
+                await loop.run_in_executor(self._thread, directory.continue_from, Snapshot(begin.job_id, job), version)
             else:
                 # The new snapshot replaces all files of the job.
-                await loop.run_in_executor(self._thread, keeps.continue_from, runner.snapshot(), None)
+                await loop.run_in_executor(self._thread, directory.continue_from, runner.snapshot(), None)
             if job.server.durability == "log":
-                await self._start_wal(runner, keeps)
+                await self._start_wal(runner, directory)
         elif self._directory is not None:
             self._directory.clear()
         if self.cluster != cluster:
@@ -186,7 +192,8 @@ class Follower(WorkerHost):
 
     def _pop_received_snapshot(self, begin: pb.Begin) -> Snapshot | None:
         """Return the snapshot at which a job begins, unless it is on disk or there is none."""
-        receiver, self._receiver = self._receiver, SnapshotReceiver(1, self.place.partition)
+        receiver = self._receiver
+        self._receiver = SnapshotReceiver(1, self.place.partition)
         if begin.source == pb.Begin.SOURCE_SENT:
             with _as_job_error():
                 return receiver.snapshots()[0]
@@ -203,13 +210,15 @@ class Follower(WorkerHost):
 
     async def _start_wal(self, runner: CommandRunner, directory: StateDirectory) -> None:
         """Start the log. It writes without delay, because only the coordinator knows whether a worker is waiting."""
-        send, wal = self._send, WriteAheadLog(runner, directory, linger_s=0.0)
+        send = self._send
+        wal = WriteAheadLog(runner, directory, linger_s=0.0)
         self._wal = runner.wal = wal
         wal.on_progress = lambda: send(pb.FollowResponse(logged=pb.Logged(safe=wal.durable, error=wal.error)))
         await wal.until_written()
 
     def _save(self, snapshot: Snapshot, common: int | None) -> None:
-        send, wal = self._send, self._wal
+        send = self._send
+        wal = self._wal
 
         def write() -> None:
             if self._directory is None:
@@ -218,7 +227,8 @@ class Follower(WorkerHost):
 
         def report(done: asyncio.Future[None]) -> None:
             # The coordinator waits for the report, so send one whatever the error.
-            error = "" if (failure := done.exception()) is None else why_no_snapshot(failure)
+            failure = done.exception()
+            error = "" if failure is None else why_no_snapshot(failure)
             if wal is not None and error:
                 wal.snapshot_failed(error)
             elif wal is not None:
@@ -235,9 +245,11 @@ class Follower(WorkerHost):
 
     def beat(self) -> None:
         """Report progress to the coordinator, for the status."""
-        runner, sessions = self.runner, self.sessions.values()
+        runner = self.runner
+        sessions = self.sessions.values()
         version = 0 if runner is None else runner.engine.version
-        received, sent = sum(s.received for s in sessions), sum(s.sent for s in sessions)
+        received = sum(session.received for session in sessions)
+        sent = sum(session.sent for session in sessions)
         beat = pb.Beat(version=version, bytes_received=received, bytes_sent=sent, fallbacks=self.fallbacks())
         if runner is not None and runner.store is not None and runner.store.tables is not None:
             beat.table_rows.extend(runner.store.tables.counts.values())
@@ -273,7 +285,7 @@ class Follower(WorkerHost):
                 self.runner.engine.leave(session.name)
 
     def _on_message_without_job(self, session: Session, message: pb.TrainRequest) -> None:
-        answer_over(session, message)
+        send_job_ended(session, message)
 
     def _set_runner(self, runner: CommandRunner | None) -> None:
         self.runner = runner
@@ -303,6 +315,9 @@ def read_apply(apply: pb.Apply) -> ev.Apply:
     return ev.Apply(apply.version, apply.step, gradients, apply.squares if apply.HasField("squares") else None)
 
 
-def _read_counted(c: pb.Counted) -> ev.GradientHeader:
-    denominator, rest = c.denominator if c.HasField("denominator") else None, tuple(map(_read_counted, c.rest))
-    return ev.GradientHeader("", c.shard, c.term, c.step, c.version, c.samples, 0.0, denominator, rest)
+def _read_counted(counted: pb.Counted) -> ev.GradientHeader:
+    denominator = counted.denominator if counted.HasField("denominator") else None
+    rest = tuple(map(_read_counted, counted.rest))
+    return ev.GradientHeader(
+        "", counted.shard, counted.term, counted.step, counted.version, counted.samples, 0.0, denominator, rest
+    )

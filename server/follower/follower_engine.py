@@ -1,6 +1,6 @@
 """The engine of a follower: holds gradients until the coordinator commands the update that they belong to.
 
-Only the coordinator's engine issues leases, counts gradients and makes decisions. A follower learns of a lease from the
+Only the coordinator's engine issues leases, accepts gradients and decides. A follower learns of a lease from the
 term that a worker sends, and a higher term fences off a lower one. A follower carries out commands in order, so every
 server goes through the same versions.
 
@@ -63,7 +63,7 @@ class FollowerEngine:
         #: Lowest valid lease term of each shard.
         self._fences = [term + 1] * job.data.shards
         #: The newest unapplied gradient of each subtree. No update refers to an older one. Subtrees may overlap,
-        #: because only the coordinator knows which of them count.
+        #: because only the coordinator knows which of them it has accepted.
         self._held: dict[Node, GradientHeader] = {}
         #: Workers that wait for a later version.
         self._fetches: dict[str, Fetch] = {}
@@ -87,29 +87,32 @@ class FollowerEngine:
 
     def restore(self, state: EngineState) -> None:
         """Continue training from `state`; the coordinator says whether the job is over."""
-        self.phase, self.version, self.total_steps = "train", state.version, state.total_steps
+        self.phase = "train"
+        self.version = state.version
+        self.total_steps = state.total_steps
         self.clocks = [shard.clock for shard in state.shards]
 
     def prepare(self, total_steps: int) -> None:
         """Expect the first parameters."""
-        self.total_steps, self.phase = total_steps, "initialise"
+        self.total_steps = total_steps
+        self.phase = "initialise"
 
     def start_training(self) -> list[Effect]:
         """Accept gradients, since the first parameters have arrived."""
         self.phase = "train"
         return self._answer_fetches()
 
-    def push(self, c: GradientHeader) -> list[Effect]:
+    def push(self, header: GradientHeader) -> list[Effect]:
         """Hold a gradient that has arrived, or refuse it."""
-        refusal = self.check_gradient(c)
+        refusal = self.check_gradient(header)
         if refusal is not None:
             return [refusal]
         # A newer computation of the same step replaces the older one. In rounds both have the same bits; otherwise the
         # coordinator names the newer one.
-        for each in (c, *c.rest):
-            self._fences[each.shard] = each.term
-        self._held[c.node] = c
-        return [ev.Accept(c.shard, c.step)]
+        for addend in (header, *header.rest):
+            self._fences[addend.shard] = addend.term
+        self._held[header.node] = header
+        return [ev.Accept(header.shard, header.step)]
 
     def fetch(self, fetch: Fetch) -> list[Effect]:
         """Answer a worker once θ has the version that it waits for."""
@@ -125,26 +128,28 @@ class FollowerEngine:
 
     def command(self, command: Command) -> list[Effect]:
         """Carry out a command. If it names a gradient that is not here, `Broken` precedes it."""
-        if not self._is_complete(command):
+        if not self._has_all_gradients(command):
             # The coordinator names only gradients that this server has reported, so waiting would never end.
             return [ev.Broken("a worker has replaced a gradient that was already counted"), command]
         match command:
             case ev.Apply(version, _, gradients):
                 self.version = version
-                for c in (applied := ev.addends(gradients)):
-                    self.clocks[c.shard] = c.step + 1
+                applied = ev.addends(gradients)
+                for header in applied:
+                    self.clocks[header.shard] = header.step + 1
                 if len(applied) > 1:
                     # No gradient outlives its round.
                     self._held.clear()
                 else:
                     del self._held[applied[0].node]
             case ev.End(_status, reason):
-                self.phase, self.reason = "done", reason
+                self.phase = "done"
+                self.reason = reason
         return [command, *self._answer_fetches()]
 
-    def replay(self, c: GradientHeader) -> None:
+    def replay(self, header: GradientHeader) -> None:
         """Hold a gradient of the write-ahead log, which is applied next."""
-        self._held[c.node] = c
+        self._held[header.node] = header
 
     def check(self, worker: str, shard: int, term: int, step: int) -> ev.Refuse | None:
         """Return why a message about (shard, step) is refused; None if it is accepted. Changes nothing."""
@@ -153,7 +158,8 @@ class FollowerEngine:
             return ev.Refuse(worker, shard, step, Code.INVALID, reason)
         if self.phase == "done":
             return ev.Refuse(worker, shard, step, Code.FENCED, f"the job is over: {self.reason}")
-        fence, clock = self._fences[shard], self.clocks[shard]
+        fence = self._fences[shard]
+        clock = self.clocks[shard]
         if term < fence:
             reason = f"the lease on shard {shard} with term {term} has ended; term {fence} is the newest"
             return ev.Refuse(worker, shard, step, Code.FENCED, reason)
@@ -162,18 +168,18 @@ class FollowerEngine:
             return ev.Refuse(worker, shard, step, Code.DUPLICATE, reason)
         return None
 
-    def check_gradient(self, c: GradientHeader) -> ev.Refuse | None:
+    def check_gradient(self, header: GradientHeader) -> ev.Refuse | None:
         """Return why a gradient is refused; None if it may be held. Changes nothing."""
-        for each in (c, *c.rest):
-            if (refusal := self.check(c.worker, each.shard, each.term, c.step)) is not None:
-                return refusal._replace(shard=c.shard)
+        for addend in (header, *header.rest):
+            if (refusal := self.check(header.worker, addend.shard, addend.term, header.step)) is not None:
+                return refusal._replace(shard=header.shard)
         if self.phase != "train":
             reason = f"the job is in its {self.phase} phase, not training"
-        elif c.version > self.version:
-            reason = f"computed at version {c.version}, θ is at version {self.version}"
+        elif header.version > self.version:
+            reason = f"computed at version {header.version}, θ is at version {self.version}"
         else:
             return None
-        return ev.Refuse(c.worker, c.shard, c.step, Code.INVALID, reason)
+        return ev.Refuse(header.worker, header.shard, header.step, Code.INVALID, reason)
 
     def _answer_fetches(self) -> list[Effect]:
         """Answer the workers whose version is ready."""
@@ -184,12 +190,13 @@ class FollowerEngine:
                 effects.append(SendParameters(worker))
         return effects
 
-    def _is_complete(self, command: Command) -> bool:
+    def _has_all_gradients(self, command: Command) -> bool:
         """Return whether all gradients that a command names have arrived."""
         if isinstance(command, Measure):
             command = command.update
         if not isinstance(command, ev.Apply):
             return True
         return all(
-            c.node in self._held and GradientId.of(c) == GradientId.of(self._held[c.node]) for c in command.gradients
+            header.node in self._held and GradientId.of(header) == GradientId.of(self._held[header.node])
+            for header in command.gradients
         )

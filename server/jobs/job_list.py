@@ -17,7 +17,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import NotAllowed, RequestError, StateError
 from paramserver.wire.job.names import check_job_name, default_name, is_same_user, unique_name
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import LISTED_TEXT, MOST_COUNT, MOST_FINISHED, NAME
+from paramserver.wire.limits import LISTED_TEXT, MAX_COUNT, MAX_FINISHED, NAME
 from paramserver.wire.logs import event
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import ADMIN, KeyIdentity
@@ -257,7 +257,7 @@ class JobList:
         for each in sorted(finished, key=lambda each: each.worth)[::-1]:
             counts[each.key] += 1
             text[each.key] += len(each.job_json)
-            if counts[each.key] > MOST_FINISHED:
+            if counts[each.key] > MAX_FINISHED:
                 del self._records[each.job_id]
             elif each.job_json and text[each.key] > LISTED_TEXT:
                 self._records[each.job_id] = _changed(each, job_json="")
@@ -286,7 +286,7 @@ def with_progress(record: JobRecord, controller: RunningJob) -> JobRecord:
     """Return a record with the steps and the loss of its job."""
     engine, loss = controller.engine, controller.engine.loss if math.isfinite(controller.engine.loss) else None
     return _changed(
-        record, steps=min(*engine.clocks, MOST_COUNT), total_steps=min(controller.total_steps, MOST_COUNT), loss=loss
+        record, steps=min(*engine.clocks, MAX_COUNT), total_steps=min(controller.total_steps, MAX_COUNT), loss=loss
     )
 
 

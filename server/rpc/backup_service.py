@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 SERVICE = "paramserver.v1.BackupService"
 
 #: The messages of one server. Its files are open once the first one has been read.
-_Part = AsyncGenerator[pb.BackupResponse, None]
+_BackupStream = AsyncGenerator[pb.BackupResponse, None]
 
 
 class BackupService(rpc.BackupServiceServicer):
@@ -37,36 +37,41 @@ class BackupService(rpc.BackupServiceServicer):
 
     async def Backup(self, request: pb.BackupRequest, context: Context) -> AsyncIterator[pb.BackupResponse]:
         """Stream the files of this server and of its followers."""
-        jobs, parts = self._jobs, [self._own_part()]
+        jobs = self._jobs
+        streams = [self._local_stream()]
         async with AbortOnError(context), AsyncExitStack() as opened:
             async with AsyncExitStack() as held:
                 if isinstance(jobs, JobManager):
                     await held.enter_async_context(jobs.common_state())
-                    parts += [_part_of(remote.address) for remote in jobs.followers.remotes]
+                    streams += [_follower_stream(remote.address) for remote in jobs.followers.remotes]
                 elif not request.is_from_coordinator:
                     raise RequestError(f"this is {jobs.place}: name the coordinator (partition 0) instead")
-                firsts = [await anext(await opened.enter_async_context(aclosing(part))) for part in parts]
-            where = caller(context)
-            log.info("a backup was started by %s", where, extra=event("backup_started", address=where))
-            yield firsts[0]
-            for partition, part in enumerate(parts):
-                async for piece in part:
-                    if len(parts) > 1:
+                first_messages = []
+                for stream in streams:
+                    await opened.enter_async_context(aclosing(stream))
+                    first_messages.append(await anext(stream))
+            address = caller(context)
+            log.info("a backup was started by %s", address, extra=event("backup_started", address=address))
+            yield first_messages[0]
+            for partition, stream in enumerate(streams):
+                async for piece in stream:
+                    if len(streams) > 1:
                         piece.path = f"server-{partition}/{piece.path}"
                     yield piece
 
-    async def _own_part(self) -> _Part:
+    async def _local_stream(self) -> _BackupStream:
         if (directory := self._jobs.directory) is None:
-            who = self._jobs.place if self._jobs.place.partitions > 1 else "this server"
-            raise RequestError(f"{who} saves nothing that could be backed up: start it with --state DIR")
+            server = self._jobs.place if self._jobs.place.partitions > 1 else "this server"
+            raise RequestError(f"{server} saves nothing that could be backed up: start it with --state DIR")
         with closing(OpenFiles(directory.path)) as files:
             await files.open_all()
-            yield pb.BackupResponse(signer=signer_of(key) if (key := own_key()) else "")
+            key = own_key()
+            yield pb.BackupResponse(signer=signer_of(key) if key else "")
             async for path, payload in files.pieces():
                 yield pb.BackupResponse(path=path, payload=payload)
 
 
-async def _part_of(follower: str) -> _Part:
+async def _follower_stream(follower: str) -> _BackupStream:
     # A separate connection, so that commands never wait behind files.
     async with open_async_channel(follower, (*OPTIONS, ("grpc.use_local_subchannel_pool", 1))) as channel:
         call = rpc.BackupServiceStub(channel).Backup(pb.BackupRequest(is_from_coordinator=True))  # type: ignore[no-untyped-call]

@@ -30,8 +30,8 @@ Context = grpc.aio.ServicerContext[Any, Any]
 #: A call is aborted if its next request is due, and nothing arrives for this many seconds.
 SILENCE_S = 60.0
 
-#: In bytes. gRPC refuses a status of more than 8 KiB, and percent-encoding can triple the length.
-_LONGEST_ERROR = 2600
+#: gRPC refuses a status of more than 8 KiB, and percent-encoding can triple the length.
+_MAX_ERROR_BYTES = 2600
 
 #: The log has at most one line in this many seconds for refusals of the same key and kind.
 QUIET_S = 60.0
@@ -77,7 +77,8 @@ def remote_end(peer: str) -> tuple[str, int]:
     """Return the IP address and the port in gRPC's name of a peer; "" and 0 for a Unix socket."""
     kind, _, address = unquote(peer).partition(":")
     host, port = split_address(address) if kind in ("ipv4", "ipv6") else ("", 0)
-    return host and plain_ip(host), port
+    ip = plain_ip(host) if host else ""
+    return ip, port
 
 
 def meter_of(context: Context) -> Meter:
@@ -114,7 +115,7 @@ async def completed(change: Awaitable[T]) -> T:
 async def abort(context: Context, error: ParamserverError) -> None:
     """End an RPC with the status code and the message of an error."""
     # The text may quote a peer, and gRPC hangs if it is not UTF-8.
-    text = str(error).encode(errors="backslashreplace")[:_LONGEST_ERROR].decode(errors="ignore")
+    text = str(error).encode(errors="backslashreplace")[:_MAX_ERROR_BYTES].decode(errors="ignore")
     # The frames hold the request, and gRPC would keep them in a cycle until the next garbage collection.
     error.__traceback__ = error.__context__ = None
     await context.abort(status_code(error), text)
@@ -124,7 +125,8 @@ class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
     """Ends an RPC that raises a `ParamserverError`, and logs refusals of each `kind`."""
 
     def __init__(self, context: Context, kind: str = "owner") -> None:
-        self._context, self._kind = context, kind
+        self._context = context
+        self._kind = kind
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, NotAllowed):
@@ -133,10 +135,12 @@ class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
             await abort(self._context, error)
 
     def _log_refusal(self, error: NotAllowed) -> None:
-        key, now, where = "", time.monotonic(), caller(self._context)
+        key = ""
+        now = time.monotonic()
+        address = caller(self._context)
         with suppress(NotAllowed):
             key = identity_of(self._context).name
         if now - _logged_at.get((key, self._kind), -math.inf) >= QUIET_S:
             _logged_at[key, self._kind] = now
-            fields = event("call_refused", key=key, address=where, reason=str(error))
-            log.warning("a call from %s was refused: %s", where, error, extra=fields)
+            fields = event("call_refused", key=key, address=address, reason=str(error))
+            log.warning("a call from %s was refused: %s", address, error, extra=fields)

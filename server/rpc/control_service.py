@@ -33,11 +33,11 @@ from paramserver.wire.job.schema import Job
 #: Seconds between two messages to a client that watches a job.
 WATCH_EVERY_S = 0.2
 
-#: The same for a job that is waiting.
+#: Seconds between two messages to a client whose job waits in the queue.
 WAITING_EVERY_S = 1.0
 
 #: Maximum number of clients with one key that read a snapshot at the same time.
-MOST_COPIES = 2
+MAX_SNAPSHOT_READERS = 2
 
 SERVICE = "paramserver.v1.ControlService"
 
@@ -50,7 +50,7 @@ class ControlService(rpc.ControlServiceServicer):
         self._shared = SharedStatus(jobs, WATCH_EVERY_S)
         # These limit the memory for snapshots in transit. Each key has its own, so a slow client holds nobody else up.
         self._uploading = defaultdict[str, asyncio.Lock](asyncio.Lock)
-        self._copying = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MOST_COPIES))
+        self._copying = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_SNAPSHOT_READERS))
 
     def _id_of(self, job: str) -> str:
         return self._jobs.job_list.id_of(job)
@@ -63,11 +63,13 @@ class ControlService(rpc.ControlServiceServicer):
 
     def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
         """Return the id of the job to change. Somebody else's job must be named, since the user may mean their own."""
-        job_id, who = self._owned(context, self._id_of(request.job_id)), _caller(context, request.user)
-        record, controller = self._jobs.job_list.get(job_id), self._jobs.controller
+        job_id = self._owned(context, self._id_of(request.job_id))
+        requester = _caller(context, request.user)
+        record = self._jobs.job_list.get(job_id)
+        controller = self._jobs.controller
         if request.job_id or record is None or controller is None or controller.engine.ended:
             return job_id
-        if record.key != who.key.name or not is_same_user(record.submitted_by, who.user):
+        if record.key != requester.key.name or not is_same_user(record.submitted_by, requester.user):
             owner = ", ".join(filter(None, (record.submitted_by, f"key {record.key}")))
             raise RequestError(
                 f"the running job belongs to somebody else ({owner}). If you mean this job, name it: paramserver "
@@ -78,41 +80,47 @@ class ControlService(rpc.ControlServiceServicer):
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         """Start a job, or let it wait."""
         async with AbortOnError(context):
-            job, who = _job_of(request), _caller(context, request.user)
+            job = _job_of(request)
+            requester = _caller(context, request.user)
             # A client that disconnects must not leave the job half replaced.
-            await completed(self._jobs.queue.submit(request.job_id, job, who, request.name))
+            await completed(self._jobs.queue.submit(request.job_id, job, requester, request.name))
         return pb.SubmitResponse(job_id=request.job_id)
 
     async def Resume(self, requests: AsyncIterator[pb.ResumeRequest], context: Context) -> pb.ResumeResponse:
         """Continue a job, from the server's own state or from the client's snapshot."""
         async with AbortOnError(context), AsyncExitStack() as held:
-            messages, meter = aiter(requests), meter_of(context)
+            messages = aiter(requests)
+            meter = meter_of(context)
             first = await next_message(messages, meter) or pb.ResumeRequest()
-            request, who = first.job, _caller(context, first.job.user)
+            request = first.job
+            requester = _caller(context, first.job.user)
             job_id = self._owned(context, self._id_of(request.job_id))
             if request.job_id and not request.job_json:
-                return pb.ResumeResponse(resumed=await completed(self._resume_as_saved(job_id, who)))
+                return pb.ResumeResponse(resumed=await completed(self._resume_as_saved(job_id, requester)))
             job = _job_of(request)
-            steps, sent = first.finished_steps if first.HasField("finished_steps") else -1, []
+            steps = first.finished_steps if first.HasField("finished_steps") else -1
+            snapshots = []
             if (second := await next_message(messages, meter)) is not None:
-                await held.enter_async_context(self._uploading[who.key.name])
-                sent = await self._receive(second, messages, meter, who.key.name)
-                steps = sent[0].finished_steps
-            # As in `Submit`.
-            resumed = await completed(self._jobs.queue.resume(job_id, job, who, steps, sent, request.name))
+                await held.enter_async_context(self._uploading[requester.key.name])
+                snapshots = await self._receive(second, messages, meter, requester.key.name)
+                steps = snapshots[0].finished_steps
+            # A client that disconnects must not leave the job half replaced.
+            resumed = await completed(self._jobs.queue.resume(job_id, job, requester, steps, snapshots, request.name))
         return pb.ResumeResponse(resumed=resumed)
 
-    async def _resume_as_saved(self, job_id: str, who: Caller) -> bool:
-        jobs, record, who = self._jobs, self._jobs.job_list.get(job_id), who._replace(sends_job=False)
+    async def _resume_as_saved(self, job_id: str, requester: Caller) -> bool:
+        jobs = self._jobs
+        record = self._jobs.job_list.get(job_id)
+        requester = requester._replace(sends_job=False)
         if record is not None and record.waiting:
             return True
         if record is None or not record.job_json or (record.steps and not Job.from_json(record.job_json).is_script):
-            return await jobs.queue.resume(job_id, (await jobs.find(job_id)).submitted, who)
+            return await jobs.queue.resume(job_id, (await jobs.find(job_id)).submitted, requester)
         job = Job.from_json(record.job_json)
-        is_resumed = await jobs.queue.resume(job_id, job, who)
+        is_resumed = await jobs.queue.resume(job_id, job, requester)
         if not is_resumed and record.end is not None:
-            # It has ended before its first step, so it loses nothing if it starts from the beginning.
-            await jobs.queue.submit(job_id, job, who)
+            # The job has ended before its first step, so it loses nothing if it starts from the beginning.
+            await jobs.queue.submit(job_id, job, requester)
         return is_resumed or record.end is not None
 
     async def ListJobs(self, _request: pb.ListJobsRequest, _context: Context) -> pb.ListJobsResponse:
@@ -140,8 +148,9 @@ class ControlService(rpc.ControlServiceServicer):
                     "the server does not give out snapshots of a private job, because they hold the secret of its "
                     "noise: back up its state directory with `paramserver backup` instead"
                 )
-            if (copying := self._copying[identity_of(context).name]).locked():
-                raise Busy(f"{MOST_COPIES} clients are reading snapshots; try again later")
+            copying = self._copying[identity_of(context).name]
+            if copying.locked():
+                raise Busy(f"{MAX_SNAPSHOT_READERS} clients are reading snapshots; try again later")
             async with copying:
                 async for chunk in read_snapshots(controller):
                     yield pb.ReadSnapshotResponse(chunk=chunk, key=controller.owner)
@@ -149,7 +158,8 @@ class ControlService(rpc.ControlServiceServicer):
     async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
         """Return the status of the server and of a job."""
         async with AbortOnError(context):
-            if self._jobs.job_list.is_waiting(job_id := self._id_of(request.job_id)):
+            job_id = self._id_of(request.job_id)
+            if self._jobs.job_list.is_waiting(job_id):
                 return describe_waiting(self._jobs, job_id)
             return describe(self._jobs, await self._jobs.find(job_id) if job_id else None, not request.without_data)
 
@@ -238,12 +248,13 @@ class ControlService(rpc.ControlServiceServicer):
     async def Stop(self, request: pb.StopRequest, context: Context) -> pb.StopResponse:
         """End a running or waiting job."""
         async with AbortOnError(context):
-            job_id, who = self._target_job_id(context, request, "stop"), _caller(context, request.user)
+            job_id = self._target_job_id(context, request, "stop")
+            requester = _caller(context, request.user)
             if not self._jobs.job_list.is_waiting(job_id) and self._jobs.current_job(job_id) is None:
                 raise NotReady("no job is running")
             if not self._jobs.job_list.is_waiting(job_id):
-                await self._jobs.persistence.save_before_stop(who.key.name)
-            version = await completed(self._jobs.queue.stop(request.reason, who, request.interrupt, job_id))
+                await self._jobs.persistence.save_before_stop(requester.key.name)
+            version = await completed(self._jobs.queue.stop(request.reason, requester, request.interrupt, job_id))
             if self._jobs.controller is not None and self._jobs.controller.job_id == job_id:
                 # The answer must stay true after a restart.
                 await self._jobs.persistence.until_saved(f"the job is stopped at version {version}")
@@ -252,8 +263,9 @@ class ControlService(rpc.ControlServiceServicer):
     async def Prioritize(self, request: pb.PrioritizeRequest, context: Context) -> pb.PrioritizeResponse:
         """Move a waiting job to the front of the queue."""
         async with AbortOnError(context):
-            if not self._jobs.job_list.is_waiting(job_id := self._id_of(request.job_id)):
-                # Explains an unknown or finished job.
+            job_id = self._id_of(request.job_id)
+            if not self._jobs.job_list.is_waiting(job_id):
+                # This raises an error if the job is unknown or finished.
                 self._jobs.current_job(job_id)
             await completed(self._jobs.queue.prioritize(job_id, _caller(context, request.user)))
         return pb.PrioritizeResponse()
@@ -273,11 +285,13 @@ class ControlService(rpc.ControlServiceServicer):
     async def ReadOutput(self, request: pb.ReadOutputRequest, context: Context) -> pb.ReadOutputResponse:
         """Return what the processes of a job have printed, and the state of the job."""
         async with AbortOnError(context):
-            jobs, job_id = self._jobs, self._owned(context, self._id_of(request.job_id))
+            jobs = self._jobs
+            job_id = self._owned(context, self._id_of(request.job_id))
             if (record := jobs.job_list.get(job_id)) is None:
                 jobs.current_job(job_id)
                 raise NotReady("no job was submitted")
-        output, controller = jobs.outputs.of(job_id), jobs.controller
+        output = jobs.outputs.of(job_id)
+        controller = jobs.controller
         return pb.ReadOutputResponse(
             output=output.read(request.after, request.all),
             job=summarise(jobs, record),
@@ -290,14 +304,15 @@ async def stream_parameters(
     jobs: JobManager, controller: AnyJob, owner: str, best: bool = False, selection: pb.Selection | None = None
 ) -> AsyncGenerator[pb.PullResponse, None]:
     """Stream θ of one version; for the arguments and errors, see `read_parameters`."""
-    start, dtype = 0, controller.job.train.dtype
-    with _readers_of(jobs, controller).pulling() as sent:
+    start = 0
+    dtype = controller.job.train.dtype
+    with _readers_of(jobs, controller).pulling() as note_sent:
         captured = await read_parameters(controller, best, selection)
         response = partial(pb.PullResponse, job_id=controller.job_id, key=owner, dtype=dtype, version=captured.version)
         async for piece in captured.theta:
             layout = captured.layout if start == 0 else None
             yield response(layout=layout, offset=start // np.dtype(dtype).itemsize, payload=bytes(piece))
-            sent()
+            note_sent()
             start += len(piece)
         if start == 0:
             yield response(layout=pb.Layout(tables=captured.layout.tables))
@@ -305,11 +320,11 @@ async def stream_parameters(
             async for rows in table:
                 chunk, payload = rows.to_proto(number)
                 yield pb.PullResponse(rows=chunk, payload=payload)
-                sent()
+                note_sent()
 
 
 def _readers_of(jobs: JobManager, controller: AnyJob) -> Readers:
-    """Return where to count a reader. Those of earlier jobs do not hold the next job back."""
+    """Return where to count a reader. Readers of earlier jobs do not delay the next job."""
     current = jobs.controller
     return jobs.readers if current is not None and current.job_id == controller.job_id else Readers()
 

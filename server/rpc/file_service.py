@@ -15,7 +15,7 @@ from paramserver.system.new_files import PRIVATE
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotAllowed, NotReady, NotSaved, RequestError, StateError
-from paramserver.wire.job.file_names import MOST_BYTES
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES
 
 SERVICE = "paramserver.v1.FileService"
 
@@ -31,12 +31,15 @@ class FileService(rpc.FileServiceServicer):
     async def WriteProject(
         self, requests: AsyncIterator[pb.WriteProjectRequest], context: Context
     ) -> pb.WriteProjectResponse:
-        """Keep the files of a job. A job that is waiting or running keeps those that it has."""
-        jobs, key = self._jobs, identity_of(context)
+        """Store the files of a job. The files of a waiting or running job are not replaced."""
+        jobs = self._jobs
+        key = identity_of(context)
         async with AbortOnError(context), self._uploading[key.name]:
             job_id, data = await _receive(requests, context)
-            record = jobs.job_list.writable(job_id := jobs.job_list.id_of(job_id), key)
-            file = jobs.files.path(owner := key.name if record is None else record.key, job_id, "project")
+            job_id = jobs.job_list.id_of(job_id)
+            record = jobs.job_list.writable(job_id, key)
+            owner = key.name if record is None else record.key
+            file = jobs.files.path(owner, job_id, "project")
             is_frozen = self._is_running(job_id) or jobs.job_list.is_waiting(job_id)
             if not (is_frozen and file.exists()):
                 jobs.quotas.check_upload(owner, len(data))
@@ -46,13 +49,15 @@ class FileService(rpc.FileServiceServicer):
     async def WriteResults(
         self, requests: AsyncIterator[pb.WriteResultsRequest], context: Context
     ) -> pb.WriteResultsResponse:
-        """Keep the files that the running job has written."""
-        jobs, key = self._jobs, identity_of(context)
+        """Store the files that the running job has written."""
+        jobs = self._jobs
+        key = identity_of(context)
         async with AbortOnError(context), self._uploading[key.name]:
             job_id, data = await _receive(requests, context)
             if (record := jobs.job_list.owned(job_id, key, computes=True)) is None or not self._is_running(job_id):
                 raise NotAllowed(f"job {job_id} is not running, so it cannot return files")
-            await _write(file := jobs.files.path(record.key, job_id, "returned"), data, replace=True)
+            file = jobs.files.path(record.key, job_id, "returned")
+            await _write(file, data, replace=True)
             with suppress(OSError):
                 file.with_suffix(".fetched").unlink()
         return pb.WriteResultsResponse()
@@ -60,7 +65,8 @@ class FileService(rpc.FileServiceServicer):
     async def ReadFiles(self, request: pb.ReadFilesRequest, context: Context) -> AsyncIterator[pb.ReadFilesResponse]:
         """Stream an archive to the job's owner, or to a worker while the job is running."""
         async with AbortOnError(context):
-            is_running = self._is_running(job_id := self._jobs.job_list.id_of(request.job_id))
+            job_id = self._jobs.job_list.id_of(request.job_id)
+            is_running = self._is_running(job_id)
             if (record := self._jobs.job_list.owned(job_id, identity_of(context), computes=is_running)) is None:
                 raise NotReady(f"the server does not know job {job_id}: `paramserver jobs` lists all jobs")
             try:
@@ -91,12 +97,14 @@ async def _write(file: Path, data: bytearray, replace: bool) -> None:
 async def _receive(
     requests: AsyncIterator[pb.WriteProjectRequest | pb.WriteResultsRequest], context: Context
 ) -> tuple[str, bytearray]:
-    messages, meter, data = aiter(requests), meter_of(context), bytearray()
+    messages = aiter(requests)
+    meter = meter_of(context)
+    data = bytearray()
     while (message := await next_message(messages, meter)) is not None:
         data += message.payload
         # Names and headers need some room too.
-        if len(data) > 1.1 * MOST_BYTES:
-            raise RequestError(f"the files of a job may have at most {MOST_BYTES // 10**6} MB")
+        if len(data) > 1.1 * MAX_PROJECT_BYTES:
+            raise RequestError(f"the files of a job may have at most {MAX_PROJECT_BYTES // 10**6} MB")
         if message.last:
             return message.job_id, data
     raise RequestError("the archive of the job's files is incomplete")

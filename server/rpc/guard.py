@@ -33,7 +33,7 @@ from paramserver.wire.transport.bounds import check_encoding, check_fields
 log = logging.getLogger(__name__)
 
 #: Seconds between checks of the server's key files. They are also checked at the start of every call.
-_LOOK_S = 0.5
+_KEY_CHECK_S = 0.5
 
 
 class _Call(NamedTuple):
@@ -46,7 +46,7 @@ class _Call(NamedTuple):
 
 
 class Guard(grpc.aio.ServerInterceptor):
-    """Stands in front of all services of a server. Belongs to the event loop."""
+    """Intercepts the calls to all services of a server. Belongs to the event loop."""
 
     def __init__(self) -> None:
         #: Empty until `use` is called, so that no named key is accepted.
@@ -71,12 +71,13 @@ class Guard(grpc.aio.ServerInterceptor):
         """
         idle: set[Endpoint] = set()
         while self._server_keys:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_KEY_CHECK_S)
             self._read_server_keys()
-            ends, before = connections(port, at_least=max_connections // 2), idle
+            ends = connections(port, at_least=max_connections // 2)
+            previously_idle = idle
             used = {remote_end(call.peer) for task, call in self._calls.items() if ends and task not in self._ended}
             idle = {end for end in ends if (end.host, end.port) not in used}
-            for end in idle & before:
+            for end in idle & previously_idle:
                 warn_once(log, f"there are more than {max_connections // 2} connections, so idle ones are closed")
                 disconnect(end)
 
@@ -108,10 +109,11 @@ class Guard(grpc.aio.ServerInterceptor):
         async with AbortOnError(context, method):
             auth = context.auth_context()
             # The first certificate is the one whose private key the peer has.
-            shown = b"".join((*auth.get("x509_pem_cert", ()), *auth.get("x509_pem_cert_chain", ())))
+            certificates = b"".join((*auth.get("x509_pem_cert", ()), *auth.get("x509_pem_cert_chain", ())))
             self._read_server_keys()
-            self._check(call := _Call(method, context.peer(), named_key_of(context), shown))
-            with self._counted(call.holder, method):
+            call = _Call(method, context.peer(), named_key_of(context), certificates)
+            self._check(call)
+            with self._count_open_call(call.holder, method):
                 self._calls[task] = call
                 try:
                     answer = self._read_and_answer(call, handler, request, context)
@@ -138,7 +140,8 @@ class Guard(grpc.aio.ServerInterceptor):
 
     def _check(self, call: _Call) -> None:
         keys = self._server_keys
-        if (signer := keys and signing_key(call.certificates, keys)) is None:
+        signer = signing_key(call.certificates, keys) if keys else None
+        if keys and signer is None:
             # After this error, the peer reads its key again. On this machine, it then finds the new one.
             raise Unreachable("the server's key has changed, and this connection was made with the old one")
         if call.holder is not None:
@@ -146,16 +149,17 @@ class Guard(grpc.aio.ServerInterceptor):
         check_role(call.holder, call.method, is_outdated=signer in keys[1:])
 
     @contextmanager
-    def _counted(self, holder: Holder | None, method: str) -> Iterator[None]:
+    def _count_open_call(self, holder: Holder | None, method: str) -> Iterator[None]:
         if holder is None:
             yield
             return
         is_large = method.rpartition(".")[2] in LARGE_CALLS
         kind = f"{method.rpartition('/')[2]} calls" if is_large else "calls"
-        if self._open[holder, kind] >= (most := OPEN_LARGE_CALLS if is_large else OPEN_CALLS[holder.role]):
+        limit = OPEN_LARGE_CALLS if is_large else OPEN_CALLS[holder.role]
+        if self._open[holder, kind] >= limit:
             # Clients and workers try again after this error.
             raise Unreachable(
-                f"the key {holder.name} has {most} {kind} open, which is its limit: wait until one has ended, or give "
+                f"the key {holder.name} has {limit} {kind} open, which is its limit: wait until one has ended, or give "
                 "each machine its own key"
             )
         self._open[holder, kind] += 1
@@ -167,8 +171,9 @@ class Guard(grpc.aio.ServerInterceptor):
     def _end_invalid_calls(self) -> None:
         # An admin who revokes their own key still gets the answer.
         for task in self._calls.keys() - self._ended.keys() - {asyncio.current_task()}:
+            call = self._calls[task]
             try:
-                self._check(call := self._calls[task])
+                self._check(call)
             except ParamserverError as error:
                 self._ended[task] = error
                 task.cancel(f"its key {ROOT if call.holder is None else call.holder.name} is no longer valid")

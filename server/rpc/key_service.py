@@ -29,11 +29,13 @@ class KeyService(rpc.KeyServiceServicer):
     async def AddKey(self, request: pb.AddKeyRequest, context: Context) -> pb.AddKeyResponse:
         """Make a named key. The server does not keep its secret."""
         async with AbortOnError(context):
-            holder, server_key = new_holder(request.name, request.role, self._keys.next_number()), _server_key()
-            text, before = new_named_key(server_key, holder), self._keys.entries.get(holder.name)
+            holder = new_holder(request.name, request.role, self._keys.next_number())
+            server_key = _server_key()
+            text = new_named_key(server_key, holder)
+            replaced = self._keys.entries.get(holder.name)
             self._keys.add(holder, signer_of(server_key), request.replace)
-            if before is not None and not before.revoked_s:
-                _log_change("revoked", before, context)
+            if replaced is not None and not replaced.revoked_s:
+                _log_change("revoked", replaced, context)
             _log_change("added", self._keys.entries[holder.name], context)
         return pb.AddKeyResponse(key=text)
 
@@ -60,7 +62,9 @@ async def share_keys(keys: KeyList, jobs: JobManager) -> None:
 
     def send(remotes: set[RemotePartition]) -> None:
         # A follower begins with an empty list.
-        for remote in remotes if keys.entries else ():
+        if not keys.entries:
+            return
+        for remote in remotes:
             remote.send(pb.FollowRequest(keys=pb.KeyEntries(keys=keys.entries.values())))
 
     informed: set[RemotePartition] = set()
@@ -79,6 +83,7 @@ def _server_key() -> bytes:
 
 
 def _log_change(change: str, entry: pb.KeyEntry, context: Context) -> None:
-    admin, where = identity_of(context).name, caller(context)
-    fields = event(f"key_{change}", key=entry.name, role=entry.role, by=admin, address=where)
-    log.info("key %s (role %s) was %s by %s, %s", entry.name, entry.role, change, admin, where, extra=fields)
+    admin = identity_of(context).name
+    address = caller(context)
+    fields = event(f"key_{change}", key=entry.name, role=entry.role, by=admin, address=address)
+    log.info("key %s (role %s) was %s by %s, %s", entry.name, entry.role, change, admin, address, extra=fields)

@@ -60,12 +60,13 @@ class PartitionService(rpc.PartitionServiceServicer):
             following = await self._follower.follow(lead, reports.send, lambda: commands.put_nowait(None))
         except BaseException:
             # The coordinator may disconnect while this server still reads its snapshots.
-            self._follower.leave_lead(cluster)
+            self._follower.stop_following(cluster)
             raise
         self._keys.replace(())
         channel: DataChannel | None = None
         if self._data_port is not None:
-            following.port, following.token = self._data_port.port, self._data_port.issue()
+            following.port = self._data_port.port
+            following.token = self._data_port.issue()
         reports.send(pb.FollowResponse(following=following))
         tasks = [asyncio.create_task(_read(context, commands)), asyncio.create_task(self._beat())]
         writer = asyncio.create_task(reports.write())
@@ -80,7 +81,7 @@ class PartitionService(rpc.PartitionServiceServicer):
                 else:
                     self._follower.carry_out(command)
         finally:
-            self._follower.leave_lead(cluster)
+            self._follower.stop_following(cluster)
             for task in tasks:
                 task.cancel()
             try:
@@ -116,7 +117,9 @@ class PartitionService(rpc.PartitionServiceServicer):
         if request.finished_job_id:
             async with AbortOnError(context):
                 snapshot = await self._follower.finished(request.finished_job_id)
-            for part in () if snapshot is None else chunks(snapshot, self._follower.place.partition):
+            if snapshot is None:
+                return
+            for part in chunks(snapshot, self._follower.place.partition):
                 yield pb.ReadResponse(chunk=part)
             return
         runner = self._follower.runner

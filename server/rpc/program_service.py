@@ -31,8 +31,8 @@ class ProgramService(rpc.ProgramServiceServicer):
         """Create, join or extend a job."""
         async with AbortOnError(context):
             wanted = Job.from_json(request.job_json) if request.job_json else None
-            who = Caller(request.user, identity_of(context), caller(context))
-            job_id, job = await completed(self._programs.open(request.name, wanted, who, request.finished_ok))
+            requester = Caller(request.user, identity_of(context), caller(context))
+            job_id, job = await completed(self._programs.open(request.name, wanted, requester, request.finished_ok))
         return pb.OpenProgramResponse(job_id=job_id, job_json=job.to_json())
 
     async def PollProgram(self, request: pb.PollProgramRequest, context: Context) -> pb.PollProgramResponse:
@@ -45,10 +45,10 @@ class ProgramService(rpc.ProgramServiceServicer):
     async def StopProgram(self, request: pb.StopProgramRequest, context: Context) -> pb.StopProgramResponse:
         """Stop a job."""
         async with AbortOnError(context):
-            who = Caller(request.user, identity_of(context), caller(context))
-            record = self._programs.record_of(request.job_id, who.key)
+            requester = Caller(request.user, identity_of(context), caller(context))
+            record = self._programs.record_of(request.job_id, requester.key)
             leaving_rank = request.leaving_rank if request.HasField("leaving_rank") else None
-            has_ended = await completed(self._programs.stop(record, request.reason, who, leaving_rank))
+            has_ended = await completed(self._programs.stop(record, request.reason, requester, leaving_rank))
         return pb.StopProgramResponse(has_ended=has_ended)
 
     async def ReadProgram(

@@ -50,8 +50,10 @@ class ScriptService(rpc.ScriptServiceServicer):
     async def RunBlock(self, request: pb.RunBlockRequest, context: Context) -> pb.RunBlockResponse:
         """Let the main process run a block before the others."""
         async with AbortOnError(context):
-            controller, caller = self._job(request.caller), request.caller
-            self._jobs.job_list.owned(controller.job_id, key := identity_of(context), computes=True)
+            controller = self._job(request.caller)
+            caller = request.caller
+            key = identity_of(context)
+            self._jobs.job_list.owned(controller.job_id, key, computes=True)
             self._jobs.quotas.remember(key.name, ("process", caller.process))
             self._jobs.quotas.remember(key.name, ("block", request.block), len(request.value))
             controller.watch.note_waiting(caller.process, controller.clock())
@@ -63,12 +65,17 @@ class ScriptService(rpc.ScriptServiceServicer):
     async def SaveState(
         self, requests: AsyncIterator[pb.SaveStateRequest], context: Context
     ) -> AsyncIterator[pb.SaveStateResponse]:
-        """Take the state of the main process, or compare that of another process with it."""
+        """Receive the state of the main process, or compare that of another process with it."""
         async with AbortOnError(context):
-            messages, began = aiter(requests), time.monotonic()
+            messages = aiter(requests)
+            began = time.monotonic()
             offer = await _next(messages)
             self._jobs.quotas.remember(identity_of(context).name, ("offer", offer.caller.process), offer.ByteSize())
-            while (answer := (controller := self._controller_for(offer.caller, context)).answer_offer(offer)) is None:
+            while True:
+                controller = self._controller_for(offer.caller, context)
+                answer = controller.answer_offer(offer)
+                if answer is not None:
+                    break
                 if not offer.is_last and time.monotonic() > max(began, controller.state_saver.received_at) + COMPARE_S:
                     answer = pb.SaveStateResponse()
                     break
@@ -88,19 +95,21 @@ class ScriptService(rpc.ScriptServiceServicer):
     ) -> None:
         self._arriving.clear()
         chunks = self._arriving = []
-        hasher, began, size = hashlib.sha256(), time.monotonic(), 0
+        hasher = hashlib.sha256()
+        began = time.monotonic()
+        size = 0
         key = identity_of(context).limited_as(controller.owner)
         try:
             if controller.loops.open is not None:
                 self._jobs.quotas.make_room(key, controller.loops.open.run)
-            while (
-                (message := await _next(rest))
-                and self._controller_for(offer.caller, context) is controller
-                and chunks is self._arriving
-            ):
+            while True:
+                message = await _next(rest)
+                if self._controller_for(offer.caller, context) is not controller or chunks is not self._arriving:
+                    break
                 chunks.append(message.payload)
                 hasher.update(chunks[-1])
-                size, controller.state_saver.received_at = size + sys.getsizeof(chunks[-1]), time.monotonic()
+                size = size + sys.getsizeof(chunks[-1])
+                controller.state_saver.received_at = time.monotonic()
                 self._jobs.check_state(key, size)
                 controller.watch.note_waiting(offer.caller.process, controller.state_saver.received_at)
                 if message.last:

@@ -39,9 +39,11 @@ class SharedStatus:
 
     def get(self, controller: RunningJob) -> pb.StatusResponse:
         """Return the status, at most `every_s` old and without the dataset statistics. Do not modify it."""
-        key, now = (controller.job_id, controller.phase, self._jobs.changed), time.monotonic()
+        key = (controller.job_id, controller.phase, self._jobs.changed)
+        now = time.monotonic()
         if key != self._key or now >= self._built_at + self._every_s:
-            self._key, self._built_at = key, now
+            self._key = key
+            self._built_at = now
             self._status = describe(self._jobs, controller, with_data=False)
         return self._status
 
@@ -70,17 +72,21 @@ def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool
             waiting_jobs=len(jobs.job_list.waiting),
         )
     reply = describe_job(controller, with_data)
-    reply.reason, reply.waiting_jobs = reply.reason or jobs.waits_for, len(jobs.job_list.waiting)
+    reply.reason = reply.reason or jobs.waits_for
+    reply.waiting_jobs = len(jobs.job_list.waiting)
     if (record := jobs.job_list.get(controller.job_id)) is not None:
-        reply.name, reply.key = record.name, record.key
+        reply.name = record.name
+        reply.key = record.key
     reply.partitions.extend(jobs.partitions())
     reply.refusals.extend(jobs.refusals.values())
     reply.fallbacks.extend(jobs.fallbacks())
     if jobs.controller is not None and controller is jobs.controller:
         reply.waiting_for.extend(jobs.controller.waits(time.monotonic()))
-        reply.lacks_state, reply.durability = jobs.lacks_state, jobs.persistence.describe()
+        reply.lacks_state = jobs.lacks_state
+        reply.durability = jobs.persistence.describe()
         if (saver := jobs.persistence.saver) is not None:
-            reply.snapshot_age_s, reply.disk_error = time.monotonic() - saver.saved_at, saver.disk_error
+            reply.snapshot_age_s = time.monotonic() - saver.saved_at
+            reply.disk_error = saver.disk_error
     return reply
 
 
@@ -102,20 +108,19 @@ def describe_waiting(jobs: JobManager, job_id: str) -> pb.StatusResponse:
 def list_jobs(jobs: JobManager) -> pb.ListJobsResponse:
     """Return the finished jobs, then the current one, then the waiting ones."""
     current = "" if jobs.controller is None else jobs.controller.job_id
-    records = sorted(jobs.job_list.records, key=lambda each: (bool(each.waiting), each.job_id == current))
-    return pb.ListJobsResponse(jobs=[summarise(jobs, each) for each in records], keeps_results=jobs.keeps_results)
+    records = sorted(jobs.job_list.records, key=lambda record: (bool(record.waiting), record.job_id == current))
+    return pb.ListJobsResponse(jobs=[summarise(jobs, record) for record in records], keeps_results=jobs.keeps_results)
 
 
 def summarise(jobs: JobManager, record: JobRecord) -> pb.JobSummary:
     """Return the entry of a job in the list of jobs."""
     if record.waiting:
-        state, reason = "waiting", jobs.queue.obstacle
+        state = "waiting"
+        reason = jobs.queue.obstacle
     elif (controller := jobs.controller) is not None and record.job_id == controller.job_id:
-        record, state, reason = (
-            with_progress(record, controller),
-            controller.phase,
-            controller.engine.reason or jobs.waits_for,
-        )
+        record = with_progress(record, controller)
+        state = controller.phase
+        reason = controller.engine.reason or jobs.waits_for
     else:
         state, reason, *_ = record.end or ("failed", "the server has no snapshot of it")
     fields = {name: value for name, value in record if name not in ("waiting", "end", "job_json")}
@@ -183,7 +188,7 @@ def _describe_progress(engine: JobProgress, phase: str, now: float) -> pb.Status
             pb.ShardStatus(shard=number, clock=clock, worker=shard.holder or "", term=shard.term, rows=shard.rows)
             for number, (clock, shard) in enumerate(zip(engine.clocks, engine.shards, strict=True))
         ],
-        left=[_left(name, worker, now) for name, worker in engine.leases.left.items()],
+        left=[_departed_worker(name, worker, now) for name, worker in engine.leases.left.items()],
         rejected=engine.leases.rejected(),
         staleness=engine.staleness,
         seconds=0.0 if math.isnan(engine.train_started) else until - engine.train_started,
@@ -217,20 +222,23 @@ def _add_training(status: pb.StatusResponse, engine: Engine, history: History) -
 
 def _without_arguments(job: Job) -> Job:
     """Remove the arguments of a script. They may hold secrets, and every key may read the status."""
-    return job.model_copy(update={"script": job.script and job.script.model_copy(update={"arguments": ()})})
+    if job.script is None:
+        return job
+    script = job.script.model_copy(update={"arguments": ()})
+    return job.model_copy(update={"script": script})
 
 
 def _workers(controller: RunningJob, now: float) -> list[pb.WorkerStatus]:
     engine = controller.engine
     furthest = max(engine.clocks)
-    doing = activities(engine)
-    nothing = Activity("", since=now)
+    activity_by_worker = activities(engine)
+    no_activity = Activity("", since=now)
     statuses = []
     for name, worker in engine.workers.items():
         session = controller.sessions.get(name)
         if session is None:
             continue
-        activity = doing.get(name, nothing)
+        activity = activity_by_worker.get(name, no_activity)
         statuses.append(
             pb.WorkerStatus(
                 name=name,
@@ -240,7 +248,7 @@ def _workers(controller: RunningJob, now: float) -> list[pb.WorkerStatus]:
                 silent_s=now - worker.last_seen,
                 pushes=worker.pushes,
                 rejected=worker.rejected.total(),
-                lag=max((furthest - engine.clocks[s] for s in worker.shards), default=0),
+                lag=max((furthest - engine.clocks[shard] for shard in worker.shards), default=0),
                 state=_state(worker),
                 failure=worker.failure,
                 reasons=worker.rejected,
@@ -256,8 +264,8 @@ def _workers(controller: RunningJob, now: float) -> list[pb.WorkerStatus]:
                 platform=session.join.platform,
             )
         )
-    others = [s for name, s in controller.sessions.items() if name not in engine.workers]
-    return statuses + [_idle_worker(s) for s in others if engine.ended or controller.includes(s)]
+    others = [session for name, session in controller.sessions.items() if name not in engine.workers]
+    return statuses + [_idle_worker(session) for session in others if engine.ended or controller.includes(session)]
 
 
 def _state(worker: WorkerState) -> pb.WorkerState:
@@ -270,7 +278,7 @@ def _state(worker: WorkerState) -> pb.WorkerState:
     return pb.WORKER_STATE_READY if worker.alive else pb.WORKER_STATE_SILENT
 
 
-def _left(name: str, worker: WorkerState, now: float) -> pb.WorkerStatus:
+def _departed_worker(name: str, worker: WorkerState, now: float) -> pb.WorkerStatus:
     return pb.WorkerStatus(
         name=name,
         pushes=worker.pushes,

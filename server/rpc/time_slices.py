@@ -36,7 +36,8 @@ class TimeSlice:
         finally:
             if not self._used_s:
                 asyncio.get_running_loop().call_soon(setattr, self, "_used_s", 0.0)
-            self._used_s += (now := time.monotonic()) - began
+            now = time.monotonic()
+            self._used_s += now - began
             if self._used_s > SLICE_S:
                 self._paused_until = now + min(self._used_s / 10, 1.0)
 
@@ -57,13 +58,13 @@ class TimeSlice:
             except BaseException as thrown:
                 error = thrown
 
-    def receiver(self, take: Callable[[Data], None], channel: Callable[[], DataChannel]) -> Callable[[Data], None]:
-        """Return a function that passes the messages of a channel to `take`. A pause also stops the channel."""
+    def receiver(self, on_data: Callable[[Data], None], channel: Callable[[], DataChannel]) -> Callable[[Data], None]:
+        """Return a function that passes the messages of a channel to `on_data`. A pause also stops the channel."""
         waiting = deque[Data]()
 
         def receive(data: Data) -> None:
             if not waiting and self.pause_s <= 0:
-                self.run(take, data)
+                self.run(on_data, data)
                 return
             if not waiting:
                 channel().pause()
@@ -72,7 +73,7 @@ class TimeSlice:
 
         def proceed() -> None:
             while waiting and self.pause_s <= 0 and not channel().closed:
-                self.run(take, waiting.popleft())
+                self.run(on_data, waiting.popleft())
             if not waiting:
                 channel().resume()
             elif not channel().closed:

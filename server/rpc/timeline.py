@@ -19,18 +19,22 @@ async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb
     Raises:
         JobLost, NotReady: if the job is unknown, or is waiting.
     """
-    job_id, most = jobs.job_list.id_of(request.job_id), min(request.max_points, POINTS_PER_REPLY)
-    reply, has_ended = pb.TimelineResponse(job_id=job_id), True
+    job_id = jobs.job_list.id_of(request.job_id)
+    max_points = min(request.max_points, POINTS_PER_REPLY)
+    reply = pb.TimelineResponse(job_id=job_id)
+    has_ended = True
     if jobs.job_list.end_of(job_id) is None or jobs.job_list.is_waiting(job_id):
         controller = jobs.current_job(job_id)
         if controller is None:
             raise NotReady("no job was submitted")
-        reply, has_ended = _of_current_job(controller, request.max_spans, most), controller.engine.ended
-    if most and has_ended and not reply.steps:
-        kept = jobs.outputs.curve(reply.job_id)
+        reply = _of_current_job(controller, request.max_spans, max_points)
+        has_ended = controller.engine.ended
+    if max_points and has_ended and not reply.steps:
+        saved_curve = jobs.outputs.curve(reply.job_id)
         # A full disk may have cut the file short.
-        reply.steps[:], reply.losses[:] = thinned(kept.steps[: len(kept.losses)], most), thinned(kept.losses, most)
-        reply.validations.extend(thinned(kept.validations, most))
+        reply.steps[:] = thinned(saved_curve.steps[: len(saved_curve.losses)], max_points)
+        reply.losses[:] = thinned(saved_curve.losses, max_points)
+        reply.validations.extend(thinned(saved_curve.validations, max_points))
     return reply
 
 

@@ -85,7 +85,8 @@ class TrainingService:
         if message.WhichOneof("kind") != "join":
             raise ProtocolError(f"the first message must be join, not {message.WhichOneof('kind') or 'empty'}")
         # A copy, because a message keeps the memory of all that was removed from it.
-        join, key = pb.Join.FromString(message.join.SerializeToString()), key_of(context)
+        join = pb.Join.FromString(message.join.SerializeToString())
+        key = key_of(context)
         self._jobs.check_protocol(join)
         if not join.worker:
             raise ProtocolError("a worker needs a name")
@@ -94,7 +95,8 @@ class TrainingService:
         welcome = pb.Welcome(protocol=PROTOCOL, chunk_bytes=CHUNK_BYTES, cluster=self._jobs.cluster)
         welcome.memory_secret = session.offer_memory()
         if self._data_port is not None:
-            welcome.port, welcome.token = self._data_port.port, token
+            welcome.port = self._data_port.port
+            welcome.token = token
         session.send(encode(pb.TrainResponse(welcome=welcome)))
         return session
 
@@ -117,9 +119,9 @@ class TrainingService:
                     reason = _note_leave(session, message.leave)
                     break
                 if kind == "move":
-                    left = await self._move(session, token, message.move.connection)
-                    if left is not None:
-                        reason = await _until_gone(left, context) or reason
+                    leave_reason = await self._move(session, token, message.move.connection)
+                    if leave_reason is not None:
+                        reason = await _until_gone(leave_reason, context) or reason
                         break
                     continue
                 self._jobs.on_message(session, message, payload)
@@ -130,7 +132,7 @@ class TrainingService:
                 async with asyncio.timeout(WRITE_S), session.writing:
                     writer.cancel()
         except asyncio.CancelledError as cancelled:
-            # `Guard` gives a reason.
+            # If `Guard` has cancelled the call, the exception carries the reason.
             reason = str(cancelled) or reason
             raise
         except ProtocolError as error:
@@ -164,27 +166,27 @@ class TrainingService:
         session.send(encode(pb.TrainResponse(moved=moved)))
         if connection is None:
             return None
-        left: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        leave_reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
         def on_data(data: Data) -> None:
-            if left.done():
+            if leave_reason.done():
                 return
             try:
                 message, payload = _decode(data)
                 if message.HasField("leave"):
-                    left.set_result(_note_leave(session, message.leave))
+                    leave_reason.set_result(_note_leave(session, message.leave))
                 else:
                     self._jobs.on_message(session, message, payload)
             except Exception as error:
-                left.set_exception(error)
+                leave_reason.set_exception(error)
 
         def fail(error: ParamserverError) -> None:
-            if not left.done():
-                left.set_exception(error)
+            if not leave_reason.done():
+                leave_reason.set_exception(error)
 
         receive = on_data if session.key == ADMIN else slice_of(session.key.name).receiver(on_data, lambda: channel)
         channel: DataChannel = session.move(connection, receive, fail)
-        return left
+        return leave_reason
 
 
 def _decode(data: Data) -> tuple[pb.TrainRequest, memoryview]:
@@ -203,7 +205,8 @@ async def _probe(_request: bytes, _context: Context) -> bytes:
 
 def _note_leave(session: Session, leave: pb.Leave) -> str:
     """Note that a worker has sent `Leave`, and return its reason."""
-    session.has_left, reason = True, leave.reason or "no reason given"
+    session.has_left = True
+    reason = leave.reason or "no reason given"
     # A worker's peers must learn of its leave at once, because they close their connections then.
     session.comes_back = leave.comes_back and not session.has_peers
     if session.presence is not None:
@@ -211,13 +214,13 @@ def _note_leave(session: Session, leave: pb.Leave) -> str:
     return f"it left: {reason}"
 
 
-async def _until_gone(left: asyncio.Future[str], context: Context) -> str | None:
+async def _until_gone(leave_reason: asyncio.Future[str], context: Context) -> str | None:
     """Wait until the worker leaves, and return why; None if its stream ends first."""
     reading = asyncio.ensure_future(context.read())
     try:
-        await asyncio.wait((left, reading), return_when=asyncio.FIRST_COMPLETED)
-        if left.done():
-            return left.result()
+        await asyncio.wait((leave_reason, reading), return_when=asyncio.FIRST_COMPLETED)
+        if leave_reason.done():
+            return leave_reason.result()
         if reading.result() is not grpc.aio.EOF:
             raise ProtocolError("a message came on the stream after the worker had moved to another channel")
         return None

@@ -1,4 +1,4 @@
-"""The service for workers that start the processes of jobs: takes their reports, and says what should run."""
+"""The service for workers that start the processes of jobs: receives their reports, and says what should run."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ from paramserver.wire.security.ownership import KeyIdentity
 PAUSE_S = 0.2
 
 #: With many workers, the pause grows by this much for each, so that reports take little of the server's time.
-_PAUSE_EACH_S, _LONGEST_PAUSE_S = 0.02, 2.0
+_PAUSE_PER_WORKER_S = 0.02
+_MAX_PAUSE_S = 2.0
 
 #: A worker that has fallen silent during a job counts as unaware of its end for this long.
 SILENT_S = 60.0
 
-#: If a worker was silent for more than `_GAP_S`, a client on its machine gets `_RECONNECT_S` to reconnect.
-_GAP_S, _RECONNECT_S = 5.0, 15.0
+# If a worker was silent for more than `_GAP_S`, a client on its machine gets `_RECONNECT_S` to reconnect.
+_GAP_S = 5.0
+_RECONNECT_S = 15.0
 
 #: Workers can add to the output of this many of the last jobs.
 LATE_JOBS = 3
@@ -43,14 +45,16 @@ class WorkerService(rpc.WorkerServiceServicer):
 
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
-        #: Until when each worker counts as unaware.
+        #: Until when each worker counts as unaware that its job has ended.
         self._unaware: dict[str, float] = {}
         self._heard_at: dict[str, float] = {}
         self._cleaned_at = time.monotonic()
 
     async def Report(self, request: pb.ReportRequest, context: Context) -> pb.ReportResponse:
         """Keep the output, pass the report to the running job, and name that job."""
-        jobs, controller, key = self._jobs, self._jobs.controller, identity_of(context)
+        jobs = self._jobs
+        controller = self._jobs.controller
+        key = identity_of(context)
         async with AbortOnError(context):
             sizes = [(each.name, len(each.error)) for each in request.processes]
             if len(dict(sizes)) < len(sizes):
@@ -68,29 +72,34 @@ class WorkerService(rpc.WorkerServiceServicer):
                 if controller is not None and controller.job_id == request.job_id
                 else output.was_shown,
             )
-        response = pb.ReportResponse(pause_s=min(max(PAUSE_S, _PAUSE_EACH_S * len(jobs.sessions)), _LONGEST_PAUSE_S))
+        response = pb.ReportResponse(pause_s=min(max(PAUSE_S, _PAUSE_PER_WORKER_S * len(jobs.sessions)), _MAX_PAUSE_S))
         if (
             controller is not None
             and controller.phase not in _ENDED
             and (record := jobs.job_list.get(controller.job_id)) is not None
         ):
-            response.job_id, response.attempt = controller.job_id, record.submitted_at
+            response.job_id = controller.job_id
+            response.attempt = record.submitted_at
             if (request.job_id, request.attempt) != (response.job_id, response.attempt):
                 response.job_json = controller.job.to_json()
             # Without an attempt, the worker only asks about the job or sends its output.
             idle = pb.ReportRequest(worker=request.worker, host=request.host)
             controller.on_process_report(request if request.attempt else idle, response)
         record = jobs.job_list.get(request.job_id)
-        if record is not None and to_word(pb.JobState, (summary := summarise(jobs, record)).state) in _ENDED:
-            response.ended.CopyFrom(pb.JobEnded(job_id=record.job_id, status=summary.state, reason=summary.reason))
+        if record is not None:
+            summary = summarise(jobs, record)
+            if to_word(pb.JobState, summary.state) in _ENDED:
+                response.ended.CopyFrom(pb.JobEnded(job_id=record.job_id, status=summary.state, reason=summary.reason))
         self._note_awareness(request, response)
         return response
 
     def _may_print(self, job_id: str, key: KeyIdentity) -> bool:
         jobs = self._jobs.job_list
-        recent = sorted((each for each in jobs.records if each.started_at), key=lambda each: each.started_at)
+        recent = sorted((record for record in jobs.records if record.started_at), key=lambda record: record.started_at)
         records = *recent[-LATE_JOBS:], jobs.get(jobs.current_id)
-        return any(each and each.job_id == job_id and key.computes_for(each.key) for each in records)
+        return any(
+            record is not None and record.job_id == job_id and key.computes_for(record.key) for record in records
+        )
 
     def _note_awareness(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
         now = time.monotonic()
@@ -99,14 +108,14 @@ class WorkerService(rpc.WorkerServiceServicer):
         self._heard_at[request.worker] = now
         if now > self._cleaned_at + SILENT_S:
             self._heard_at = {name: at for name, at in self._heard_at.items() if at + LATE_S > now}
-            self._unaware, self._cleaned_at = {name: at for name, at in self._unaware.items() if at > now}, now
+            self._unaware = {name: at for name, at in self._unaware.items() if at > now}
+            self._cleaned_at = now
         if not request.worker:
             response.unaware.extend(name for name, until in self._unaware.items() if until > now)
         elif response.job_id:
             # A worker whose processes have all ended may be leaving.
-            has_ended = request.refusal or (
-                request.processes and all(p.HasField("exit_status") for p in request.processes)
-            )
-            self._unaware[request.worker] = now + (_LONGEST_PAUSE_S if has_ended else SILENT_S)
+            all_exited = all(process.HasField("exit_status") for process in request.processes)
+            has_ended = request.refusal != "" or (len(request.processes) > 0 and all_exited)
+            self._unaware[request.worker] = now + (_MAX_PAUSE_S if has_ended else SILENT_S)
         else:
             self._unaware.pop(request.worker, None)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from paramserver.server.script.processes import Processes
 from paramserver.server.script.rounds import RoundScheduler
-from paramserver.server.script.saved_state import Choice, RunIdentity, SavedState
+from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice
 from paramserver.wire.job.identity import SHARDS, differences
 
 #: How long the processes wait for each other at the start of a loop, and for the main process after a restart.
@@ -44,14 +44,14 @@ class Admit(NamedTuple):
     notice: str = ""
 
 
-class Refuse(NamedTuple):
+class RefuseProcess(NamedTuple):
     """Tell a process why it cannot take part."""
 
     process: str
     reason: str
 
 
-class Begin(NamedTuple):
+class BeginLoop(NamedTuple):
     """Continue at a round of the loop of this process. The processes that took part have to join again."""
 
     process: str
@@ -59,7 +59,7 @@ class Begin(NamedTuple):
     dropped: tuple[str, ...]
 
 
-Effect = Admit | Refuse | Begin
+Effect = Admit | RefuseProcess | BeginLoop
 
 
 class Offer(NamedTuple):
@@ -72,7 +72,7 @@ class Offer(NamedTuple):
     digest: str
 
 
-class Answer(NamedTuple):
+class OfferAnswer(NamedTuple):
     """The server's answer to a process that offers its state; see `SaveStateResponse` in the protocol."""
 
     send: bool = False
@@ -99,7 +99,7 @@ class LoopRecord:
     #: The state that is arriving, while training continues.
     upload: Offer | None = None
     #: The saved states and the notice for the first process that is admitted.
-    choice: Choice = field(default_factory=lambda: Choice([]))
+    choice: StateChoice = field(default_factory=lambda: StateChoice([]))
 
     @property
     def is_shared(self) -> bool:
@@ -134,7 +134,7 @@ class Loops:
     def __init__(
         self,
         processes: Processes,
-        find: Callable[[RunIdentity], Choice],
+        find: Callable[[RunIdentity], StateChoice],
         is_alive: Callable[[str], bool],
         last_plan: int,
     ) -> None:
@@ -149,7 +149,7 @@ class Loops:
         #: Schedules the rounds of the open loop.
         self.rounds = RoundScheduler(1, 0, last_plan)
         #: What `find` has returned for the waiting processes.
-        self._choices: dict[str, Choice] = {}
+        self._choices: dict[str, StateChoice] = {}
         #: The number of processes that the launcher has planned.
         self.expected = 0
         #: The time between two reports of a worker.
@@ -199,7 +199,7 @@ class Loops:
             self.processes.replace_main("has missed a step")
             self._name_main()
 
-    def offer(self, offer: Offer) -> Answer | None:
+    def offer(self, offer: Offer) -> OfferAnswer | None:
         """Answer a process that offers the state of a round; None if it has to wait and ask again.
 
         Only the main process sends states. At the end of a loop, the others wait for it, so that one can take over.
@@ -207,12 +207,12 @@ class Loops:
         name, number, round, is_last, digest = offer
         loop = self.all.get(number)
         if loop is None or name in self.processes.restart:
-            return Answer(is_behind=True)
+            return OfferAnswer(is_behind=True)
         if loop.saved is not None and loop.saved.round == round and loop.saved.is_last == is_last and loop.is_shared:
             is_main = self.processes.tell(name) if is_last else False
-            return Answer(is_main=is_main, state=loop.saved)
+            return OfferAnswer(is_main=is_main, state=loop.saved)
         if loop is not self.open or round != loop.round or name not in (*loop.admitted, *loop.leaving):
-            return Answer(is_behind=is_last)
+            return OfferAnswer(is_behind=is_last)
         self.rounds.reach(name, round)
         if name == self.processes.main:
             # A restarted server must know that this process runs the code after the loop. Also, processes that are
@@ -221,13 +221,13 @@ class Loops:
                 return None
             loop.upload = offer
             is_main = self.processes.tell(name) if is_last else False
-            return Answer(send=True, is_main=is_main)
+            return OfferAnswer(send=True, is_main=is_main)
         if is_last and name in loop.admitted:
             loop.admitted.remove(name)
             loop.leaving.append(name)
         if not is_last and self.upload is not None and (self.upload.round, self.upload.digest) == (round, digest):
-            return Answer()
-        return None if is_last or self.processes.main in self.present else Answer()
+            return OfferAnswer()
+        return None if is_last or self.processes.main in self.present else OfferAnswer()
 
     def forget(self, state: SavedState) -> None:
         """Stop using a state that cannot be read. The loop is then opened again, from an earlier one."""
@@ -300,7 +300,7 @@ class Loops:
                 processes.passed.discard(name)
                 return
 
-    def _answer(self, name: str, request: Request, effects: list[Effect]) -> Admit | Refuse | None:
+    def _answer(self, name: str, request: Request, effects: list[Effect]) -> Admit | RefuseProcess | None:
         """Return the answer to a process; None if it has to wait."""
         is_main = name == self.processes.main
         number = request.run.loop
@@ -314,18 +314,18 @@ class Loops:
         if loop is None:
             return self._open(name, request, effects)
         if differing := differences(loop.run.identity, request.run.identity):
-            return Refuse(name, f"this process differs from the running job: {'; '.join(differing)}")
+            return RefuseProcess(name, f"this process differs from the running job: {'; '.join(differing)}")
         if request.required_shards not in (0, loop.shards):
             # A process that has a state was absent while a server that lost its disk began the loop again.
             reason = f"this process has {request.shards} shards, but the running job has {loop.shards}"
-            return Refuse(name, reason) if request.round is None else Admit(name, -1, is_finished=True)
+            return RefuseProcess(name, reason) if request.round is None else Admit(name, -1, is_finished=True)
         if loop.is_finished:
-            return self._admit_to_finished(name, Choice([loop.saved] if loop.saved else []))
+            return self._admit_to_finished(name, StateChoice([loop.saved] if loop.saved else []))
         if loop is not self.open:
             return self._reopen(name, request, loop, effects)
         return self._admit(name, request, loop, effects)
 
-    def _open(self, name: str, request: Request, effects: list[Effect]) -> Admit | Refuse | None:
+    def _open(self, name: str, request: Request, effects: list[Effect]) -> Admit | RefuseProcess | None:
         """Answer the first process that asks for a loop."""
         run = request.run
         is_main = name == self.processes.main
@@ -335,7 +335,7 @@ class Loops:
         if saved is not None and not is_earlier and request.round is not None and request.shards != saved.shards:
             return Admit(name, -1, is_finished=True)
         if request.round is not None and (saved is None or is_earlier):
-            choice = Choice([])
+            choice = StateChoice([])
             saved = None
         if saved is not None and saved.is_last and not (is_earlier and request.is_longer):
             if not is_earlier:
@@ -344,7 +344,9 @@ class Loops:
         if not is_main and request.round is None:
             return None
         if run.continue_from and saved is None and request.round is None and not run.loop:
-            return Refuse(name, f"--continue-from {run.continue_from}: the server has no saved state of such a run")
+            return RefuseProcess(
+                name, f"--continue-from {run.continue_from}: the server has no saved state of such a run"
+            )
         planned = self.processes.planned
         may_wait = self.processes.clock < self._asked_at[name] + HEAD_START_S
         shards = request.required_shards
@@ -369,7 +371,7 @@ class Loops:
         loop.round = -1
         return self._admit(name, request, loop, effects)
 
-    def _admit_to_finished(self, name: str, choice: Choice) -> Admit | None:
+    def _admit_to_finished(self, name: str, choice: StateChoice) -> Admit | None:
         if name == self.processes.main and not self.processes.is_confirmed:
             # A restarted server would not know that this process runs the code after the loop.
             return None
@@ -411,7 +413,7 @@ class Loops:
         return answer
 
     def _begin(self, name: str, loop: LoopRecord, round: int, effects: list[Effect]) -> None:
-        effects.append(Begin(name, round, tuple(loop.admitted)))
+        effects.append(BeginLoop(name, round, tuple(loop.admitted)))
         loop.round = round
         loop.admitted = []
         loop.leaving = []

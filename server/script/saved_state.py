@@ -60,7 +60,7 @@ class SavedState(BaseModel, frozen=True):
     checksum: str = ""
 
 
-class Choice(NamedTuple):
+class StateChoice(NamedTuple):
     """The states from which a loop may continue, the best first, and what to tell the user."""
 
     states: list[SavedState]
@@ -69,22 +69,22 @@ class Choice(NamedTuple):
     takes_over: bool = False
 
 
-def choose(run: RunIdentity, saved: Sequence[SavedState]) -> Choice:
+def choose(run: RunIdentity, saved: Sequence[SavedState]) -> StateChoice:
     """Choose among all states of a server, which are ordered from the newest to the oldest."""
     candidates = [state for state in saved if (state.run.key, state.run.loop) == (run.key, run.loop)]
     earlier = [state for state in candidates if state.run.series == run.series]
     matching = [state for state in earlier if run.continue_from in ("", state.run.continue_from)]
     if matching := [state for state in matching if not run.differences(state.run)]:
-        return Choice([state for state in matching if not matching[0].run.differences(state.run)])
+        return StateChoice([state for state in matching if not matching[0].run.differences(state.run)])
     if named := [state for state in candidates if state.run.job_id == run.continue_from]:
         # The same command may have begun again since, under the same id. The user means the run before that.
         first = next((state for state in named if run.differences(state.run)), named[0])
         notice = f"continuing from the state of run {run.continue_from}, with the settings that its objects had"
-        return Choice([state for state in named if not first.run.differences(state.run)], notice, takes_over=True)
+        return StateChoice([state for state in named if not first.run.differences(state.run)], notice, takes_over=True)
     if not earlier:
-        return Choice([])
+        return StateChoice([])
     before = earlier[0].run
-    return Choice(
+    return StateChoice(
         [],
         f"a new run begins, because {'; '.join(run.differences(before)) or '--continue-from names another run'}. To "
         f"continue from the saved state of the earlier run instead, launch with --continue-from {before.job_id}",

@@ -20,7 +20,7 @@ from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.script.blocks import Blocks
 from paramserver.server.script.engine import ScriptEngine
-from paramserver.server.script.loops import Admit, Begin, Effect, Loops, Offer, Refuse, Request
+from paramserver.server.script.loops import Admit, BeginLoop, Effect, Loops, Offer, RefuseProcess, Request
 from paramserver.server.script.planning import Traits
 from paramserver.server.script.processes import SETTLE_S, Process, Processes
 from paramserver.server.script.rounds import Close, GiveUp, Open, Send
@@ -344,15 +344,15 @@ class ScriptController:
         for effect in (*effects, *self.loops.decide()):
             session = self.sessions[effect.process]
             match effect:
-                case Refuse():
+                case RefuseProcess():
                     membership.refuse(session, self.job_id, effect.reason)
-                case Begin():
+                case BeginLoop():
                     self._begin_loop(session.join.loop, effect)
                 case Admit():
                     self._admit(session, effect)
         self._advance()
 
-    def _begin_loop(self, loop: pb.Loop, begin: Begin) -> None:
+    def _begin_loop(self, loop: pb.Loop, begin: BeginLoop) -> None:
         log.info("job %s continues at round %d of loop %d", self.job_id, begin.round, loop.number)
         for name in begin.dropped:
             self.sessions[name].close()

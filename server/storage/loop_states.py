@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.server.script.saved_state import Choice, RunIdentity, SavedState, choose
+from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice, choose
 from paramserver.server.storage.state_directory import KEPT
 from paramserver.system.disk import sync_folder
 from paramserver.system.linux.malloc import release_free_memory
@@ -64,7 +64,7 @@ class LoopStates:
                     continue
             log.error("%s is damaged, so its state is passed over", file)
 
-    def find(self, run: RunIdentity) -> Choice:
+    def find(self, run: RunIdentity) -> StateChoice:
         """Return the newest undamaged state from which a loop may continue, see `choose`."""
         choice = choose(run, [*reversed(self._states.values())])
         damaged = 0
@@ -73,7 +73,7 @@ class LoopStates:
                 notice = f"the newest saved state is damaged, so the run continues from step {state.round}"
                 return choice._replace(states=[state], notice=notice if damaged else choice.notice)
             damaged += 1
-        return Choice([], "all saved states of this run are damaged, so it begins again") if damaged else choice
+        return StateChoice([], "all saved states of this run are damaged, so it begins again") if damaged else choice
 
     def _is_intact(self, state: SavedState) -> bool:
         if (serial := self._serial_of(state)) in self._unwritten:

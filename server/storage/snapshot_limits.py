@@ -34,7 +34,7 @@ def check_header(data: bytes, partitions: int | None) -> None:
     _check_limit(int.from_bytes(data[:8], "little"), limits.SNAPSHOT_HEADER, "bytes in its header")
     record = _small_json(_small_json(header_of(data))["__metadata__"]["snapshot"])
     _check_limit(len(json.dumps([record["job"], record["train"]])), limits.JOB_TEXT, "characters in its job")
-    _check_limit(len(record["validations"]), limits.MOST_ENTRIES, "validations")
+    _check_limit(len(record["validations"]), limits.MAX_ENTRIES, "validations")
     engine = record["engine"]
     if engine:
         engine = engine | {"shards": []}
@@ -73,8 +73,8 @@ def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
     if "stats" not in path:
         _check_size(value, place)
     if isinstance(value, int | float):
-        if is_count and not 0 <= value <= limits.MOST_COUNT:
-            raise StateError(f"{place} is {value!r:.40}; a number from 0 to {limits.MOST_COUNT:,} is expected")
+        if is_count and not 0 <= value <= limits.MAX_COUNT:
+            raise StateError(f"{place} is {value!r:.40}; a number from 0 to {limits.MAX_COUNT:,} is expected")
     elif isinstance(value, str):
         # This fails for text that no message can hold.
         value.encode()
@@ -101,7 +101,7 @@ def _check_size(value: object, place: str) -> None:
         # A reason may have a name added to it.
         _check_limit(len(value), 2 * limits.TEXT, f"characters in {place}")
     elif isinstance(value, Sequence):
-        _check_limit(len(value), limits.MOST_ENTRIES, f"entries in {place}")
+        _check_limit(len(value), limits.MAX_ENTRIES, f"entries in {place}")
     elif isinstance(value, Message):
         _check_limit(value.ByteSize(), limits.SNAPSHOT_SUMMARY, f"bytes in {place}")
 

@@ -18,7 +18,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
 from paramserver.wire.job.schema import LENGTH_KEYS, MAX_STEPS, Job
 from paramserver.wire.job.section import is_custom
-from paramserver.wire.limits import MOST_COUNT
+from paramserver.wire.limits import MAX_COUNT
 from paramserver.wire.tensors.embeddings import Table, check_tables
 from paramserver.wire.tensors.partitions import partition_layouts
 
@@ -119,7 +119,7 @@ def _check(snapshot: Snapshot, partition: int) -> None:
     clocks = [shard.clock for shard in state.shards]
     _require(state.finished_steps == min(clocks) and max(clocks) <= state.total_steps, "its steps do not fit together")
     _require(state.phase != "train" or state.reason or min(clocks) < state.total_steps, "it has no step left")
-    _require(0 <= state.elapsed_s < MOST_COUNT, "its training time is out of bounds")
+    _require(0 <= state.elapsed_s < MAX_COUNT, "its training time is out of bounds")
     _require(snapshot.stats is not None and all(shard.rows for shard in state.shards), "it has no statistics")
     _require(not state.validation.best_version or parameters.best is not None, "its best parameters are missing")
     _require(len(state.sites) == job.data.sites, f"it has {len(state.sites)} sites, its job {job.data.sites}")
@@ -138,7 +138,7 @@ def _check_history(snapshot: Snapshot) -> None:
     steps = history["step"]
     seconds = history["seconds"]
     _require(all(column.shape == (steps.size,) for column in history.values()), "its history is incomplete")
-    _require(np.all(np.abs(seconds) <= MOST_COUNT), "a time in its history is out of bounds")
+    _require(np.all(np.abs(seconds) <= MAX_COUNT), "a time in its history is out of bounds")
     # Clients ask for the entries after the last one that they have.
     versions = np.array([each.version for each in snapshot.validations])
     for counts, last in ((steps, snapshot.finished_steps), (versions, snapshot.version)):

@@ -110,7 +110,7 @@ def test_the_home_directory_is_not_sent(folder: Path, monkeypatch: pytest.Monkey
 def test_a_folder_that_is_too_large_refuses_a_script_but_not_a_job_file(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(project, "MOST_BYTES", 10**6)
+    monkeypatch.setattr(project, "MAX_PROJECT_BYTES", 10**6)
     write(folder, {f"images/{number}": "x" * 400_000 for number in range(3)})
     assert sent(job_in(folder)) == {*CODE, "rows.csv"}
     with pytest.raises(RequestError, match=r"limit is 1 MB .* parts are images/ \(1.2 MB in 3 files\).*\.gitignore"):
@@ -156,7 +156,7 @@ def test_a_worker_cannot_replace_programs_keys_states_or_large_data(folder: Path
         folder,
         dict.fromkeys(["env/pyvenv.cfg", "state/server.json", "state/address", "lab.pem"], "") | {"tool": "#!sh"},
     )
-    os.truncate(folder / "rows.csv", project.MOST_BYTES + 1)
+    os.truncate(folder / "rows.csv", project.MAX_PROJECT_BYTES + 1)
     with pytest.raises(RequestError, match=f"{name} .* Fetch them with"):
         fetch_results(returning(archive_of("best.pt", name)), "job", folder)
     assert not (folder / "best.pt").exists()

@@ -136,7 +136,7 @@ def test_written_files_outlast_an_interruption_and_return_up_to_the_limit(
         assert open_project(address, "job", job, base) == folder
         assert content(folder) == FILES | {"out/best.pt": "best"}
         write(folder, {"rows.csv": "changed", "huge.pt": "x" * 100, "model.py": "changed"})
-        monkeypatch.setattr(project, "MOST_BYTES", 100)
+        monkeypatch.setattr(project, "MAX_PROJECT_BYTES", 100)
         assert "has left huge.pt, model.py on " in close_project(address, "job", folder, was_main=True, returns=True)
         client.stop()
         assert len(fetch_results(client, "job", job.folder)) == 2

@@ -26,7 +26,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import pull_push_pb2 as api
 from paramserver.wire.job.program import program_job, settings_of
 from paramserver.wire.job.schema import SECTIONS
-from paramserver.wire.limits import MOST_COUNT
+from paramserver.wire.limits import MAX_COUNT
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
 from paramserver.wire.transport.grpc_channels import open_channel
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control
@@ -217,7 +217,7 @@ def test_a_member_who_holds_a_shard_of_their_own_job_harms_only_that_job(team: t
 
 EXTREME_SETTINGS = (
     10**400,
-    MOST_COUNT,
+    MAX_COUNT,
     {"w": ["x" * 20_000, *[0] * 10_000]},
     [{"tensors": [f"*{number}" for number in range(40_000)]}],
     65536,

@@ -28,7 +28,7 @@ from paramserver.models.files.archive import pieces, unpack, unpack_results
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub, KeyServiceStub
 from paramserver.wire.errors import ProtocolError
-from paramserver.wire.limits import MOST_COUNT
+from paramserver.wire.limits import MAX_COUNT
 from paramserver.wire.security.keys import key_beside
 from paramserver.wire.transport.grpc_channels import open_channel
 from paramserver.worker.project import close_project, open_project
@@ -40,8 +40,8 @@ from tests.support.storage.snapshot_chunks import as_chunk, taken_apart
 
 pytestmark = pytest.mark.ci
 
-NUMBERS = [0, -1, MOST_COUNT, 2**64, str(2**64), str(2**64 - 1), 1e308, math.nan, math.inf]
-EXTREMES = [*NUMBERS, None, "x" * 10**4, "\ud800", [], [[]], {"1": 0}, {"-1": 1}, {str(MOST_COUNT): 1}]
+NUMBERS = [0, -1, MAX_COUNT, 2**64, str(2**64), str(2**64 - 1), 1e308, math.nan, math.inf]
+EXTREMES = [*NUMBERS, None, "x" * 10**4, "\ud800", [], [[]], {"1": 0}, {"-1": 1}, {str(MAX_COUNT): 1}]
 
 
 @pytest.fixture(autouse=True)

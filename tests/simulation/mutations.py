@@ -568,8 +568,8 @@ MUTATIONS = (
     Mutation(
         "keep the first of two gradients for a step",
         "server.follower.follower_engine:FollowerEngine.push",
-        "self._held[c.node] = c",
-        "self._held.setdefault(c.node, c)",
+        "self._held[header.node] = header",
+        "self._held.setdefault(header.node, header)",
         SERVERS_WITH_WORKER_FAULTS,
     ),
     Mutation(

@@ -24,7 +24,7 @@ from paramserver.client.script import job_of
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.script.loops import Admit
-from paramserver.server.script.saved_state import Choice, RunIdentity, SavedState, choose
+from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice, choose
 from paramserver.server.script_job.controller import ScriptController
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.snapshots.snapshot import Snapshot
@@ -104,7 +104,7 @@ class States:
     def __init__(self) -> None:
         self.saved: list[SavedState] = []
 
-    def find(self, run: RunIdentity) -> Choice:
+    def find(self, run: RunIdentity) -> StateChoice:
         return choose(run, self.saved[::-1])
 
     def add(self, state: SavedState, _chunks: Sequence[bytes]) -> Future[str]:

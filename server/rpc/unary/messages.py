@@ -11,7 +11,7 @@ from paramserver.v1 import pull_push_pb2 as api
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.program import program_job
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import MOST_ENTRIES
+from paramserver.wire.limits import MAX_ENTRIES
 from paramserver.wire.tensors.layout import Array, Layout, is_finite
 from paramserver.wire.transport.data_channel import MAX_BYTES
 
@@ -28,8 +28,8 @@ def job_of(request: api.CreateRequest) -> Job:
         raise RequestError(f"settings_json is not valid JSON: {error}") from None
     if not isinstance(settings, dict):
         raise RequestError('settings_json must be a JSON object, such as {"optimizer": "adam"}')
-    if not 1 <= request.workers <= MOST_ENTRIES:
-        raise RequestError(f"workers is {request.workers}, but must be the number of ranks, from 1 to {MOST_ENTRIES:,}")
+    if not 1 <= request.workers <= MAX_ENTRIES:
+        raise RequestError(f"workers is {request.workers}, but must be the number of ranks, from 1 to {MAX_ENTRIES:,}")
     for field, value in request.ListFields():
         if field.name in ("steps", "mode", "learning_rate", "dtype"):
             if field.name in settings:
@@ -78,20 +78,20 @@ def to_vector(field: str, tensors: Mapping[str, api.Tensor], layout: Layout, sca
     return flat
 
 
-def _values(what: str, tensor: api.Tensor, like: Array) -> Array:
+def _values(label: str, tensor: api.Tensor, like: Array) -> Array:
     shape = list(like.shape)
     if list(tensor.shape) != shape:
-        raise RequestError(f"{what} has the shape {list(tensor.shape)}, but θ has {shape}")
+        raise RequestError(f"{label} has the shape {list(tensor.shape)}, but θ has {shape}")
     if tensor.data and tensor.values:
-        raise RequestError(f"{what} has both values and data: set one of them")
+        raise RequestError(f"{label} has both values and data: set one of them")
     if tensor.data:
         if len(tensor.data) != like.nbytes:
             raise RequestError(
-                f"{what} has {len(tensor.data)} bytes, but the shape {shape} needs {like.nbytes} in {like.dtype.name}"
+                f"{label} has {len(tensor.data)} bytes, but the shape {shape} needs {like.nbytes} in {like.dtype.name}"
             )
         return np.frombuffer(tensor.data, like.dtype)
     if len(tensor.values) != like.size:
-        raise RequestError(f"{what} has {len(tensor.values)} values, but its shape {shape} needs {like.size}")
+        raise RequestError(f"{label} has {len(tensor.values)} values, but its shape {shape} needs {like.size}")
     return np.fromiter(tensor.values, np.float64, like.size)
 
 

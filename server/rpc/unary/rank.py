@@ -39,7 +39,9 @@ class UnaryRank:
         host: str,
         on_grant: Callable[[ev.Grant], bool],
     ) -> None:
-        self._jobs, self._controller, self._rank = jobs, controller, rank
+        self._jobs = jobs
+        self._controller = controller
+        self._rank = rank
         self._shard = controller.engine.shards[rank]
         session = jobs.programs.holder_of(controller.job_id, rank)
         if session is None or not session.is_unary:
@@ -55,7 +57,9 @@ class UnaryRank:
 
     def ask_for_work(self) -> bool:
         """Return whether the policy lets the rank proceed. If it does not, `on_grant` is called once it does."""
-        name, shard, engine = self.session.name, self._shard, self._controller.engine
+        name = self.session.name
+        shard = self._shard
+        engine = self._controller.engine
         has_step = shard.busy and not shard.recalled and shard.assigned_step == engine.clocks[self._rank]
         self._controller.feed(ev.Heartbeat(name) if has_step else ev.Pulled(name))
         return shard.busy
@@ -68,7 +72,7 @@ class UnaryRank:
         self._jobs.leave(self.session, "it has created the job")
 
     def push(self, push: pb.Push, gradient: Array) -> str:
-        """Hand a gradient to the engine; return why it does not count, or nothing if it does.
+        """Hand a gradient to the engine; return why it is refused, or an empty string if it is accepted.
 
         Args:
             push: its step, version, samples and loss.
@@ -82,7 +86,8 @@ class UnaryRank:
         # has recalled needs a new Pull.
         if push.step == engine.clocks[self._rank] and not self._shard.recalled and not self.ask_for_work():
             return f"rank {self._rank} may not begin step {push.step} yet"
-        push.shard, push.term = self._rank, self._shard.term
+        push.shard = self._rank
+        push.term = self._shard.term
         header = header_of(self.session.name, push)
         refusal = engine.check_gradient(header)
         if refusal is None:
@@ -97,7 +102,8 @@ class UnaryRank:
         return refusal.reason
 
     def _receive(self, push: pb.Push, gradient: Array) -> Received:
-        controller, store = self._controller, self._controller.store
+        controller = self._controller
+        store = self._controller.store
         assert store is not None
         for offset in range(0, gradient.size, store.chunk):
             push.offset = offset

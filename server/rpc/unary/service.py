@@ -26,7 +26,7 @@ from paramserver.wire.tensors.layout import Array, Layout
 SERVICE = "paramserver.pullpush.v1.ParameterService"
 
 #: A waiting call looks at its job at least this often, which also shows that its rank is present.
-_LOOK_S = 0.5
+_POLL_S = 0.5
 
 
 class ParameterService(ParameterServiceServicer):
@@ -35,19 +35,20 @@ class ParameterService(ParameterServiceServicer):
     def __init__(self, jobs: JobManager, programs: ProgramJobs) -> None:
         self._jobs = jobs
         self._programs = programs
-        #: Set and replaced whenever the engine lets one of these ranks proceed.
+        #: Set and replaced whenever the engine lets a rank with unary calls proceed.
         self._granted = asyncio.Event()
 
     async def Create(self, request: api.CreateRequest, context: Context) -> api.CreateResponse:
         """Create or join a job, and send its first θ."""
         async with AbortOnError(context):
             self._check_single_server()
-            job, who = messages.job_of(request), Caller("", identity_of(context), caller(context))
+            job = messages.job_of(request)
+            requester = Caller("", identity_of(context), caller(context))
             messages.check_supported(job, request.rank)
             layout = layout_of(job)
             messages.check_size(layout, as_bytes=True)
             theta = messages.to_vector("init", request.init, layout)
-            job_id, _ = await completed(self._programs.open(request.name, job, who, request.finished_ok))
+            job_id, _ = await completed(self._programs.open(request.name, job, requester, request.finished_ok))
             while self._jobs.job_list.is_waiting(job_id):
                 await self._until_change()
             controller = self._programs.running(job_id)
@@ -75,7 +76,7 @@ class ParameterService(ParameterServiceServicer):
                 await self._until_change()
 
     async def Push(self, request: api.PushRequest, context: Context) -> api.PushResponse:
-        """Count a gradient, unless its step is not the rank's next one."""
+        """Accept a gradient, unless its step is not the rank's next one."""
         async with AbortOnError(context):
             controller = self._programs.running(self._job_id(request.name, context))
             if controller is None or controller.store is None:
@@ -155,7 +156,7 @@ class ParameterService(ParameterServiceServicer):
     async def _until_change(self) -> None:
         waits = [asyncio.create_task(event.wait()) for event in (self._granted, self._jobs.changed)]
         try:
-            await asyncio.wait(waits, timeout=_LOOK_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waits, timeout=_POLL_S, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for wait in waits:
                 wait.cancel()

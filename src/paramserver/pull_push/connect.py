@@ -22,7 +22,7 @@ from paramserver.wire.errors import NotReady, RequestError
 from paramserver.wire.job.names import check_job_name
 from paramserver.wire.job.program import layout_of, program_job, settings_of, tables_of
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import MOST_ENTRIES
+from paramserver.wire.limits import MAX_ENTRIES
 from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.transport.address import Server
 from paramserver.worker.identity import WorkerIdentity
@@ -154,8 +154,8 @@ def _dtype_name(dtype: Any) -> str:
 
 
 def _checked_workers(workers: Any, rank: Any) -> int:
-    if type(workers) is not int or not 1 <= workers <= MOST_ENTRIES:
-        raise RequestError(f"workers is {workers!r}, but must be the number of ranks, from 1 to {MOST_ENTRIES:,}")
+    if type(workers) is not int or not 1 <= workers <= MAX_ENTRIES:
+        raise RequestError(f"workers is {workers!r}, but must be the number of ranks, from 1 to {MAX_ENTRIES:,}")
     if rank is not None and (type(rank) is not int or not 0 <= rank < workers):
         raise RequestError(
             f"rank is {rank!r}, but with workers={workers} it must be an integer from 0 to {workers - 1}, or None"

@@ -8,7 +8,7 @@ from __future__ import annotations
 from sys import maxsize
 
 #: Counters stay exact in JSON and in floats, and a thousand of them can be added in 64 bits.
-MOST_COUNT = 2**53
+MAX_COUNT = 2**53
 
 #: Examples in one push of a program. Their total over a job must stay a valid counter.
 PROGRAM_SAMPLES = 2**32
@@ -20,7 +20,7 @@ NAME = 256
 TEXT = 2000
 
 #: Shards of a job, and so the entries of most lists.
-MOST_ENTRIES = 1 << 16
+MAX_ENTRIES = 1 << 16
 
 #: Characters of a job as JSON.
 JOB_TEXT = 1 << 20
@@ -59,7 +59,7 @@ LENGTHS = {
 #: These texts are only shown to people, so a longer one is shortened instead of refused.
 SHORTENED = {"reason", "refusal", "error", "notes", "fallback", "user", "host", "system", "versions"}
 
-#: The number of entries in each list and map, if it is not `MOST_ENTRIES`.
+#: The number of entries in each list and map, if it is not `MAX_ENTRIES`.
 ENTRIES = {
     **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates", "Tensor.values"), ANY),
     **dict.fromkeys(("notes", "Scores.metrics", "ScoreSums.totals", "ScoreSums.left_out"), 4096),
@@ -68,11 +68,11 @@ ENTRIES = {
     **dict.fromkeys(("Join.features", "Invitation.hosts"), 128),
 }
 
-#: The largest value of each unsigned integer, if it is not `MOST_COUNT`. Floats are checked only if named here,
+#: The largest value of each unsigned integer, if it is not `MAX_COUNT`. Floats are checked only if named here,
 #: and must not be negative: a loss, for example, may be anything.
 VALUES: dict[str, float] = {
-    **dict.fromkeys(("Join.processes", "Loop.shards", "ReportRequest.planned"), MOST_ENTRIES),
-    **dict.fromkeys(("computing_s", "bytes_per_s", "attempt"), MOST_COUNT),
+    **dict.fromkeys(("Join.processes", "Loop.shards", "ReportRequest.planned"), MAX_ENTRIES),
+    **dict.fromkeys(("computing_s", "bytes_per_s", "attempt"), MAX_COUNT),
     **dict.fromkeys(("Progress.sent", "Progress.received", "vector_bytes"), 1 << 40),
     "port": 65535,
     "PushRequest.samples": PROGRAM_SAMPLES,
@@ -141,7 +141,7 @@ OWN_WAITING_JOBS = 1000
 LISTED_TEXT = 4 * JOB_TEXT
 
 #: Number of finished jobs that the server remembers for each key.
-MOST_FINISHED = 1000
+MAX_FINISHED = 1000
 
 #: The default of `serve --keep-jobs`: the number of finished jobs of each key whose results stay on disk.
 KEPT_JOBS = 100

@@ -11,7 +11,7 @@ import pytest
 
 from paramserver.models.files.archive import pack, unpack
 from paramserver.wire.errors import ProtocolError, RequestError
-from paramserver.wire.job.file_names import MOST_BYTES
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES
 from tests.support.security.archives import archive_of
 
 
@@ -55,7 +55,7 @@ def test_links_bombs_and_damaged_archives_are_refused() -> None:
     for data, why in (
         (archive_of("link", mode=stat.S_IFLNK | 0o777), "not a plain file"),
         (archive_of("a", method=zipfile.ZIP_BZIP2), "not a plain file"),
-        (archive_of("a", "b", content=bytes(MOST_BYTES // 2 + 1)), "expands to more than"),
+        (archive_of("a", "b", content=bytes(MAX_PROJECT_BYTES // 2 + 1)), "expands to more than"),
         (archive_of("a", content=b"right", method=zipfile.ZIP_STORED).replace(b"right", b"wrong"), "CRC"),
         (b"nonsense", "not a zip file"),
     ):

@@ -232,7 +232,7 @@ def test_a_job_that_has_just_ended_continues_at_the_end_of_the_queue(tmp_path: P
 
 
 def test_the_list_forgets_the_oldest_finished_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(job_list, "MOST_FINISHED", 2)
+    monkeypatch.setattr(job_list, "MAX_FINISHED", 2)
 
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:
@@ -266,7 +266,7 @@ def test_a_damaged_job_list_stops_the_server_and_results_are_readable_without_th
 def test_many_cancelled_jobs_push_neither_a_result_nor_the_next_job_out_of_the_list(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job_list, "MOST_FINISHED", 2)
+    monkeypatch.setattr(job_list, "MAX_FINISHED", 2)
 
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:
@@ -287,7 +287,7 @@ def test_many_cancelled_jobs_push_neither_a_result_nor_the_next_job_out_of_the_l
 def test_a_new_job_never_gets_the_result_of_an_earlier_one_with_its_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job_list, "MOST_FINISHED", 2)
+    monkeypatch.setattr(job_list, "MAX_FINISHED", 2)
 
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:

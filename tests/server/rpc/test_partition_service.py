@@ -110,7 +110,7 @@ class WillingFollower(Follower):
     async def follow(self, _lead: pb.Lead, *_: object) -> pb.Following:
         return pb.Following()
 
-    def leave_lead(self, _cluster: bytes) -> None:
+    def stop_following(self, _cluster: bytes) -> None:
         pass
 
     def beat(self) -> None:

@@ -7,7 +7,7 @@ import stat
 import struct
 import zipfile
 
-from paramserver.wire.job.file_names import MOST_BYTES
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES
 
 
 def archive_of(
@@ -48,7 +48,7 @@ HOSTILE = {
     "deep": lambda: archive_of("ok", "a/" * 100 + "x"),
     "many files": lambda: archive_of(*map(str, range(10_001))),
     "many folders": lambda: archive_of(*(f"{number}/{'a/' * 20}x" for number in range(500))),
-    "huge": lambda: with_fields(archive_of("ok", "x"), size=MOST_BYTES),
+    "huge": lambda: with_fields(archive_of("ok", "x"), size=MAX_PROJECT_BYTES),
     "longer than claimed": lambda: with_fields(archive_of("ok", "x", content=bytes(10**6)), size=0, crc=0),
     "shorter than claimed": lambda: with_fields(archive_of("ok", "x"), size=9),
     "overlapping": lambda: with_fields(archive_of("ok", "x"), packed=10**6),

@@ -17,7 +17,7 @@ from paramserver.models.loading.path_rules import folded, is_user_code
 from paramserver.system.new_files import atomically
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, RequestError
-from paramserver.wire.job.file_names import MOST_BYTES, MOST_FILES
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
 
 #: Endings of files that the user or their tools may run. A worker can never return such a file.
 _CODE = (
@@ -117,8 +117,8 @@ def _check_names(names: Iterable[str]) -> None:
             raise RequestError(f"{files[parts]!r} and {name!r} are the same file on some systems: rename one of them")
         files[parts] = name
         folders.update(parts[:end] for end in range(1, len(parts)))
-        if len(folders) > MOST_FILES:
-            raise RequestError(f"the files are in more than {MOST_FILES} folders")
+        if len(folders) > MAX_PROJECT_FILES:
+            raise RequestError(f"the files are in more than {MAX_PROJECT_FILES} folders")
     if both := folders & files.keys():
         raise RequestError(f"{files[min(both)]!r} is not a plain file, because a folder has its name: rename one")
 
@@ -151,13 +151,15 @@ def unpack(data: bytes) -> Archive:
     """
     try:
         # `zipfile` makes an object for every entry before they can be counted. Files may be archives themselves.
-        if data.count(b"PK\1\2") > 20 * MOST_FILES:
-            raise ValueError(f"it lists more than {MOST_FILES} files")
+        if data.count(b"PK\1\2") > 20 * MAX_PROJECT_FILES:
+            raise ValueError(f"it lists more than {MAX_PROJECT_FILES} files")
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             entries = archive.infolist()
             files = {}
-            if len(entries) > MOST_FILES or sum(entry.file_size for entry in entries) > MOST_BYTES:
-                raise ValueError(f"it expands to more than {MOST_FILES} files or {MOST_BYTES // 10**6} MB")
+            if len(entries) > MAX_PROJECT_FILES or sum(entry.file_size for entry in entries) > MAX_PROJECT_BYTES:
+                raise ValueError(
+                    f"it expands to more than {MAX_PROJECT_FILES} files or {MAX_PROJECT_BYTES // 10**6} MB"
+                )
             if sum(entry.compress_size for entry in entries) > len(data):
                 raise ValueError("its files overlap")
             _check_names(entry.orig_filename for entry in entries)
@@ -214,6 +216,6 @@ def joined(replies: Iterable[pb.ReadFilesResponse]) -> bytes:
     data = bytearray()
     for reply in replies:
         data += reply.payload
-        if len(data) > 2 * MOST_BYTES:
-            raise ProtocolError(f"the server sends an archive of more than {MOST_BYTES // 10**6} MB")
+        if len(data) > 2 * MAX_PROJECT_BYTES:
+            raise ProtocolError(f"the server sends an archive of more than {MAX_PROJECT_BYTES // 10**6} MB")
     return bytes(data)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 #: Limits of the files that travel with a job, and of those that it returns.
-MOST_BYTES = 10**8
-MOST_FILES = 10_000
+MAX_PROJECT_BYTES = 10**8
+MAX_PROJECT_FILES = 10_000
 
 #: The start of an absolute path on Windows. `m:Net` is a class in the module `m`.
 _DRIVE = re.compile(r"[A-Za-z]:[/\\]")

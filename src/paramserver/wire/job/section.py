@@ -17,7 +17,7 @@ from pydantic import (
 from pydantic_core import PydanticKnownError
 
 from paramserver.wire.job.file_names import with_slashes, without_drive
-from paramserver.wire.limits import JOB_VALUE, MOST_COUNT
+from paramserver.wire.limits import JOB_VALUE, MAX_COUNT
 
 
 def is_custom(name: str) -> bool:
@@ -59,8 +59,8 @@ class Section(BaseModel):
     @field_validator("*")
     @classmethod
     def _fits_in_messages(cls, value: Any) -> Any:
-        if isinstance(value, int) and abs(value) > MOST_COUNT:
-            raise ValueError(f"the number is too large; the limit is {MOST_COUNT:,}")
+        if isinstance(value, int) and abs(value) > MAX_COUNT:
+            raise ValueError(f"the number is too large; the limit is {MAX_COUNT:,}")
         if isinstance(value, str) and len(value) > JOB_VALUE:
             raise ValueError(f"the text has {len(value):,} characters; the limit is {JOB_VALUE:,}")
         return value

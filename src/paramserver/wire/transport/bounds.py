@@ -42,9 +42,9 @@ def bounds_of(field: FieldDescriptor) -> Bounds:
         return table.get(name, table.get(field.name, default))
 
     is_counter = field.type in (field.TYPE_UINT32, field.TYPE_UINT64)
-    entries = find(limits.ENTRIES, limits.MOST_ENTRIES)
+    entries = find(limits.ENTRIES, limits.MAX_ENTRIES)
     length = find(limits.LENGTHS, limits.NAME)
-    largest = find(limits.VALUES, limits.MOST_COUNT if is_counter else None)
+    largest = find(limits.VALUES, limits.MAX_COUNT if is_counter else None)
     return Bounds(name, entries, length, largest, field.name in limits.SHORTENED)
 
 
