@@ -39,14 +39,14 @@ def sketch_of_examples(examples: Examples, is_seeded: bool = False) -> str:
 
     With `is_seeded`, random transforms draw the same numbers each time, so their results are part of the sketch.
     """
-    take = examples.read_seeded if is_seeded else examples.read
+    read = examples.read_seeded if is_seeded else examples.read
     try:
         if examples.are_in_memory:
             width = sum(map(np.size, values_of(examples.read(spread_rows(len(examples), 1)))))
             return sketch(len(examples), [*_sums([examples.read(spread_rows(len(examples), sample_size(width)))])])
         rows = spread_rows(len(examples), EXAMPLES)
         # One by one, because examples of different shapes may not fit in a batch.
-        reads = np.array([_sums([take(row) for row in rows[:, None]]) for _ in range(READS)])
+        reads = np.array([_sums([read(row) for row in rows[:, None]]) for _ in range(READS)])
     except Exception:
         # Training reports an example that cannot be read, with its shard and step.
         return ""
