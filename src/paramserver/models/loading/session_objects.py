@@ -220,9 +220,20 @@ def read(source: Path) -> Any:
 def _unpickle(file: io.BytesIO, arrays: list[memoryview], folders: list[Path]) -> Any:
     """Load an object, and claim the modules that it imports. Each name then means the same file as for the writer."""
 
+    def locate(name: str) -> tuple[Path | None, list[Path]]:
+        if name == "paramserver":
+            # The writer may have used another clone.
+            return None, []
+        module_file, places = locate_in(name, folders)
+        loaded_file = getattr(sys.modules.get(name), "__file__", None)
+        if loaded_file and (module_file is None or Path(loaded_file).resolve() != module_file.resolve()):
+            # A package that is already imported must not get the submodules of another copy.
+            return module_file, []
+        return module_file, places
+
     @cache
     def claim(module: str) -> None:
-        scan = ImportScan(lambda name: locate_in(name, folders))
+        scan = ImportScan(locate)
         # The import will report an error.
         with suppress(OSError):
             scan.add_module(module)
