@@ -258,7 +258,7 @@ class Engine:
             case ev.Measured(norm):
                 if ending := self._stop_rule.after_update(norm):
                     self._finish_training(ending, effects, now)
-            case ev.SearchEnded(ending) | ev.Finished(ending):
+            case ev.SearchEnded(ending):
                 self._finish_training(ending, effects, now)
             case ev.PolicyChanged():
                 self._change_policy(event, effects)

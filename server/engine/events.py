@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from paramserver.v1.paramserver_pb2 import ScoreSums
@@ -230,25 +230,6 @@ class SearchEnded(NamedTuple):
     ending: Ending
 
 
-class Finished(NamedTuple):
-    """The main process of a script has run it to its end."""
-
-    ending: Ending
-
-
-class Planned(NamedTuple):
-    """The processes of a script begin a round, each with its shards."""
-
-    deal: Mapping[str, Sequence[int]]
-    main: str
-
-
-class Summed(NamedTuple):
-    """All processes of a script have the sum of these gradients."""
-
-    gradients: tuple[GradientHeader, ...]
-
-
 class PolicyChanged(NamedTuple):
     """A client switches the policy; `train` is the new section, and `methods` are the objects that it names."""
 
@@ -302,9 +283,6 @@ Event = (
     | Failed
     | Measured
     | SearchEnded
-    | Finished
-    | Planned
-    | Summed
     | PolicyChanged
     | StopRequested
     | Broken

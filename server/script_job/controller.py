@@ -19,7 +19,7 @@ from paramserver.server.partition.partition import log_failure
 from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.script.blocks import Blocks
-from paramserver.server.script.engine import ScriptEngine
+from paramserver.server.script.engine import Finished, Planned, ScriptEngine, ScriptEvent, Summed
 from paramserver.server.script.loops import Admit, BeginLoop, Effect, Loops, Offer, RefuseProcess, Request
 from paramserver.server.script.planning import Traits
 from paramserver.server.script.processes import SETTLE_S, Process, Processes
@@ -81,7 +81,7 @@ class ScriptController:
         self.owner = record.key
         self.sessions = sessions
         self.clock = clock
-        self.inbox = Inbox[ev.Event](self._serve)
+        self.inbox = Inbox[ScriptEvent](self._serve)
         self.timeline = Timeline()
         self.platforms: Sequence[Platform] = []
         #: Only the script knows the number of its steps.
@@ -119,13 +119,13 @@ class ScriptController:
         state = start.engine
         self._begin_engine(start.current_job, term, 0 if state is None else state.shards[0].clock)
         if state is not None and state.phase == "done":
-            self.feed(ev.Finished(Ending(state.cause, state.reason)))
+            self.feed(Finished(Ending(state.cause, state.reason)))
         elif state is not None:
             self.feed(ev.StopRequested(state.reason, state.cause))
 
     def _begin_engine(self, job: Job, term: int, round: int) -> None:
         # The script may be outside its loops for any time, so `ScriptWatch` decides when the job has waited too long.
-        server = job.server.model_copy(update={"absent_s": 0.0, "stuck_s": self.watch.hang_s})
+        server = job.server.model_copy(update={"stuck_s": self.watch.hang_s})
         self.engine = ScriptEngine(job.model_copy(update={"server": server}), term, round, self.clock())
         self.engine.seconds = self._totals.seconds
         #: The job with the settings of the open loop.
@@ -274,7 +274,7 @@ class ScriptController:
                     self._close_round(effect)
                     saves = is_wanted or (loops.upload is None and now >= self.state_saver.due_at)
                 case Open(deal):
-                    self.inbox.put(ev.Planned(deal, processes.main))
+                    self.inbox.put(Planned(deal, processes.main))
                 case Send(name, message):
                     message.is_main, message.saves = processes.tell(name), saves and not loops.rounds.is_behind(name)
                     self.sessions[name].send(encode(pb.TrainResponse(round=message)))
@@ -291,9 +291,9 @@ class ScriptController:
             for shard, (name, part) in enumerate(close.parts)
         )
         self._totals.examples += sum(part.rows for _, part in close.parts)
-        self.inbox.put(ev.Summed(tuple(headers)))
+        self.inbox.put(Summed(tuple(headers)))
 
-    def feed(self, event: ev.Event) -> None:
+    def feed(self, event: ScriptEvent) -> None:
         """Handle an event. The loss of a process and a tick may also change the loops."""
         self.inbox.put(event)
         if isinstance(event, ev.Left):
@@ -325,7 +325,7 @@ class ScriptController:
         if (outcome := self.processes.outcome(self._idle())) is not None:
             self.watch.name_failures(outcome)
             self.exit_status = outcome.exit_status
-            self.feed(ev.Finished(Ending("steps", outcome.reason)) if outcome.is_done else ev.Broken(outcome.reason))
+            self.feed(Finished(Ending("steps", outcome.reason)) if outcome.is_done else ev.Broken(outcome.reason))
         answer.main = self.processes.main
         if self.loops.open is not None and self.processes.clock >= SETTLE_S and (counts := self.processes.planned):
             answer.further = max(0, math.ceil((self.loops.open.shards - sum(counts)) / len(counts)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from paramserver.server.engine.engine import Engine
+from paramserver.server.script.engine import ScriptEngine
 from paramserver.server.script.loops import Loops
 from paramserver.server.script.processes import SETTLE_S, Outcome
 from paramserver.wire.job.schema import Job
@@ -48,7 +48,7 @@ class ScriptWatch:
         """Note that a process is held up by others."""
         self._waited_at[process] = now
 
-    def check(self, engine: Engine, now: float) -> str:
+    def check(self, engine: ScriptEngine, now: float) -> str:
         """Look at all processes. Return why the job fails; usually empty."""
         running, loop = [*self._processes.running()], self._loops.open
         if not self._loops.present:
