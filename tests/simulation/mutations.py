@@ -413,8 +413,8 @@ MUTATIONS = (
     Mutation(
         "acknowledge a checkpoint before it is on the disk",
         "server.jobs.durability.checkpointer:Checkpointer.save",
-        "return await asyncio.shield(self._take())",
-        "self._take(); from paramserver.server.storage.state_directory import Saved; "
+        "return await asyncio.shield(self._start_snapshot())",
+        "self._start_snapshot(); from paramserver.server.storage.state_directory import Saved; "
         "return Saved('', self._controller.engine.version, '')",
         POWER_CUTS_AFTER_ACK,
     ),

@@ -1,6 +1,6 @@
 """Steps of a worker in the server's process, whose gradients reach the controller as arrays, without messages.
 
-This halves the time of small steps. Everything else works as it does with messages: the engine decides, and the
+This makes small steps faster. Everything else works as it does with messages: the engine decides, and the
 partition updates θ in the same order, so the result is bit-identical.
 """
 
@@ -33,7 +33,8 @@ class DirectSteps:
     """
 
     def __init__(self, controller: Controller) -> None:
-        self._controller, job = controller, controller.job
+        self._controller = controller
+        job = controller.job
         self._is_plain = (job.wire.push, job.wire.pull, job.train.refuse_norm) == ("full", "full", 0)
         #: The worker's computation; None until its first gradient.
         self._computation: GradientComputation | None = None
@@ -70,7 +71,7 @@ class DirectSteps:
         return True
 
     def work(self, session: Session, guard: SignalGuard) -> None:
-        """Compute the gradients that the engine has assigned, and count them under the guard."""
+        """Compute the gradients that the engine has assigned, and push them under the guard."""
         grant, self._grant = self._grant, None
         assert grant is not None
         try:
@@ -84,7 +85,8 @@ class DirectSteps:
 
     def _sums(self, grant: ev.Grant) -> list[Received]:
         """Compute the gradients, and add them as a worker would, so that few are in memory at a time."""
-        store, shards = self._controller.store, [each.shard for each in grant.assignments]
+        store = self._controller.store
+        shards = [each.shard for each in grant.assignments]
         assert store is not None
         partial = PartialSums[tuple[ev.GradientHeader, Array]](sum_tree(self._controller.job.data.shards), shards)
         received = []
@@ -105,7 +107,8 @@ class DirectSteps:
         return received
 
     def _gradient(self, grant: ev.Grant, assignment: ev.Assignment) -> tuple[ev.GradientHeader, Array]:
-        store, computation = self._controller.store, self._computation
+        store = self._controller.store
+        computation = self._computation
         assert store is not None
         assert computation is not None
         _, shard, term, step = assignment
