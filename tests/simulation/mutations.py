@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import sys
 import textwrap
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -650,7 +651,7 @@ MUTATIONS = (
     ),
     Mutation(
         "forget the policy when the job restarts from scratch",
-        "server.jobs.job_manager:find_restore_point",
+        "server.jobs.durability.rollback:find_restore_point",
         "train=job.job.train",
         "train=None",
         RESTARTS_FROM_SCRATCH,
@@ -883,8 +884,15 @@ def mutated(mutation: Mutation) -> Iterator[None]:
     code = compile(source, f"<{mutation.name}>", "exec", dont_inherit=True)
     # The mutant sees the module's names, and the module does not see the mutant's.
     exec(code, inspect.unwrap(function).__globals__, namespace)
-    setattr(owner, name, namespace[name])
+    holders = [owner]
+    if owner is module:
+        # Other modules may have imported the function by its name.
+        loaded = [each for each_name, each in sys.modules.items() if each_name.startswith("paramserver.")]
+        holders = [each for each in loaded if vars(each).get(name) is original]
+    for holder in holders:
+        setattr(holder, name, namespace[name])
     try:
         yield
     finally:
-        setattr(owner, name, original)
+        for holder in holders:
+            setattr(holder, name, original)
