@@ -23,7 +23,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost, ParamserverError, ProtocolError, RequestError, ScriptFailed
 from paramserver.wire.job.identity import identity_of
 from paramserver.wire.job.schema import MAX_STEPS, Job
-from paramserver.wire.job.states import NEVER_JOINED, to_word
+from paramserver.wire.job.states import to_word
+from paramserver.wire.logs import NOTICE_PREFIX
 from paramserver.wire.security.keys import own_key
 from paramserver.wire.security.printable import printable, printable_output
 
@@ -119,9 +120,6 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
         raise ScriptFailed(reason, reply.exit_status)
     if state != "done":
         raise JobFailed(f"the job was stopped: {reason}" if state == "stopped" else reason)
-    if reason == NEVER_JOINED:
-        where = f". Its files stay on the workers, and `paramserver logs {reply.job.name}` says where"
-        log.warning("%s%s", reason, where if job.project else "")
 
 
 def _look_up(client: ControlClient, job_id: str) -> pb.ReadOutputResponse | None:
@@ -207,7 +205,7 @@ def _follow(client: ControlClient, job: Job, job_id: str, after: int) -> pb.Read
 
 def _show(piece: pb.Output, text: str) -> None:
     stream = sys.stdout if piece.stream == pb.Output.STREAM_STDOUT else sys.stderr
-    text = f"paramserver: {text}\n" if piece.stream == pb.Output.STREAM_NOTICE else text
+    text = f"{NOTICE_PREFIX}{text}\n" if piece.stream == pb.Output.STREAM_NOTICE else text
     # Training continues if the reader has gone, as with `| head`.
     with suppress(OSError, ValueError):
         stream.flush()

@@ -24,6 +24,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_enum, to_word
 from paramserver.wire.limits import TEXT
 from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.statistics.notes import site_note
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import GradientComputation, exit_as_model_error
 from paramserver.worker.exchange.exchange import Exchange
@@ -275,7 +276,7 @@ class WorkerSession:
         if self._identity.site:
             for split in scored_splits(computation.job):
                 if notes := await self.runner.in_thread(computation.read_held_out, split):
-                    site_notes = [f"site {self._identity.site}, {note}" for note in notes]
+                    site_notes = [site_note(self._identity.site, note) for note in notes]
                     await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(notes=site_notes)))
 
     async def _on_layout(self, layout: pb.Layout) -> None:

@@ -255,6 +255,7 @@ def _workers(controller: RunningJob, now: float) -> list[pb.WorkerStatus]:
                 activity=to_enum(pb.WorkerActivity, activity.name),
                 activity_s=now - activity.since,
                 work=activity.work,
+                computes_step=activity.computes_step,
                 waits_for=activity.waits_for,
                 processes=worker.processes,
                 computing_s=worker.seconds.computing,

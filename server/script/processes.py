@@ -7,8 +7,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paramserver.wire.job.states import NEVER_JOINED
-
 #: The main process is replaced if its worker is silent for this long while other workers report.
 SILENT_S = 10.0
 
@@ -40,6 +38,8 @@ class Outcome(NamedTuple):
     is_done: bool
     reason: str
     exit_status: int = 0
+    #: Whether the script is done without having called `join`.
+    never_joined: bool = False
 
 
 @dataclass(slots=True)
@@ -198,7 +198,8 @@ class Processes:
             return None
         usable = [process.name for process in self if not process.exit_status]
         if usable and not self._has_had_main and (self._takeovers or not self.is_restored):
-            return Outcome(True, NEVER_JOINED)
+            reason = "the script has not called paramserver.torch.join, so each process ran on its own"
+            return Outcome(True, reason, never_joined=True)
         if usable and self._takeovers < MAX_TAKEOVERS:
             # Only a new start can run the code that this process has skipped.
             self._takeovers += 1

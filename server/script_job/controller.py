@@ -88,6 +88,7 @@ class ScriptController:
         self.total_steps = 0
         #: The exit status of a script that has failed; 0 if it is unknown.
         self.exit_status = 0
+        self._name = record.name
         self._notify = notify
         self._totals = Totals()
 
@@ -324,6 +325,9 @@ class ScriptController:
         self._carry_out_all()
         if (outcome := self.processes.outcome(self._idle())) is not None:
             self.watch.name_failures(outcome)
+            if outcome.never_joined:
+                where = f". Its files stay on the workers, and `paramserver logs {self._name}` says where"
+                self._notify(outcome.reason + where if self.job.project else outcome.reason)
             self.exit_status = outcome.exit_status
             self.feed(Finished(Ending("steps", outcome.reason)) if outcome.is_done else ev.Broken(outcome.reason))
         answer.main = self.processes.main

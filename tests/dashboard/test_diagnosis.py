@@ -53,7 +53,7 @@ SCENES = {
     "an old death": (status(*BUSY, left=died(500)), NORMAL),
     "the dead one is back": (status(*BUSY, left=died(5, "a")), NORMAL),
     "a silent worker": (status(*BUSY, worker("d", state=pb.WORKER_STATE_SILENT)), "No result from d"),
-    "a worker hangs": (status(worker("d", work="step 7", activity_s=30)), "No result from d"),
+    "a worker hangs": (status(worker("d", work="step 7", computes_step=True, activity_s=30)), "No result from d"),
     "a long validation": (status(worker("d", work="the validation before step 7", activity_s=30)), NORMAL),
     "a failed worker": (status(*BUSY, worker("d", state=pb.WORKER_STATE_FAILED)), "Cannot run this job: d"),
     "a full disk": (status(*BUSY, disk_error=FULL), "The server's disk is full"),

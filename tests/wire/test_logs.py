@@ -10,6 +10,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from paramserver.wire.logs import is_routine_line
+
 PROGRAM = """
 import logging, threading, warnings
 from paramserver.wire.logs import event, log_to_stderr
@@ -44,3 +46,17 @@ def test_fields_warnings_and_uncaught_errors_are_json() -> None:
         ("critical", "ValueError: the end"),
     ]
     assert done.returncode == 1
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_routine_lines_are_recognised_in_both_formats(log_format: str) -> None:
+    program = f"""
+import logging
+from paramserver.wire.logs import log_to_stderr
+log_to_stderr({log_format!r})
+for level in (logging.INFO, logging.WARNING, logging.ERROR):
+    logging.getLogger("paramserver.worker").log(level, "text")
+logging.getLogger("model").warning("text")
+"""
+    lines = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr.splitlines()
+    assert [is_routine_line(line) for line in lines] == [True, True, False, False]

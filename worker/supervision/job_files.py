@@ -17,6 +17,7 @@ from paramserver.system.processes import start_module
 from paramserver.system.supervisor import Supervisor
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
+from paramserver.wire.logs import is_routine_line
 from paramserver.worker.supervision.context import WorkerContext
 from paramserver.worker.supervision.pipes import START_AGAIN, STDERR, STDOUT, PipedProcess
 
@@ -25,9 +26,6 @@ GRACE_S = 2.0
 
 #: The environment variable with the random prefix of notes. It keeps a model's output from being mistaken for one.
 _TOKEN_VARIABLE = "PARAMSERVER_NOTE"
-
-#: Routine lines of the log, in both formats. They may quote files, so they are not sent to the job's owner.
-_ROUTINE_LOG_LINE = re.compile(rb' (INFO|WARNING) paramserver\.|"level": "(info|warning)", "logger": "paramserver\.')
 
 
 def note_line(note: dict[str, object]) -> bytes:
@@ -124,7 +122,8 @@ class JobProcess(PipedProcess):
         self._forward(STDOUT, data, data)
 
     def _on_stderr_lines(self, lines: list[bytes]) -> None:
-        self._forward(STDERR, b"".join(lines), b"".join(line for line in lines if not _ROUTINE_LOG_LINE.search(line)))
+        # Routine lines of the log may quote files, so they are not sent to the job's owner.
+        self._forward(STDERR, b"".join(lines), b"".join(line for line in lines if not is_routine_line(line)))
 
     def _forward(self, stream: pb.Output.Stream, data: bytes, for_owner: bytes) -> None:
         context = self._context

@@ -20,6 +20,7 @@ from paramserver.system.supervisor import ONE_THREAD, Supervisor, child_environm
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import NOTICE_PREFIX
 from paramserver.worker.project import close_project, open_project, why_missing
 from paramserver.worker.supervision.context import WorkerContext, in_background
 from paramserver.worker.supervision.own_copy import why_refused
@@ -34,7 +35,7 @@ _STARTUP = str(Path(__file__).with_name("startup"))
 
 T = TypeVar("T")
 
-_NOTICE_PREFIX = b"paramserver: "
+_NOTICE_PREFIX = NOTICE_PREFIX.encode()
 _TRACEBACK = b"Traceback (most recent call last)"
 
 #: The error of a process is searched for in this many bytes at the end of its stderr.

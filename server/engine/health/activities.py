@@ -26,6 +26,8 @@ class Activity(NamedTuple):
     work: str = ""
     #: The workers that it waits for, slowest first. Empty if no worker holds the missing shard.
     waits_for: tuple[str, ...] = ()
+    #: Whether its work is a training step.
+    computes_step: bool = False
 
 
 def activities(engine: SupervisionView) -> dict[str, Activity]:
@@ -46,7 +48,8 @@ def activities(engine: SupervisionView) -> dict[str, Activity]:
         if not worker.is_waiting:
             if steps := [shards[shard].assigned_step for shard in worker.shards if shards[shard].busy]:
                 work = name_of_work(phase, min(steps), engine.is_finishing, worker.validates)
-                by_worker[name] = Activity("computes", worker.assigned_at, work)
+                computes_step = phase == "train" and not engine.is_finishing and not worker.validates
+                by_worker[name] = Activity("computes", worker.assigned_at, work, computes_step=computes_step)
         elif phase == "train" and worker.shards and all(clocks[shard] >= engine.total_steps for shard in worker.shards):
             by_worker[name] = Activity("finished", worker.waiting_since)
         else:

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 
 from paramserver.server.engine.leases import Leases, WorkerState
 from paramserver.v1.paramserver_pb2 import Wait
-from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.program import ranks_may_leave
+from paramserver.wire.job.schema import Job
 
 #: Workers send a heartbeat at least this often. Silence ends no lease, but shows that a worker may be gone.
 HEARTBEAT_S = 1.0
@@ -37,7 +38,7 @@ def is_blocked(job: Job, departed: int) -> bool:
     """Return whether the others would wait forever after this many ranks, one or more, have left."""
     if job.train.mode == "sync":
         return departed > job.train.backup_workers
-    return job.train.mode != "async" or job.train.steps != MAX_STEPS
+    return not ranks_may_leave(job)
 
 
 def explain_wait(job: Job, leases: Leases, shard: int, work: str, now: float) -> Wait:

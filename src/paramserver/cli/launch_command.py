@@ -23,6 +23,7 @@ from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.wire.errors import RequestError, ScriptFailed
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import NOTICE_PREFIX
 from paramserver.wire.security.keys import RUN_VARIABLE, own_key, use_no_key
 from paramserver.wire.transport.address import address_fault
 
@@ -133,7 +134,7 @@ def launch(
             report(result, as_json)
     else:
         # Mark this command's lines, which appear among those of the script.
-        logging.basicConfig(format="paramserver: %(message)s")
+        logging.basicConfig(format=f"{NOTICE_PREFIX}%(message)s")
         settings = {"name": name, "threads": threads, "continue_from": continue_from, "hang_s": hang_limit}
         job = script_job(file, arguments, module=module, shards=shards, **settings)
         try:
@@ -207,4 +208,4 @@ def _print_how_to_join(plan: Launch) -> None:
 
 
 def _print_notice(text: str) -> None:
-    print(f"paramserver: {text}", file=sys.stderr, flush=True)
+    print(f"{NOTICE_PREFIX}{text}", file=sys.stderr, flush=True)

@@ -23,6 +23,7 @@ from paramserver.training.client import Client
 from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
+from paramserver.wire.logs import NOTICE_PREFIX
 from paramserver.wire.security.printable import printable
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
@@ -147,7 +148,7 @@ def logs(
         is_notice = stream == pb.Output.STREAM_NOTICE
         text = (b"\n" if is_notice else b"").join(each.data for each in group).decode(errors="replace")
         if is_notice:
-            prefix = "paramserver: "
+            prefix = NOTICE_PREFIX
         elif show_all:
             prefix = f"[{process}] "
         else:

@@ -52,10 +52,7 @@ def summary(status: Status) -> dict[str, Any]:
         "best": as_validation(status.best).record() if status.HasField("best") else None,
         "privacy": asdict(privacy) if isinstance(privacy, Privacy) else privacy,
         "clock": list(status.clock),
-        "workers": [
-            _fields(worker, "activity", "work", "waits", "failure") | ({} if worker.activity else {"activity_s": None})
-            for worker in status.workers
-        ],
+        "workers": [_present_worker(worker) for worker in status.workers],
         "bottleneck": view.bottleneck or None,
         "idle_workers": idle_workers(view) or None,
         "left": [_departed_worker(worker) for worker in status.left],
@@ -95,6 +92,14 @@ def _fields(message: Any, *optional: str) -> dict[str, Any]:
             fields[name] = dict(sorted(value.items()))
         else:
             fields[name] = value if isinstance(value, str | int | float) else list(value)
+    return fields
+
+
+def _present_worker(worker: WorkerStatus) -> dict[str, Any]:
+    fields = _fields(worker, "activity", "work", "waits", "failure")
+    del fields["computes_step"]
+    if not worker.activity:
+        fields["activity_s"] = None
     return fields
 
 

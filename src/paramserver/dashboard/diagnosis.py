@@ -98,6 +98,7 @@ def _disk(view: Overview) -> Iterator[Finding]:
     unassigned = {shard.shard for shard in view.status.shards if not shard.worker}
     if any(not wait.worker and wait.shard not in unassigned for wait in view.status.waiting_for):
         effect = "Training waits for the disk."
+    # These are the operating system's words for ENOSPC and EDQUOT.
     if "No space left" in error or "quota exceeded" in error:
         headline = "The server's disk is full"
         remedy = "Free some space on the disk of the server's state directory."
@@ -191,7 +192,7 @@ def _absent_workers(view: Overview) -> Iterator[Finding]:
 def _hangs(row: Row) -> bool:
     worker = row.worker
     limit_s = max(OVERDUE_S, OVERDUE_FACTOR * row.gradient_s * len(worker.shards))
-    is_overdue = row.gradient_s > 0 and worker.work.startswith("step") and worker.activity_s > limit_s
+    is_overdue = row.gradient_s > 0 and worker.computes_step and worker.activity_s > limit_s
     return is_overdue or worker.state in ("silent", "stuck")
 
 

@@ -17,8 +17,8 @@ from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError
-from paramserver.wire.job.program import layout_of, tables_of, why_invalid_push
-from paramserver.wire.job.schema import MAX_STEPS, Job
+from paramserver.wire.job.program import layout_of, ranks_may_leave, tables_of, why_invalid_push
+from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
 from paramserver.worker.program_session import Push, Step
@@ -237,13 +237,12 @@ class Connection:
         """Leave the job, as the end of the `with` block does."""
         if self._is_closed:
             return
-        train = self._job.train
         try:
             self._source.until_confirmed()
             if not self._has_looped:
                 # The caller may only be creating the job, so the server must have the first θ.
                 self._current_step()
-            elif not self._has_rank or (train.mode == "async" and train.steps == MAX_STEPS):
+            elif not self._has_rank or ranks_may_leave(self._job):
                 self._warn_of_lost_pushes()
             elif (step := self._current_step()) is not None:
                 self._stop(f"rank {self.rank} left its loop before step {step.assignment.step}", self.rank)

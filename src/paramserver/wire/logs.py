@@ -6,6 +6,7 @@ import json
 import logging
 import math
 import os
+import re
 import sys
 import threading
 from datetime import UTC, datetime
@@ -14,6 +15,13 @@ from types import TracebackType
 from paramserver.wire.security.printable import printable
 
 log = logging.getLogger(__name__)
+
+#: Begins each line that this package adds to a script's stderr. The worker sends such lines as notices.
+NOTICE_PREFIX = "paramserver: "
+
+_TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
+#: Matches the level and the logger as `_TEXT_FORMAT` and `_Json` write them.
+_ROUTINE_LINE = re.compile(rb' (INFO|WARNING) paramserver\.|"level": "(info|warning)", "logger": "paramserver\.')
 
 #: What `warn_once` has logged.
 _logged: set[str] = set()
@@ -52,11 +60,16 @@ def log_to_stderr(log_format: str = "text") -> None:
     """Write the log of this process to stderr. Text from other processes cannot pretend to be a record."""
     handler = logging.StreamHandler(sys.stderr)
     is_json = log_format == "json"
-    handler.setFormatter(_Json() if is_json else _OneLine("%(asctime)s %(levelname)s %(name)s %(message)s"))
+    handler.setFormatter(_Json() if is_json else _OneLine(_TEXT_FORMAT))
     logging.basicConfig(level=logging.INFO, handlers=[handler])
     quiet_grpc()
     if is_json:
         _divert_to_log()
+
+
+def is_routine_line(line: bytes) -> bool:
+    """Return whether a line from `log_to_stderr` is a record of this package with the level INFO or WARNING."""
+    return _ROUTINE_LINE.search(line) is not None
 
 
 def log_format() -> str:

@@ -113,6 +113,7 @@ def status(job: Job) -> pb.StatusResponse:
                 activity=pb.WORKER_ACTIVITY_COMPUTES,
                 activity_s=2.5,
                 work="step 7",
+                computes_step=True,
             ),
         ],
         shards=[pb.ShardStatus(shard=n, clock=7 + n % 2, worker=f"w{1 - n % 2}", term=1, rows=250) for n in range(4)],

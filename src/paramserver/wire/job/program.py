@@ -138,6 +138,11 @@ def _arguments_of(job: Job) -> dict[str, str]:
     return arguments
 
 
+def ranks_may_leave(job: Job) -> bool:
+    """Return whether the job needs none of its ranks: no step waits for one, and none has steps to complete."""
+    return job.train.mode == "async" and job.train.steps == MAX_STEPS
+
+
 def why_invalid_push(job: Job, samples: int, has_loss: bool) -> str:
     """Return why a program cannot push with this number of samples, or without a loss; empty if it can."""
     if not samples:

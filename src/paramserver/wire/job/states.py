@@ -9,9 +9,6 @@ from google.protobuf.descriptor import EnumDescriptor
 JobState = Literal[
     "idle", "waiting", "statistics", "initialise", "train", "done", "failed", "stopped", "refused", "following"
 ]
-#: The `reason` of a script that is done without having joined. Clients recognise it, so it is part of the protocol.
-NEVER_JOINED = "the script has not called paramserver.torch.join, so each process ran on its own"
-
 #: Why a job is done or stopped; empty in its other states.
 Cause = Literal[
     "", "steps", "converged", "stalled", "target", "validation", "time", "request", "interrupt", "abandoned"

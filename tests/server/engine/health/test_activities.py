@@ -14,7 +14,7 @@ def test_in_a_round_every_worker_computes_or_waits_for_the_slowest() -> None:
     cluster.now = START + 2
     cluster.finish("c")
     assert activities(cluster.engine) == {
-        "a": Activity("computes", START, "step 0"),
+        "a": Activity("computes", START, "step 0", computes_step=True),
         "b": Activity("waits", START + 1, waits_for=("a",)),
         "c": Activity("waits", START + 2, waits_for=("a",)),
     }
@@ -39,7 +39,7 @@ def test_an_async_worker_never_waits_and_has_finished_at_the_end() -> None:
         cluster.finish("fast")
     assert activities(cluster.engine) == {
         "fast": Activity("finished", START),
-        "slow": Activity("computes", START, "step 0"),
+        "slow": Activity("computes", START, "step 0", computes_step=True),
     }
     for _ in range(3):
         cluster.finish("slow")
@@ -49,7 +49,7 @@ def test_an_async_worker_never_waits_and_has_finished_at_the_end() -> None:
 def test_statistics_of_a_shard_that_no_worker_can_read_are_not_awaited_from_any_worker() -> None:
     cluster = Cluster(shards=2)
     cluster.join("a", accepts=frozenset({0}))
-    assert activities(cluster.engine)["a"].work == "the statistics step"
+    assert activities(cluster.engine)["a"] == Activity("computes", START, "the statistics step", computes_step=False)
     cluster.finish("a")
     assert activities(cluster.engine)["a"] == Activity("waits", START)
 

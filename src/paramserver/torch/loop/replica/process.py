@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from paramserver.system.processes import kill, replace_process
+from paramserver.wire.logs import NOTICE_PREFIX
 
 #: The variables with which a worker starts a script.
 SERVER_VARIABLE = "PARAMSERVER_SERVER"
@@ -121,7 +122,7 @@ def report_to_worker() -> None:
     handler = logging.StreamHandler(sys.__stderr__)
     logger = logging.getLogger("paramserver")
     previous_hook = sys.excepthook
-    handler.setFormatter(logging.Formatter("paramserver: %(message)s"))
+    handler.setFormatter(logging.Formatter(f"{NOTICE_PREFIX}%(message)s"))
     handler.setLevel(logging.WARNING)
     logger.addHandler(handler)
     # A script with its own logging would show them a second time.
@@ -134,7 +135,7 @@ def report_to_worker() -> None:
             kill(os.getpid())
         if has_skipped and issubclass(kind, NameError | ZeroDivisionError | IndexError):
             error.add_note(
-                "paramserver: this process has skipped the steps that were already done, so it lacks the variables "
+                f"{NOTICE_PREFIX}this process has skipped the steps that were already done, so it lacks the variables "
                 "that they set. Keep such values in Variables, and pass those to join"
             )
         previous_hook(kind, error, traceback)
