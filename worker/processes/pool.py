@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -15,6 +14,7 @@ from multiprocessing import Pipe
 from typing import Any, cast
 
 from paramserver.models.loading.access import Access
+from paramserver.models.loading.import_path import program_path
 from paramserver.system.linux.malloc import WITHOUT_GAPS
 from paramserver.system.processes import start_module
 from paramserver.system.supervisor import MAX_RESTARTS, Supervised, Supervisor
@@ -61,7 +61,7 @@ class ComputingProcess(Supervised):
             )
         self._setup: Setup | None = None
         with contextlib.suppress(ConnectionError):
-            self._connection.send(sys.path)
+            self._connection.send(program_path())
         return process
 
     def call(self, setup: Setup, sampling_key: bytes, label: str, method: str, *arguments: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import py_compile
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 from paramserver.models.loading.access import Access, Trust
+from paramserver.models.loading.import_path import program_path
 from paramserver.models.loading.user_code import load_object
 from paramserver.wire.errors import ModelError
 
@@ -104,6 +106,34 @@ def test_another_project_does_not_supply_a_missing_module(tmp_path: Path) -> Non
     load("lazy.py:value", tmp_path / "a")
     with pytest.raises(ModelError, match="belongs to another project"):
         load("lazy.py:value", tmp_path / "b")
+
+
+def test_a_compiled_module_beside_a_file_belongs_to_its_project(tmp_path: Path) -> None:
+    write_project(tmp_path / "models", 1)
+    source = tmp_path / "models/constant.py"
+    py_compile.compile(str(source), str(source.with_suffix(".pyc")))
+    source.unlink()
+    load("models/lazy.py:statement", tmp_path)
+    assert load("models/lazy.py:statement", tmp_path)() == 1
+
+
+def test_a_file_may_put_the_folder_of_another_on_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    models = tmp_path / "models"
+    write_files(models, lazy=COMPUTED, constant="VALUE = 1")
+    rows = f"import sys\nsys.path.insert(0, {str(models)!r})\nimport constant\ndef value(): return constant.VALUE"
+    write_files(tmp_path / "data", rows=rows)
+    load("models/lazy.py:value", tmp_path)
+    assert load("data/rows.py:value", tmp_path)() == 1
+
+
+def test_a_folder_that_the_program_adds_too_stays_on_its_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_project(tmp_path, 1)
+    before = sys.path.copy()
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    load("lazy.py:statement", tmp_path)
+    sys.path.insert(0, str(tmp_path))
+    assert program_path() == [str(tmp_path), *before]
 
 
 def test_a_computed_name_that_two_projects_have_is_refused(tmp_path: Path) -> None:

@@ -59,8 +59,11 @@ def add_folder(folder: Path) -> None:
 
 
 def program_path() -> list[str]:
-    """Return `sys.path` without the added folders."""
-    return [folder for folder in sys.path if folder not in added_folders]
+    """Return `sys.path` without the entries of `add_folder`. A folder that the program has added too stays."""
+    backwards = sys.path[::-1]
+    for folder in set(added_folders).intersection(backwards):
+        backwards.remove(folder)
+    return backwards[::-1]
 
 
 def search_order(*folders: str | Path) -> list[str]:

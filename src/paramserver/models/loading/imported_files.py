@@ -80,12 +80,16 @@ class ImportScan:
         self.sources: dict[str, CodeFile] = {}
         #: The top-level modules that are imported but were not found.
         self.missing: set[str] = set()
+        #: Whether a file may extend `sys.path`, and so find the missing modules itself.
+        self.mentions_sys_path = False
 
     def add_file(self, key: str, file: Path, package: str) -> None:
         """Add a file and the modules that it imports. Its relative imports start from `package`."""
         if key in self.sources:
             return
         content = file.read_bytes()
+        if b"sys.path" in content:
+            self.mentions_sys_path = True
         source = self.sources[key] = CodeFile(file, digest_of(content))
         if source.digest not in _parsed:
             _parsed[source.digest] = [*_imports(content)]

@@ -51,9 +51,10 @@ def check_modules(sources: Mapping[str, CodeFile], error: type[RequestError]) ->
         _claim(name, source.file)
 
 
-def check_missing(names: Iterable[str], base: Path, error: type[RequestError]) -> None:
-    """Raise `error` if another project's folder would supply a module that the project in `base` lacks."""
-    other_folders = [folder for folder in added_folders if folder != str(base)]
+def check_missing(names: Iterable[str], own_folders: Iterable[Path], error: type[RequestError]) -> None:
+    """Raise `error` if another project's folder would supply a module that the project in `own_folders` lacks."""
+    own_entries = {str(folder.resolve()) for folder in own_folders}
+    other_folders = [folder for folder in added_folders if folder not in own_entries]
     for name in sorted(names):
         spec = PathFinder.find_spec(name, other_folders)
         if spec and not (spec.origin and is_installed(Path(spec.origin))):

@@ -105,14 +105,15 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
             raise error(f"this worker may not load {name!r}, because it can contain any code: {NAME_A_CLASS}")
         return load_written(name, folder / origin, error)
     access.check_code(origin, error)
+    code_folder = (folder / origin).parent if origin.endswith(".py") else folder
     sources: dict[str, CodeFile] = {}
     # The import will report an error.
     with suppress(OSError):
         scan = scan_imports(origin, folder)
-        check_missing(scan.missing, folder, error)
+        if not scan.mentions_sys_path:
+            check_missing(scan.missing, [folder, code_folder], error)
         sources = scan.sources
     check_modules({key: source for key, source in sources.items() if key != origin}, error)
-    code_folder = (folder / origin).parent if origin.endswith(".py") else folder
     warn_of_hidden_modules(code_folder)
     if origin.endswith(".py"):
         version = "".join(source.digest for source in sources.values())
