@@ -269,8 +269,9 @@ class Follower(WorkerHost):
 
     def join(self, session: Session) -> None:
         """Add a worker, and end an older stream under its name."""
-        older = self.sessions.pop(session.name, None)
+        older = self.sessions.get(session.name)
         if older is not None:
+            self._remove_session(session.name)
             older.close()
         self.sessions[session.name] = session
         self._bind(session)
@@ -280,7 +281,7 @@ class Follower(WorkerHost):
     def leave(self, session: Session, reason: str) -> None:  # noqa: ARG002 (the coordinator is told)
         """Forget a worker whose stream ended, unless a newer stream has its name."""
         if self.sessions.get(session.name) is session:
-            del self.sessions[session.name]
+            self._remove_session(session.name)
             if self.runner is not None:
                 self.runner.engine.leave(session.name)
 

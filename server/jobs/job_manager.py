@@ -163,7 +163,7 @@ class JobManager(WorkerHost):
             was_running = not controller.engine.ended
             self.end_streams()
             for name in list(self.sessions):
-                del self.sessions[name]
+                self._remove_session(name)
                 controller.feed(ev.Left(name, "the job is resumed", died=False))
             if was_running and not sent:
                 newest = await self.persistence.last_snapshot(controller)
@@ -396,7 +396,7 @@ class JobManager(WorkerHost):
                 self.leave(older, "another worker has taken its name", is_final=True)
             elif older.comes_back:
                 session.received, session.sent, session.shared = older.received, older.sent, older.shared
-            self.sessions.pop(session.name, None)
+            self._remove_session(session.name)
         self.sessions[session.name] = session
         self._bind(session)
         controller, before = self.controller, session.join.job_id
@@ -439,7 +439,7 @@ class JobManager(WorkerHost):
             session.close()
             asyncio.get_running_loop().call_later(COMEBACK_S, self.leave, session, reason, True)
             return
-        del self.sessions[session.name]
+        self._remove_session(session.name)
         if self.controller is not None:
             self.controller.feed(ev.Left(session.name, reason, died=not session.has_left))
             self.publish_change()

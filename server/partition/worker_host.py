@@ -77,6 +77,11 @@ class WorkerHost(ABC):
         for session in self.sessions.values():
             self._bind(session)
 
+    def _remove_session(self, name: str) -> None:
+        """Remove a worker's session, if it has one. The session may live on, but must not keep its job in memory."""
+        if name in self.sessions:
+            self.sessions.pop(name).job = None
+
     def _bind(self, session: Session) -> None:
         session.job = self._job if session.key.computes_for(self.owner) else None
 

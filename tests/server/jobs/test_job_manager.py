@@ -1,0 +1,40 @@
+"""The memory of a job is freed when the next one starts."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+
+import pytest
+
+from paramserver.server.jobs.job_manager import JobManager
+from paramserver.server.partition.worker_session import Session
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.schema import Job
+from paramserver.wire.transport.features import PROTOCOL
+
+JOB = Job.from_dict({"task": {"use": "t"}, "data": {"source": "d", "shards": 1}})
+
+
+@pytest.mark.parametrize("fate", ["is replaced", "leaves"])
+def test_a_former_stream_does_not_keep_its_job_in_memory(fate: str) -> None:
+    """A timer or a stalled connection may hold a session long after the server has removed it."""
+
+    async def scenario() -> None:
+        jobs = JobManager()
+        former = Session(pb.Join(protocol=PROTOCOL, worker="w"))
+        jobs.join(former)
+        await jobs.queue.submit("first", JOB)
+        first_job = weakref.ref(jobs.controller)
+        if fate == "leaves":
+            jobs.leave(former, "it has left")
+        else:
+            jobs.join(Session(former.join))
+        await jobs.queue.stop("enough")
+        # The event loop still has callbacks of the request to stop.
+        await asyncio.sleep(0)
+        await jobs.queue.submit("second", JOB)
+        assert first_job() is None
+        await jobs.close()
+
+    asyncio.run(scenario())
