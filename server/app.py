@@ -150,7 +150,8 @@ async def serve(
         with contextlib.suppress(OSError):
             address_file.unlink()
     directory = None if state is None else StateDirectory(state, kept_jobs)
-    guard.use(keys := KeyList(directory, is_copy=place.partition > 0))
+    keys = KeyList(directory, is_copy=place.partition > 0)
+    guard.use(keys)
     jobs = make_job_manager(place, peers, directory, load, quota_gb)
     if isinstance(jobs, JobManager):
         jobs.queue.is_for_one_job = is_for_one_job
@@ -181,21 +182,21 @@ async def serve(
             raise RequestError(f"address file {address_file}: {error.strerror}") from None
     stopped = asyncio.Event()
     on_end(stopped.set)
-    leading = asyncio.create_task(jobs.lead()) if isinstance(jobs, JobManager) else None
-    calling = (
-        asyncio.create_task(_log_missing_workers(jobs, address, advertised)) if isinstance(jobs, JobManager) else None
-    )
-    sharing = asyncio.create_task(share_keys(keys, jobs)) if isinstance(jobs, JobManager) else None
-    if leading is not None:
+    leading = None
+    background: list[asyncio.Task[None]] = []
+    if isinstance(jobs, JobManager):
+        leading = asyncio.create_task(jobs.lead())
         # This task ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
-    guarding = asyncio.create_task(guard.watch(port, max_connections()))
+        background.append(asyncio.create_task(_log_missing_workers(jobs, address, advertised)))
+        background.append(asyncio.create_task(share_keys(keys, jobs)))
+    background.append(asyncio.create_task(guard.watch(port, max_connections())))
     await stopped.wait()
     log.info("stopping")
     if isinstance(jobs, JobManager):
         await jobs.persistence.save_before_stop()
-    # Only now, because a key may be deleted during that wait.
-    for task in filter(None, (calling, sharing, guarding)):
+    # These tasks run until now, because a key may be deleted while the job saves its state.
+    for task in background:
         task.cancel()
     if metrics_port is not None:
         metrics_port.close()
@@ -274,7 +275,7 @@ def make_job_manager(
 
 
 async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) -> None:
-    called = ""
+    warned_job_id = ""
     while True:
         await asyncio.sleep(WITHOUT_WORKER_S / 10)
         controller = jobs.controller
@@ -282,14 +283,15 @@ async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) 
             not isinstance(controller, Controller)
             or controller.engine.ended
             or jobs.sessions
-            or controller.job_id == called
+            or controller.job_id == warned_job_id
             or controller.job.program is not None
         ):
             continue
         if any(wait.since_s >= WITHOUT_WORKER_S for wait in controller.engine.waits(time.monotonic())):
-            called = controller.job_id
-            command = _worker_command(address, advertised, " --site DIR" * bool(controller.job.data.sites))
-            log.warning("job %s has no worker; start one with: %s", called, command)
+            warned_job_id = controller.job_id
+            options = " --site DIR" if controller.job.data.sites else ""
+            command = _worker_command(address, advertised, options)
+            log.warning("job %s has no worker; start one with: %s", warned_job_id, command)
 
 
 def _worker_command(address: str, advertised: str, options: str = "") -> str:
@@ -329,7 +331,8 @@ async def _bind_metrics(address: str) -> MetricsPort:
     # Most servers have no metrics, and start sooner without the library.
     from paramserver.server.monitoring.metrics_port import MetricsPort
 
-    await (port := MetricsPort()).bind(address)
+    port = MetricsPort()
+    await port.bind(address)
     return port
 
 

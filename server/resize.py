@@ -46,7 +46,7 @@ def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapsh
     if not reaches[0] and (newest is not None or not any(reaches)):
         return []
     if newest is not None and newest.job.optimizer.uses_line_search:
-        # See `belongs_to`.
+        # At the end of a line search, only the coordinator's version advances once more; see `belongs_to`.
         reaches[1:] = [[(first, last + 1) for first, last in ranges] for ranges in reaches[1:]]
     if (version := newest_common(reaches)) is None:
         versions = (f"version {max(each)[1]}" if each else "no parameters" for each in reaches)
@@ -55,7 +55,8 @@ def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapsh
             f"the job cannot move to another number of servers, because its parts have no version in common: {held}; "
             "nothing was deleted: restore the missing part from a backup, or train again in a new run directory"
         )
-    snapshots = [first := read_version(directories[0], version, load)]
+    first = read_version(directories[0], version, load)
+    snapshots = [first]
     assert first.engine is not None
     for partition, directory in enumerate(directories[1:], start=1):
         follower = CommandRunner(first.job_id, first.job, {}, partition, lambda _: None, lambda *_: None, 0)

@@ -25,7 +25,7 @@ T = TypeVar("T")
 #: Maximum number of points per reply, so that no message grows with the length of a run.
 POINTS_PER_REPLY = 10_000
 
-#: As with the points, only the older half is thinned out, so clients that watch the job miss none.
+#: At this number of validations, their older half is thinned out. Clients that watch the job thus miss none.
 MAX_VALIDATIONS = 10_000
 
 
@@ -36,7 +36,7 @@ class History:
         #: Keyed by the field names of `pb.Point`.
         self._columns: dict[str, array[Any]] = {name: array(code) for name, code in HISTORY_COLUMNS.items()}
         self._steps = self._columns["step"]
-        #: In the order of their versions.
+        #: The validations, in the order of their versions.
         self.validations: list[pb.Validation] = []
         self._largest_validation = 0
 
@@ -67,11 +67,11 @@ class History:
         """Add a point. Steps must increase."""
         if len(self._steps) >= HISTORY_POINTS:
             old = HISTORY_POINTS // 2
-            kept = [*evenly_spaced(np.array(self._steps[:old]), old // 2), *range(old, len(self._steps))]
+            kept_indices = [*evenly_spaced(np.array(self._steps[:old]), old // 2), *range(old, len(self._steps))]
             for name, values in self.columns().items():
                 column = self._columns[name]
                 del column[:]
-                column.frombytes(values[kept].tobytes())
+                column.frombytes(values[kept_indices].tobytes())
         self._columns["step"].append(progress.step)
         self._columns["version"].append(progress.version)
         self._columns["loss"].append(progress.loss)
@@ -82,9 +82,9 @@ class History:
         """Add a validation. Thinning never removes the validation of `best_version`."""
         if len(self.validations) >= MAX_VALIDATIONS:
             old = self.validations[: MAX_VALIDATIONS // 2]
-            kept = set(evenly_spaced(np.array([each.step for each in old]), len(old) // 2))
+            kept_indices = set(evenly_spaced(np.array([each.step for each in old]), len(old) // 2))
             self.validations[: len(old)] = [
-                each for i, each in enumerate(old) if i in kept or each.version == best_version
+                each for i, each in enumerate(old) if i in kept_indices or each.version == best_version
             ]
         scored = effect.scored
         self.validations.append(
@@ -110,10 +110,10 @@ class History:
         start = bisect.bisect_right(self.validations, version, key=lambda each: each.version)
         return self.validations[start : start + POINTS_PER_REPLY]
 
-    def curve(self, most: int) -> pb.TimelineResponse:
-        """Return at most `most` steps, each with the mean loss since the one before, and as many validations."""
+    def curve(self, limit: int) -> pb.TimelineResponse:
+        """Return at most `limit` steps, each with the mean loss since the one before, and as many validations."""
         count = len(self._steps)
-        width = _stride(count, most)
+        width = _stride(count, limit)
         starts = np.arange(0, count, width)
         ends = np.minimum(starts + width, count)
         with np.errstate(all="ignore"):
@@ -121,7 +121,7 @@ class History:
         return pb.TimelineResponse(
             steps=[self._steps[end - 1] for end in ends.tolist()],
             losses=means.tolist(),
-            validations=[pb.Validation(step=each.step, loss=each.loss) for each in thinned(self.validations, most)],
+            validations=[pb.Validation(step=each.step, loss=each.loss) for each in thinned(self.validations, limit)],
         )
 
     def after(self, step: int) -> list[pb.Point]:
@@ -134,19 +134,20 @@ class History:
         ]
 
 
-def thinned(values: Sequence[T], most: int) -> list[T]:
-    """Return at most `most` evenly spaced values, including the last one."""
-    width = _stride(len(values), most)
+def thinned(values: Sequence[T], limit: int) -> list[T]:
+    """Return at most `limit` evenly spaced values, including the last one."""
+    width = _stride(len(values), limit)
     return [*values[width - 1 : -1 : width], *values[-1:]]
 
 
-def _stride(count: int, most: int) -> int:
-    """Return the size of at most `most` groups. It is a power of two, so that the groups stay as a history grows."""
-    return 1 << (max(0, count - 1) // most).bit_length()
+def _stride(count: int, limit: int) -> int:
+    """Return the size of at most `limit` groups. It is a power of two, so that the groups stay as a history grows."""
+    return 1 << (max(0, count - 1) // limit).bit_length()
 
 
 def evenly_spaced(steps: Array, count: int) -> list[int]:
     """Return the indices of at most `count` evenly spaced steps, starting with the first; `steps` must increase."""
-    first, span = int(steps[0]), int(steps[-1]) - int(steps[0]) + 1
+    first = int(steps[0])
+    span = int(steps[-1]) - int(steps[0]) + 1
     places = (steps.astype(np.int64) - first) * count // span
     return [int(index) for index in np.unique(places, return_index=True)[1]]

@@ -64,11 +64,14 @@ class Inbox(Generic[Event]):
         event = None
         while event is None and not self.is_paused:
             if self._resumption is not None:
-                event, self._resumption = self._resumption, None
+                event = self._resumption
+                self._resumption = None
             elif self.follow_up is not None:
-                event, self.follow_up = self.follow_up, None
+                event = self.follow_up
+                self.follow_up = None
             elif self._on_handled is not None:
-                on_handled, self._on_handled = self._on_handled, None
+                on_handled = self._on_handled
+                self._on_handled = None
                 on_handled()
             elif self._has_current:
                 self._has_current = False

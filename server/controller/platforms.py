@@ -9,12 +9,14 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.printable import printable
 
-#: Limits for what workers report: platforms per job, and characters per field.
-MOST_PLATFORMS, LONGEST_TEXT = 8, 200
+#: Maximum number of platforms that a job records.
+MAX_PLATFORMS = 8
+#: Maximum number of characters in a field of a platform.
+MAX_FIELD_LENGTH = 200
 
 
 class Platform(NamedTuple):
-    """See the message `Platform`."""
+    """A worker's system and library versions, and a fingerprint of its arithmetic."""
 
     system: str
     versions: str
@@ -26,7 +28,7 @@ class Platform(NamedTuple):
     def of(cls, message: pb.Platform, worker: str) -> Self:
         """Return what a worker has reported, short and printable."""
         fields = message.system, message.versions, message.arithmetic, worker
-        return cls(*(printable(field[:LONGEST_TEXT]) for field in fields))
+        return cls(*(printable(field[:MAX_FIELD_LENGTH]) for field in fields))
 
     def to_proto(self) -> pb.Platform:
         """Return the message."""
@@ -35,8 +37,8 @@ class Platform(NamedTuple):
 
 def with_platform(known: Sequence[Platform], new: Platform) -> Sequence[Platform]:
     """Return one platform for each arithmetic; the same object if `new` adds nothing."""
-    is_new = new.arithmetic and all(each.arithmetic != new.arithmetic for each in known)
-    return (*known, new) if is_new and len(known) < MOST_PLATFORMS else known
+    is_new = bool(new.arithmetic) and all(each.arithmetic != new.arithmetic for each in known)
+    return (*known, new) if is_new and len(known) < MAX_PLATFORMS else known
 
 
 def why_unrepeatable(platforms: Sequence[Platform], job: Job) -> str:

@@ -9,7 +9,7 @@ from paramserver.server.engine import events as ev
 from paramserver.wire.job.timing import Death, Span
 
 #: Number of recent steps that are kept. They take 3 MB.
-KEPT = 20_000
+KEPT_SPANS = 20_000
 
 #: Number of recent deaths that are kept.
 KEPT_DEATHS = 1000
@@ -19,7 +19,7 @@ class Timeline:
     """Records the newest steps of a job, and the newest deaths of its workers."""
 
     def __init__(self) -> None:
-        self._spans: deque[Span] = deque(maxlen=KEPT)
+        self._spans: deque[Span] = deque(maxlen=KEPT_SPANS)
         #: For each busy worker: when it began its current step, and its unfinished (shard, step) pairs.
         self._busy: dict[str, tuple[float, list[tuple[int, int]]]] = {}
         #: Deaths of workers that have returned.
@@ -40,12 +40,13 @@ class Timeline:
         A sum of `count` shards gives each an equal part of its time.
         """
         since, steps = self._busy.get(worker, (now, []))
-        for each in range(shard, shard + count):
-            if (each, step) in steps:
-                end = now if count == 1 else now - (now - since) * (1 - 1 / (shard + count - each))
-                self._spans.append(Span(worker, each, step, since, end, lost))
-                steps.remove((each, step))
-                self._busy[worker], since = (end, steps), end
+        for member in range(shard, shard + count):
+            if (member, step) in steps:
+                end = now if count == 1 else now - (now - since) * (1 - 1 / (shard + count - member))
+                self._spans.append(Span(worker, member, step, since, end, lost))
+                steps.remove((member, step))
+                self._busy[worker] = (end, steps)
+                since = end
 
     def revoked(self, worker: str, shard: int, now: float) -> None:
         """Record that a worker loses a shard, most often because it has died."""
@@ -74,9 +75,9 @@ class Timeline:
                 self._spans.append(Span(worker, *steps[0], since, now, lost=True))
         self._busy.clear()
 
-    def since(self, start: float, most: int = KEPT) -> list[Span]:
-        """Return the newest `most` spans ordered by end time, with times relative to `start`."""
-        newest = reversed([*islice(reversed(self._spans), most)])
+    def since(self, start: float, max_spans: int = KEPT_SPANS) -> list[Span]:
+        """Return the newest `max_spans` spans ordered by end time, with times relative to `start`."""
+        newest = reversed([*islice(reversed(self._spans), max_spans)])
         return [
             Span(name, shard, step, began - start, end - start, lost) for name, shard, step, began, end, lost in newest
         ]

@@ -152,7 +152,7 @@ class Follower(WorkerHost):
         # Free θ of the previous job first.
         self._set_runner(None)
         self.owner = begin.owner
-        self.most_state_bytes = begin.most_state_bytes
+        self.max_state_bytes = begin.most_state_bytes
         await self._close_wal()
         if self._directory is not None:
             self._directory.keeps = dict(begin.keeps)

@@ -39,7 +39,7 @@ class EarlierJobs:
         self._results.pop(job_id, None)
 
     async def remove(self, job_id: str) -> None:
-        """Remove the results with an id that a new job is about to get, so that they are never taken for its own.
+        """Remove the results with an id that a new job is about to get, so that they cannot pass for its results.
 
         Raises:
             StateError: if that fails.
@@ -59,14 +59,14 @@ class EarlierJobs:
         """
         if self._directory is None or self._list.end_of(job_id) is None:
             return []
-        own = await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
+        local = await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
         self._followers.check()
-        if own is None or own.parameters is None or own.job.server.partitions != 1 + len(self._followers.remotes):
+        if local is None or local.parameters is None or local.job.server.partitions != 1 + len(self._followers.remotes):
             return []
-        snapshots = [own]
+        snapshots = [local]
         for remote in self._followers.remotes:
             part = await remote.finished(job_id)
-            if part is None or not belongs_to(part.version, own.version, own.job):
+            if part is None or not belongs_to(part.version, local.version, local.job):
                 return []
             snapshots.append(part)
         return snapshots
@@ -97,14 +97,14 @@ class EarlierJobs:
         if record is None or (end := record.end) is None:
             raise JobLost(f"job {job_id} is starting again")
         # A client that waits for a job must not continue it if it has failed or somebody has stopped it.
-        gone = JobLost if end.status == "done" else JobFailed
+        error_class = JobLost if end.status == "done" else JobFailed
         async with self._reading:
             snapshots = await self.snapshots(job_id)
         if not snapshots:
             lost = ", and the server no longer has its parameters" if record.steps or end.status == "done" else ""
             if lost and self._directory is None:
                 lost += ", because it runs without --state"
-            raise gone(f"job {record.name} {end}{lost}")
+            raise error_class(f"job {record.name} {end}{lost}")
         return _saved_result(snapshots, record.key, end)
 
 

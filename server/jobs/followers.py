@@ -47,9 +47,9 @@ class Followers:
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self._addresses = addresses
-        #: Replaced with every attempt to connect.
+        #: The connections to the followers. They are replaced with every attempt to connect.
         self.remotes: list[RemotePartition] = []
-        #: Identifies the attempt, see `Lead`.
+        #: A random id of the current attempt to connect, which the followers get in `Lead`.
         self.cluster = b""
         #: All servers are connected and at one version, so workers may join.
         self.is_open = not addresses
@@ -69,7 +69,8 @@ class Followers:
 
     async def lead(self, coordinator: Coordinator, changed: Callable[[], None]) -> None:
         """Connect to the followers, and again whenever one is lost, until cancelled; call `changed` after each."""
-        pause_s, said = FIRST_PAUSE_S, ""
+        pause_s = FIRST_PAUSE_S
+        logged_reason = ""
         while True:
             began = time.monotonic()
             try:
@@ -77,9 +78,9 @@ class Followers:
             except ParamserverError as error:
                 self.why_not_open = str(error)
             pause_s = FIRST_PAUSE_S if time.monotonic() - began > LONGEST_PAUSE_S else min(2 * pause_s, LONGEST_PAUSE_S)
-            if self.why_not_open != said:
-                said = self.why_not_open
-                log.warning("%s; trying to reach all servers again", said)
+            if self.why_not_open != logged_reason:
+                logged_reason = self.why_not_open
+                log.warning("%s; trying to reach all servers again", logged_reason)
             changed()
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
 
@@ -103,9 +104,10 @@ class Followers:
                 await remote.close()
 
     async def _connect(self, coordinator: Coordinator) -> None:
-        self.cluster, count = os.urandom(8), len(self._addresses) + 1
+        self.cluster = os.urandom(8)
+        partitions = len(self._addresses) + 1
         self.remotes = [
-            RemotePartition(address, number, count, coordinator.on_follower_report)
+            RemotePartition(address, number, partitions, coordinator.on_follower_report)
             for number, address in enumerate(self._addresses, start=1)
         ]
         await coordinator.roll_back(await asyncio.gather(*(remote.open(self.cluster) for remote in self.remotes)))
@@ -119,7 +121,7 @@ class Followers:
         previous: RunningJob | None,
         sent: Sequence[Snapshot],
         keeps: Mapping[str, bool],
-        most_state_bytes: int,
+        max_state_bytes: int,
     ) -> None:
         """Let the followers leave the previous job and begin the next; for the errors, see `begin_on_remotes`.
 
@@ -139,7 +141,7 @@ class Followers:
                 source = pb.Begin.SOURCE_MEMORY
             version = None if job.store is None else job.engine.version
             try:
-                await begin_on_remotes(job, keeps, most_state_bytes, version, source)
+                await begin_on_remotes(job, keeps, max_state_bytes, version, source)
             except (JobError, StateError) as error:
                 if previous is not None and (isinstance(error, JobError) or not previous.engine.ended):
                     self.reconnect(error)
@@ -156,8 +158,10 @@ class Followers:
         if not any(reaches):
             return f"no server has a snapshot of job {job_id}"
         names = [str(Place(0, len(reaches))), *(remote.name for remote in self.remotes)]
-        there = [f"{name} has version {max(r)[1]}" for name, r in zip(names, reaches, strict=True) if r]
-        lacking = [name for name, r in zip(names, reaches, strict=True) if not r]
+        available = [
+            f"{name} has version {max(ranges)[1]}" for name, ranges in zip(names, reaches, strict=True) if ranges
+        ]
+        lacking = [name for name, ranges in zip(names, reaches, strict=True) if not ranges]
         have = "has" if len(lacking) == 1 else "have"
         fault = (
             f"{' and '.join(lacking)} {have} no readable state of job {job_id}"
@@ -165,8 +169,9 @@ class Followers:
             else f"job {job_id} cannot continue"
         )
         return (
-            f"{fault}, while {', '.join(there)}; nothing was deleted: start every server with its own state directory "
-            "(--state), or, to give the job up, start the coordinator with an empty one and submit the job again"
+            f"{fault}, while {', '.join(available)}; nothing was deleted: start every server with its own state "
+            "directory (--state), or, to give the job up, start the coordinator with an empty one and submit the job "
+            "again"
         )
 
     def describe_left_over(self, followings: Sequence[pb.Following]) -> str:
@@ -182,11 +187,11 @@ class Followers:
                 return warning
         return ""
 
-    def describe(self, controller: RunningJob | None, own: pb.PartitionStatus) -> list[pb.PartitionStatus]:
+    def describe(self, controller: RunningJob | None, local: pb.PartitionStatus) -> list[pb.PartitionStatus]:
         """Describe all servers, given the traffic of this one; nothing if it is the only one."""
-        own.state = "ready" if self.is_open else self.why_not_open
-        own.ready = self.is_open
-        statuses = [own] if self._addresses else []
+        local.state = "ready" if self.is_open else self.why_not_open
+        local.ready = self.is_open
+        statuses = [local] if self._addresses else []
         for remote in self.remotes:
             statuses.append(
                 pb.PartitionStatus(
@@ -203,7 +208,8 @@ class Followers:
             for status, part in zip(
                 statuses, partition_layouts(controller.store.layout.whole, controller.job), strict=False
             ):
-                status.start, status.elements = part.start, part.size
+                status.start = part.start
+                status.elements = part.size
         return statuses
 
 
@@ -222,7 +228,7 @@ async def release_remotes(controller: Controller) -> None:
 async def begin_on_remotes(
     controller: Controller,
     keeps: Mapping[str, bool],
-    most_state_bytes: int,
+    max_state_bytes: int,
     version: int | None = None,
     source: pb.Begin.Source = pb.Begin.SOURCE_UNSPECIFIED,
 ) -> None:
@@ -247,13 +253,14 @@ async def begin_on_remotes(
         best=best,
         owner=controller.owner,
         keeps=keeps,
-        most_state_bytes=most_state_bytes,
+        most_state_bytes=max_state_bytes,
     )
     answers = [remote.ask("begun", pb.FollowRequest(begin=begin)) for remote in controller.remotes]
     reports = [(await answer).begun for answer in answers]
     for remote, begun in zip(controller.remotes, reports, strict=True):
         if begun.error:
-            raise (JobError if begun.is_invalid else StateError)(f"{remote.name}: {begun.error}")
+            error_class = JobError if begun.is_invalid else StateError
+            raise error_class(f"{remote.name}: {begun.error}")
         if begun.best != best:
             # The servers restored snapshots of different versions, so their parts of the best θ do not match.
             engine.validation.forget_best()

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 class Caller(NamedTuple):
-    """Who makes a request."""
+    """The sender of a request."""
 
     #: Login name and host, as the client states them; may be empty.
     user: str = ""
@@ -39,13 +39,14 @@ class Caller(NamedTuple):
         return ", ".join(filter(None, (self.user, self.address, f"key {self.key.name}")))
 
 
-def log_event(name: str, record: JobRecord, what: str, caller: Caller | None = None, **fields: str) -> None:
+def log_event(name: str, record: JobRecord, action: str, caller: Caller | None = None, **fields: str) -> None:
     """Write one line about a job, such as "job mlp (5965a5916f70) was stopped by alice@laptop"."""
     fields |= {"job": record.name, "job_id": record.job_id, "owner_key": record.key}
-    fields |= {} if caller is None else {"user": caller.user, "key": caller.key.name, "address": caller.address}
+    if caller is not None:
+        fields |= {"user": caller.user, "key": caller.key.name, "address": caller.address}
     level = logging.ERROR if fields.get("state") == "failed" else logging.INFO
     by = "" if caller is None else f" by {caller}"
-    log.log(level, "job %s (%s) %s%s", record.name, record.job_id, what, by, extra=event(name, **fields))
+    log.log(level, "job %s (%s) %s%s", record.name, record.job_id, action, by, extra=event(name, **fields))
 
 
 def log_end(record: JobRecord, end: JobOutcome) -> None:
@@ -71,11 +72,12 @@ class JobList:
     def __init__(self, directory: StateDirectory | None = None, current: Snapshot | None = None) -> None:
         self._files = JobRecords(directory)
         self.current_id = "" if current is None else current.job_id
-        #: By job id. Finished jobs are in the order in which they began, and waiting ones in which they will.
+        #: The records by job id, in the order in which the jobs began or will begin.
         self._records = {record.job_id: record for record in self._files.read()}
         # A directory has no list if it comes from a training in the user's process, or from a client's copy.
-        for _, about in () if directory is None else directory.finished():
-            if about["job_id"] not in self._records and (engine := about["engine"]):
+        finished = [] if directory is None else directory.finished()
+        for _, metadata in finished:
+            if metadata["job_id"] not in self._records and (engine := metadata["engine"]):
                 # No snapshot is taken when a job fails, so its last snapshot is still in phase train.
                 is_failed = engine["phase"] == "train"
                 end = (
@@ -83,8 +85,8 @@ class JobList:
                     if is_failed
                     else JobOutcome(engine["phase"], engine["reason"])
                 )
-                name = unique_name("job", self._taken())
-                self._put(JobRecord(job_id=about["job_id"], name=name, key=ROOT, end=end))
+                name = unique_name("job", self._used_names())
+                self._put(JobRecord(job_id=metadata["job_id"], name=name, key=ROOT, end=end))
         if current is not None:
             record = self.get(current.job_id) or self.new_record(
                 current.job_id, current.job, Caller(current.submitted_by)
@@ -101,7 +103,9 @@ class JobList:
         Raises:
             NotAllowed: if the job belongs to another key.
         """
-        if (record := self.get(job_id)) is None or (key.computes_for if computes else key.controls)(record.key):
+        record = self.get(job_id)
+        is_allowed = key.computes_for if computes else key.controls
+        if record is None or is_allowed(record.key):
             return record
         raise NotAllowed(
             f"job {record.name} belongs to the key {record.key}, and yours is {key.name} with the role {key.role}: ask "
@@ -145,7 +149,8 @@ class JobList:
 
     def is_waiting(self, job_id: str) -> bool:
         """Return whether a job waits for its turn."""
-        return (record := self.get(job_id)) is not None and bool(record.waiting)
+        record = self.get(job_id)
+        return record is not None and bool(record.waiting)
 
     def new_record(self, job_id: str, job: Job, caller: Caller, name: str = "", running: str = "") -> JobRecord:
         """Return the record for a submission, without adding it. A job that continues keeps its name and its owner.
@@ -158,11 +163,12 @@ class JobList:
         """
         check_job_name(name)
         if (record := self.get(job_id)) is None:
-            if job_id in (taken := self._taken()):
+            used_names = self._used_names()
+            if job_id in used_names:
                 raise RequestError(f"the id {job_id!r} is the name of another job: choose another id")
-            if name in taken:
+            if name in used_names:
                 self._check_reusable(name, caller, running)
-            name = name or unique_name(default_name(job), taken)
+            name = name or unique_name(default_name(job), used_names)
             record = JobRecord(job_id=job_id, name=name, key=caller.key.name, submitted_by=caller.user)
         return _changed(record, model=job.task.use[-NAME:], job_json=job.to_json(), submitted_at=time.time())
 
@@ -173,7 +179,7 @@ class JobList:
             whose = "a job of yours that has not ended" if is_mine else f"a job of {other.submitted_by or other.key}"
             raise RequestError(f"the name {name!r} is taken by {whose}: choose another name")
 
-    def _taken(self) -> set[str]:
+    def _used_names(self) -> set[str]:
         return {*self._records, *(record.name for record in self._records.values())}
 
     async def add_waiting(self, record: JobRecord, snapshots: Sequence[Snapshot]) -> None:
@@ -205,13 +211,13 @@ class JobList:
         """
 
         def ordered() -> list[JobRecord]:
-            return sorted(self.records, key=lambda each: (bool(each.waiting), each.job_id != job_id))
+            return sorted(self.records, key=lambda record: (bool(record.waiting), record.job_id != job_id))
 
         await asyncio.get_running_loop().run_in_executor(None, self._files.write, ordered())
-        self._records = {each.job_id: each for each in ordered()}
+        self._records = {record.job_id: record for record in ordered()}
 
     async def _save_change(self, record: JobRecord, is_last: bool) -> None:
-        records = [*_with(self._records, record, is_last).values()]
+        records = [*_with_record(self._records, record, is_last).values()]
         await asyncio.get_running_loop().run_in_executor(None, self._files.write, records)
         self._put(record, is_last)
 
@@ -226,7 +232,8 @@ class JobList:
 
     def note_end(self, controller: RunningJob) -> None:
         """Log the end of the current job, and note its time."""
-        record, engine = _changed(self._records[controller.job_id], ended_at=time.time()), controller.engine
+        record = _changed(self._records[controller.job_id], ended_at=time.time())
+        engine = controller.engine
         self._put(record)
         log_end(record, JobOutcome(engine.phase, engine.reason))
 
@@ -252,15 +259,18 @@ class JobList:
 
     def _forget_oldest(self) -> None:
         """Limit the number of each key's jobs, and the length of their settings."""
-        finished = [each for each in self._records.values() if not each.waiting and each.job_id != self.current_id]
-        counts, text = Counter[str](), Counter[str]()
-        for each in sorted(finished, key=lambda each: each.worth)[::-1]:
-            counts[each.key] += 1
-            text[each.key] += len(each.job_json)
-            if counts[each.key] > MAX_FINISHED:
-                del self._records[each.job_id]
-            elif each.job_json and text[each.key] > LISTED_TEXT:
-                self._records[each.job_id] = _changed(each, job_json="")
+        finished = [
+            record for record in self._records.values() if not record.waiting and record.job_id != self.current_id
+        ]
+        counts = Counter[str]()
+        text_lengths = Counter[str]()
+        for record in sorted(finished, key=lambda record: record.worth)[::-1]:
+            counts[record.key] += 1
+            text_lengths[record.key] += len(record.job_json)
+            if counts[record.key] > MAX_FINISHED:
+                del self._records[record.job_id]
+            elif record.job_json and text_lengths[record.key] > LISTED_TEXT:
+                self._records[record.job_id] = _changed(record, job_json="")
 
     def _with_start(self, record: JobRecord, before: RunningJob | None) -> dict[str, JobRecord]:
         records = self._records
@@ -268,10 +278,10 @@ class JobList:
             end = JobOutcome(before.engine.phase, before.engine.reason, before.engine.failure, before.engine.cause)
             last = _changed(with_progress(records[before.job_id], before), end=end)
             keeps_job = not last.steps or before.job.is_script or before.job.program is not None
-            records = _with(records, last if keeps_job else _changed(last, job_json=""))
+            records = _with_record(records, last if keeps_job else _changed(last, job_json=""))
         if record.waiting:
-            return _with(records, _changed(record, started_at=time.time()))
-        return _with(records, _changed(record, started_at=time.time()), is_last=True)
+            return _with_record(records, _changed(record, started_at=time.time()))
+        return _with_record(records, _changed(record, started_at=time.time()), is_last=True)
 
     def forget_end(self, job_id: str) -> None:
         """Forget how a job has ended, because it is about to start again from the beginning."""
@@ -279,12 +289,13 @@ class JobList:
             self._put(_changed(record, end=None))
 
     def _put(self, record: JobRecord, is_last: bool = False) -> None:
-        self._records = _with(self._records, record, is_last)
+        self._records = _with_record(self._records, record, is_last)
 
 
 def with_progress(record: JobRecord, controller: RunningJob) -> JobRecord:
     """Return a record with the steps and the loss of its job."""
-    engine, loss = controller.engine, controller.engine.loss if math.isfinite(controller.engine.loss) else None
+    engine = controller.engine
+    loss = controller.engine.loss if math.isfinite(controller.engine.loss) else None
     return _changed(
         record, steps=min(*engine.clocks, MAX_COUNT), total_steps=min(controller.total_steps, MAX_COUNT), loss=loss
     )
@@ -294,14 +305,16 @@ def _changed(record: JobRecord, **fields: Any) -> JobRecord:
     return record.model_copy(update=fields)
 
 
-def _with(records: dict[str, JobRecord], record: JobRecord, is_last: bool = False) -> dict[str, JobRecord]:
+def _with_record(records: dict[str, JobRecord], record: JobRecord, is_last: bool = False) -> dict[str, JobRecord]:
     """Return the records with a new or changed one, which keeps its place unless `is_last`.
 
     An earlier job with the same name gets the beginning of its id added to that name.
     """
-    changed = {job_id: each for job_id, each in records.items() if not (is_last and job_id == record.job_id)}
-    for each in records.values():
-        if each.name == record.name and each.job_id != record.job_id:
-            taken = {*records, *(other.name for other in records.values())}
-            changed[each.job_id] = _changed(each, name=unique_name(f"{each.name}-{each.job_id[:6]}", taken))
+    changed = {job_id: existing for job_id, existing in records.items() if not (is_last and job_id == record.job_id)}
+    for existing in records.values():
+        if existing.name == record.name and existing.job_id != record.job_id:
+            used_names = {*records, *(other.name for other in records.values())}
+            changed[existing.job_id] = _changed(
+                existing, name=unique_name(f"{existing.name}-{existing.job_id[:6]}", used_names)
+            )
     return changed | {record.job_id: record}

@@ -123,7 +123,7 @@ class JobManager(WorkerHost):
             load,
             self._last_term,
         )
-        self.most_state_bytes = int(min(self.quotas.quota / KEPT, physical_bytes() / 4))
+        self.max_state_bytes = int(min(self.quotas.quota / KEPT, physical_bytes() / 4))
         self.queue = JobQueue(self)
         #: The job's phase after the last event.
         self._phase = ""
@@ -194,7 +194,7 @@ class JobManager(WorkerHost):
             StateError, Unreachable: if the job cannot be saved on every server. The previous job then stays.
         """
         async with self.persistence.replacing_job():
-            await self.followers.move_to(controller, self.controller, sent, self.quotas.keeps, self.most_state_bytes)
+            await self.followers.move_to(controller, self.controller, sent, self.quotas.keeps, self.max_state_bytes)
             self.persistence.save_submission(first, record, self.job_list)
         replaces_job = self.controller is not None
         self.job_list.note_start(record, self.controller)
@@ -235,7 +235,8 @@ class JobManager(WorkerHost):
             JobFailed: if the server has another job now, or never had this one.
             NotReady: if the job is waiting.
         """
-        controller, record = self.controller, self.job_list.get(job_id)
+        controller = self.controller
+        record = self.job_list.get(job_id)
         if not job_id or (controller is not None and controller.job_id == job_id):
             return controller
         if record is not None and record.waiting:
@@ -350,7 +351,7 @@ class JobManager(WorkerHost):
             if directory is not None:
                 # Later versions are removed, because their numbers will be used again.
                 directory.continue_from(point.beginning, point.version)
-            await begin_on_remotes(controller, self.quotas.keeps, self.most_state_bytes, point.version)
+            await begin_on_remotes(controller, self.quotas.keeps, self.max_state_bytes, point.version)
             self._begin(controller)
             if controller.wal is not None:
                 await controller.wal.until_written()
@@ -366,12 +367,12 @@ class JobManager(WorkerHost):
 
     def partitions(self) -> list[pb.PartitionStatus]:
         """Describe the servers that share θ, if there are several."""
-        own = pb.PartitionStatus(
+        local = pb.PartitionStatus(
             version=0 if self.controller is None else self.controller.engine.version,
             bytes_received=sum(session.received for session in self.sessions.values()),
             bytes_sent=sum(session.sent for session in self.sessions.values()),
         )
-        return self.followers.describe(self.controller, own)
+        return self.followers.describe(self.controller, local)
 
     def check(self, join: pb.Join, key: KeyIdentity) -> None:
         """Refuse a worker that is meant for another server, or that joins while no job can train."""
@@ -395,28 +396,32 @@ class JobManager(WorkerHost):
                 # The new stream must inherit nothing, least of all connections to other workers.
                 self.leave(older, "another worker has taken its name", is_final=True)
             elif older.comes_back:
-                session.received, session.sent, session.shared = older.received, older.sent, older.shared
+                session.received = older.received
+                session.sent = older.sent
+                session.shared = older.shared
             self._remove_session(session.name)
         self.sessions[session.name] = session
         self._bind(session)
-        controller, before = self.controller, session.join.job_id
-        if before and (controller is None or controller.job_id != before):
+        controller = self.controller
+        last_job_id = session.join.job_id
+        if last_job_id and (controller is None or controller.job_id != last_job_id):
             why = "was restarted without its state" if controller is None else "has another job now"
-            unknown = JobOutcome("failed", f"it is unknown how job {before} ended: the server {why}")
-            end = self.job_list.end_of(before) or unknown
-            send_end(session, before, end.status, end.reason)
+            unknown = JobOutcome("failed", f"it is unknown how job {last_job_id} ended: the server {why}")
+            end = self.job_list.end_of(last_job_id) or unknown
+            send_end(session, last_job_id, end.status, end.reason)
         if controller is None:
             return
         if not controller.engine.ended:
             controller.welcome(session)
             self._timer.set()
-        elif controller.job_id in (before, session.join.program):
+        elif controller.job_id in (last_job_id, session.join.program):
             controller.announce_end(session)
 
     def _check_name(self, session: Session, older: Session) -> None:
-        if not self._is_alive(name := session.name):
+        name = session.name
+        if not self._is_alive(name):
             return
-        # `check` has decided about the worker of another member.
+        # If the older worker has another member's key, `check` has already allowed this one to replace it.
         if older.key != session.key and older.key.role != "member":
             raise Unreachable(f"worker name {name!r} is taken by the key {older.key.name}; choose another name")
         if older.key == session.key and not (older.comes_back or older.is_of_same_process(session)):
@@ -450,8 +455,8 @@ class JobManager(WorkerHost):
     def fallbacks(self) -> list[str]:
         """Return why workers of any server, or this server itself, have no data channel."""
         remotes = self.followers.remotes
-        own = [remote.fallback for remote in remotes if remote.fallback]
-        return [*own, *super().fallbacks(), *(each for remote in remotes for each in remote.beat.fallbacks)]
+        local = [remote.fallback for remote in remotes if remote.fallback]
+        return [*local, *super().fallbacks(), *(reason for remote in remotes for reason in remote.beat.fallbacks)]
 
     def _check_size(self) -> None:
         """Fail a job whose parameters are too large for its owner's quota."""

@@ -56,7 +56,7 @@ class JobStarter(Protocol):
 
 
 class JobQueue:
-    """Takes submissions, and starts each job when the one before it has ended. Belongs to the event loop.
+    """Accepts submissions, and starts each job when the one before it has ended. Belongs to the event loop.
 
     A waiting job is kept as the snapshot from which it will begin. So a new job and one that continues wait in the
     same way, and neither needs its client any more.
@@ -94,7 +94,7 @@ class JobQueue:
         async with self._lock:
             self._check_owner(job_id, caller)
             self._check_only_job(job_id, job)
-            if await self._has(job_id, job):
+            if await self._is_repeated(job_id, job):
                 return
             manager.kinds.check_job(job)
             await self._yield_to_next_job(job_id)
@@ -103,11 +103,15 @@ class JobQueue:
             await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
 
     def _check_owner(self, job_id: str, caller: Caller) -> None:
-        (self._list.writable if caller.sends_job else self._list.owned)(job_id, caller.key)
+        if caller.sends_job:
+            self._list.writable(job_id, caller.key)
+        else:
+            self._list.owned(job_id, caller.key)
 
-    async def _has(self, job_id: str, job: Job) -> bool:
+    async def _is_repeated(self, job_id: str, job: Job) -> bool:
         """Return whether a submission changes nothing. A script is known by its id, and runs again if it has ended."""
-        controller, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
+        controller = self._current(job_id)
+        is_waiting = self._list.is_waiting(job_id)
         is_active = is_waiting or (controller is not None and not controller.engine.ended)
         if job.is_script:
             return is_active
@@ -161,7 +165,7 @@ class JobQueue:
             check_same_problem(controller.submitted, job)
             if not sent:
                 return False
-            _checked(sent[0], job)
+            _checked_continuation(sent[0], job)
             self._check_owner(job_id, caller)
             # Without a job, the next attempt to lead the followers succeeds. This job then waits like any other.
             manager.forget_job()
@@ -192,26 +196,28 @@ class JobQueue:
             if controller.submitted == job and (is_up_to_date or is_done):
                 return True
         await self._yield_to_next_job(job_id)
-        controller, is_waiting = self._current(job_id), self._list.is_waiting(job_id)
+        controller = self._current(job_id)
+        is_waiting = self._list.is_waiting(job_id)
         if controller is None:
-            kept = await (self._list.snapshots(job_id) if is_waiting else manager.earlier.snapshots(job_id))
-            own = next(iter(kept), None)
+            stored = await (self._list.snapshots(job_id) if is_waiting else manager.earlier.snapshots(job_id))
+            local = next(iter(stored), None)
         else:
-            kept, own = [], await manager.persistence.last_snapshot(controller)
-        if own is None and steps < 0:
+            stored = []
+            local = await manager.persistence.last_snapshot(controller)
+        if local is None and steps < 0:
             # The client submits the job next.
             manager.earlier.forget(job_id)
             return False
-        first = None if own is None else _checked(own, job)
+        first = None if local is None else _checked_continuation(local, job)
         if first is not None and first.finished_steps >= steps:
-            sent = kept
+            sent = stored
         elif sent:
-            first = replace(_checked(sent[0], job), job_id=job_id)
+            first = replace(_checked_continuation(sent[0], job), job_id=job_id)
         else:
             return False
-        if is_waiting and first is own:
+        if is_waiting and first is local:
             return True
-        if controller is None and _is_done(own) and _is_done(first) and self._is_known_as_done(job_id):
+        if controller is None and _is_done(local) and _is_done(first) and self._is_known_as_done(job_id):
             # Clients can read its result among the earlier jobs.
             return True
         record = self._new_record(job_id, job, caller, name)
@@ -250,7 +256,8 @@ class JobQueue:
         manager.kinds.check_job(first.current_job)
         if not self._list.waiting:
             # If a client takes long to fetch the last result, this job waits like any other.
-            with suppress(*(() if self._current(record.job_id) else (Busy,))):
+            reasons_to_wait = () if self._current(record.job_id) else (Busy,)
+            with suppress(*reasons_to_wait):
                 await manager.until_free()
                 if not self._is_running:
                     await manager.start(manager.kinds.new_controller(first, record), first, sent, record)
@@ -287,7 +294,8 @@ class JobQueue:
             except Exception as error:
                 # Even a bug or a lack of memory must not end this task, or no job would ever start again.
                 is_expected = isinstance(error, ParamserverError)
-                if (obstacle := str(error) if is_expected else repr(error)) != self.obstacle:
+                obstacle = str(error) if is_expected else repr(error)
+                if obstacle != self.obstacle:
                     self.obstacle = obstacle
                     log.warning("the next job cannot start yet: %s", obstacle, exc_info=not is_expected)
                 await asyncio.sleep(RETRY_S)
@@ -297,9 +305,10 @@ class JobQueue:
         """Start the first waiting job, unless one is running. If the job itself is at fault, it fails instead."""
         if not self._list.waiting:
             return
-        manager, record = self._manager, self._list.waiting[0]
+        manager = self._manager
+        record = self._list.waiting[0]
         # These errors are not the job's fault, and may be temporary.
-        passing: tuple[type[Exception], ...] = Busy, NotReady, Unreachable
+        temporary_errors: tuple[type[Exception], ...] = Busy, NotReady, Unreachable
         try:
             snapshots = await self._list.snapshots(record.job_id)
             # If a follower was lost meanwhile, the last job continues.
@@ -307,12 +316,14 @@ class JobQueue:
             if self._is_running:
                 return
             manager.kinds.check_job(snapshots[0].current_job)
-            controller, passing = manager.kinds.new_controller(snapshots[0], record), (ParamserverError, OSError)
+            controller = manager.kinds.new_controller(snapshots[0], record)
+            temporary_errors = (ParamserverError, OSError)
             await manager.start(controller, snapshots[0], snapshots, record)
         except Exception as error:
-            if isinstance(error, passing) and not isinstance(error, JobError):
+            if isinstance(error, temporary_errors) and not isinstance(error, JobError):
                 raise
-            if not (is_expected := isinstance(error, ParamserverError)):
+            is_expected = isinstance(error, ParamserverError)
+            if not is_expected:
                 log.exception("job %s cannot start", record.job_id)
             end = JobOutcome(
                 "failed", f"the job could not start: {error if is_expected else repr(error)}"[:TEXT], "job"
@@ -387,8 +398,8 @@ class JobQueue:
         """Describe what a waiting job waits for."""
         ahead = [record.job_id for record in self._list.waiting].index(job_id)
         place = {0: "it is next", 1: "1 other job waits before it"}.get(ahead, f"{ahead} other jobs wait before it")
-        now = self._describe_next() if self._is_running else self.obstacle
-        return f"{now}; {place}" if now else place
+        cause = self._describe_next() if self._is_running else self.obstacle
+        return f"{cause}; {place}" if cause else place
 
     def _describe_next(self) -> str:
         """Describe the running job, or else the one that is about to start."""
@@ -417,15 +428,15 @@ def _why_stopped(reason: str, caller: Caller, record: JobRecord) -> str:
 
 
 def _log_request(record: JobRecord, first: Snapshot, caller: Caller) -> None:
-    what = "was submitted" if first.engine is None else f"was resumed at version {first.version}"
-    log_event("job_submitted" if first.engine is None else "job_resumed", record, what, caller, model=record.model)
+    action = "was submitted" if first.engine is None else f"was resumed at version {first.version}"
+    log_event("job_submitted" if first.engine is None else "job_resumed", record, action, caller, model=record.model)
 
 
 def _log_start(record: JobRecord, first: Snapshot) -> None:
     log_event("job_started", record, "has started" + (f" at version {first.version}" if first.version else ""))
 
 
-def _checked(snapshot: Snapshot, job: Job) -> Snapshot:
+def _checked_continuation(snapshot: Snapshot, job: Job) -> Snapshot:
     check_same_problem(snapshot.job, job)
     return continued_snapshot(snapshot, job)
 

@@ -100,7 +100,7 @@ class JobKinds:
 
 
 def as_training(job: RunningJob) -> Controller:
-    """Return a job whose policy is to be changed.
+    """Return a job as a training job, for a request that only such a job supports.
 
     Raises:
         RequestError: if it is a script, whose processes all need the same sums.

@@ -48,21 +48,29 @@ class Quotas:
         outputs: Outputs,
         quota: float,
     ) -> None:
-        self._directory, self._jobs, self._files, self._states, self._outputs = directory, jobs, files, states, outputs
+        self._directory = directory
+        self._jobs = jobs
+        self._files = files
+        self._states = states
+        self._outputs = outputs
         self.quota = quota
         #: Whether each job keeps its files, as of the last `remove_old`. A start with lower limits removes none.
         self.keeps = {each.job_id: True for each in jobs.records}
-        #: For each key, the names that it has used during this job with their sizes, and the sum of those.
-        self._names, self._remembered = defaultdict[str, dict[int, int]](dict), Counter[str]()
+        #: For each key, the names that it has used during this job with their sizes.
+        self._names = defaultdict[str, dict[int, int]](dict)
+        #: For each key, the sum of the sizes in `_names`.
+        self._remembered = Counter[str]()
         self._publish()
 
-    def _check_room(self, key: str, nbytes: int, what: str, taken: int = 0) -> None:
-        room = self.quota - taken - sum(self._sizes([each for each in self._jobs.waiting if each.key == key]))
-        if key != ROOT and nbytes > room:
-            way = "send less" if nbytes + taken > self.quota else "stop some of its waiting jobs"
+    def _check_room(self, key: str, nbytes: int, subject: str, used_bytes: int = 0) -> None:
+        free_bytes = (
+            self.quota - used_bytes - sum(self._sizes([each for each in self._jobs.waiting if each.key == key]))
+        )
+        if key != ROOT and nbytes > free_bytes:
+            advice = "send less" if nbytes + used_bytes > self.quota else "stop some of its waiting jobs"
             raise Busy(
-                f"{what} would take at least {nbytes / 1e6:,.1f} MB on the server, but the key {key} has only "
-                f"{max(room, 0) / 1e6:,.1f} MB left of its {self.quota / 1e9:g} GB: {way}, or "
+                f"{subject} would take at least {nbytes / 1e6:,.1f} MB on the server, but the key {key} has only "
+                f"{max(free_bytes, 0) / 1e6:,.1f} MB left of its {self.quota / 1e9:g} GB: {advice}, or "
                 "ask for a higher `serve --quota`"
             )
 
@@ -76,7 +84,8 @@ class Quotas:
         if key == ROOT:
             return
         states = [(state, _size(files)) for state, files in self._states.files() if state.run.job_id == run.job_id]
-        used, newest = sum(size for _, size in states), {state.run.loop: state for state, _ in states}
+        used = sum(size for _, size in states)
+        newest = {state.run.loop: state for state, _ in states}
         for state, size in states:
             if used > self.quota and (state is not newest[state.run.loop] or state.run.loop > run.loop):
                 self._states.remove(partial(is_, state))
@@ -103,10 +112,10 @@ class Quotas:
     def check_waiting(self, record: JobRecord, nbytes: int) -> None:
         """Check that a job can wait, with snapshots of `nbytes`; raise `Busy` if it cannot."""
         others = [each for each in self._jobs.waiting if each.key == record.key and each.job_id != record.job_id]
-        text = sum(len(each.job_json) for each in (record, *others))
-        most = limits.OWN_WAITING_JOBS if record.key == ROOT else limits.WAITING_JOBS
-        if len(others) >= most or (record.key != ROOT and text > limits.LISTED_TEXT):
-            size = "" if len(others) >= most else " for jobs with such long settings"
+        text_length = sum(len(each.job_json) for each in (record, *others))
+        max_jobs = limits.OWN_WAITING_JOBS if record.key == ROOT else limits.WAITING_JOBS
+        if len(others) >= max_jobs or (record.key != ROOT and text_length > limits.LISTED_TEXT):
+            size = "" if len(others) >= max_jobs else " for jobs with such long settings"
             raise Busy(
                 f"{len(others)} jobs of the key {record.key} are waiting, which is the limit{size}: try again later"
             )
@@ -120,7 +129,8 @@ class Quotas:
         """
         if key == ROOT:
             return
-        names, size = self._names[key], limits.NAME_BYTES + nbytes
+        names = self._names[key]
+        size = limits.NAME_BYTES + nbytes
         if (added := size - names.get(hash(name), 0)) > 0:
             if self._remembered[key] + added > limits.REMEMBERED_BYTES:
                 raise Busy(
@@ -137,28 +147,37 @@ class Quotas:
 
     def remove_old(self) -> None:
         """Remove the results, files and output of each key's oldest jobs. Disk errors are ignored."""
-        records, most = self._jobs.records, KEPT_JOBS if self._directory is None else self._directory.kept_jobs
-        before, counts, used = self.keeps, Counter[tuple[str, int]](), Counter[str]()
-        self.keeps = {each.job_id: bool(each.waiting) or each.job_id == self._jobs.current_id for each in records}
-        finished = [each for each in records if not self.keeps[each.job_id] and before.get(each.job_id, True)]
-        finished = sorted(finished, key=lambda each: each.worth)[::-1]
+        records = self._jobs.records
+        max_jobs = KEPT_JOBS if self._directory is None else self._directory.kept_jobs
+        kept_before = self.keeps
+        counts = Counter[tuple[str, int]]()
+        used = Counter[str]()
+        self.keeps = {
+            record.job_id: bool(record.waiting) or record.job_id == self._jobs.current_id for record in records
+        }
+        finished = [
+            record for record in records if not self.keeps[record.job_id] and kept_before.get(record.job_id, True)
+        ]
+        finished = sorted(finished, key=lambda record: record.worth)[::-1]
         numbered = []
-        for each, size in zip(finished, self._sizes(finished), strict=True):
-            counts[each.key, each.worth] += 1
-            numbered.append((each, size, counts[each.key, each.worth]))
+        for record, size in zip(finished, self._sizes(finished), strict=True):
+            counts[record.key, record.worth] += 1
+            numbered.append((record, size, counts[record.key, record.worth]))
         # Each key's newest result stays, whatever its size.
-        newest = {each.key: each for each in reversed(finished)}
+        newest = {record.key: record for record in reversed(finished)}
         # Very large results get only the room that is left, so that one job cannot push out all others.
-        for each, size, number in sorted(numbered, key=lambda entry: entry[1] > self.quota / 2):
-            fits = each is newest[each.key] or used[each.key] + size <= self.quota
-            if fits and number <= most:
-                self.keeps[each.job_id] = True
-                used[each.key] += size
-            elif each.steps and self._directory is not None:
-                limit = f"--keep-jobs {most}" if fits else f"--quota {self.quota / 1e9:g}"
-                log.info("the result of job %s of the key %s is not kept, because of %s", each.name, each.key, limit)
-        self._files.keep_only(each for each in records if self.keeps[each.job_id])
-        removed = {(each.key, each.job_id) for each in records if not self.keeps[each.job_id]}
+        for record, size, number in sorted(numbered, key=lambda entry: entry[1] > self.quota / 2):
+            fits = record is newest[record.key] or used[record.key] + size <= self.quota
+            if fits and number <= max_jobs:
+                self.keeps[record.job_id] = True
+                used[record.key] += size
+            elif record.steps and self._directory is not None:
+                limit = f"--keep-jobs {max_jobs}" if fits else f"--quota {self.quota / 1e9:g}"
+                log.info(
+                    "the result of job %s of the key %s is not kept, because of %s", record.name, record.key, limit
+                )
+        self._files.keep_only(record for record in records if self.keeps[record.job_id])
+        removed = {(record.key, record.job_id) for record in records if not self.keeps[record.job_id]}
         self._states.remove(lambda state: (state.run.key, state.run.job_id) in removed)
         self._publish()
         if self._directory is not None:

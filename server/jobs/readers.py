@@ -16,7 +16,7 @@ GRACE_S = 2.0
 LONGEST_S = 5.0
 
 #: Maximum number of clients to wait for after their streams have ended.
-MOST_ENDED = 1000
+MAX_ENDED = 1000
 
 
 class Readers:
@@ -26,22 +26,22 @@ class Readers:
         #: Open streams, with the time of the last message of each.
         self._open: dict[object, float] = {}
         #: End times of streams whose clients may still request the parameters, oldest first.
-        self._ended: deque[float] = deque(maxlen=MOST_ENDED)
-        self._moved = asyncio.Event()
+        self._ended: deque[float] = deque(maxlen=MAX_ENDED)
+        self._stream_ended = asyncio.Event()
         self._pulls = 0
         #: When a job began whose client has not appeared yet; None once it has.
-        self._expected: float | None = None
+        self._expected_at: float | None = None
 
     def expect(self) -> None:
         """Count the client of a job that begins now. A short job can end before its client starts to watch it."""
-        self._expected = _now()
+        self._expected_at = _now()
 
     @contextmanager
     def watching(self) -> Iterator[Callable[[], None]]:
         """Count a client that watches the job. Call the yielded function after every message."""
-        with self._reading() as sent:
+        with self._reading() as note_sent:
             try:
-                yield sent
+                yield note_sent
             finally:
                 self._ended.append(_now())
 
@@ -50,10 +50,10 @@ class Readers:
         """Count a client that reads the parameters, see `watching`. If its stream breaks, it may repeat the request."""
         if self._ended:
             self._ended.popleft()
-        with self._reading() as sent:
+        with self._reading() as note_sent:
             self._pulls += 1
             try:
-                yield sent
+                yield note_sent
             except BaseException:
                 self._ended.append(_now())
                 raise
@@ -73,31 +73,32 @@ class Readers:
                     # Otherwise a viewer could hold up all jobs, by watching the same one again and again.
                     return
                 raise Busy(f"job {job_id} is over, but a client still reads its result")
-            self._moved.clear()
+            self._stream_ended.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(min(until, began + LONGEST_S)):
-                    await self._moved.wait()
+                    await self._stream_ended.wait()
 
     def _needed_until(self, began: float) -> float:
         """Return when the last client counts as gone if all stay idle; open streams get `GRACE_S` from `began`."""
         while self._ended and self._ended[0] + GRACE_S <= _now():
             self._ended.popleft()
         times = [*self._ended, *(max(began, last) for last in self._open.values())]
-        return max(times if self._expected is None else [*times, self._expected], default=-GRACE_S) + GRACE_S
+        return max(times if self._expected_at is None else [*times, self._expected_at], default=-GRACE_S) + GRACE_S
 
     @contextmanager
     def _reading(self) -> Iterator[Callable[[], None]]:
-        stream, self._expected = object(), None
+        stream = object()
+        self._expected_at = None
 
-        def sent() -> None:
+        def note_sent() -> None:
             self._open[stream] = _now()
 
-        sent()
+        note_sent()
         try:
-            yield sent
+            yield note_sent
         finally:
             del self._open[stream]
-            self._moved.set()
+            self._stream_ended.set()
 
 
 def _now() -> float:

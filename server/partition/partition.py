@@ -62,7 +62,8 @@ class Partition:
         Raises:
             ParamserverError: if it breaks the protocol so badly that the stream has to end.
         """
-        match kind := message.WhichOneof("kind"):
+        kind = message.WhichOneof("kind")
+        match kind:
             case "pull_rows":
                 pull = message.pull_rows
                 if refusal := engine.check(session.name, pull.shard, pull.term, pull.step):
@@ -103,7 +104,8 @@ class Partition:
         Raises:
             StateError: if it does not fit the job.
         """
-        store, values = self.store, b"".join(pieces)
+        store = self.store
+        values = b"".join(pieces)
         if store is None or not 0 <= shard < self.job.data.shards:
             raise StateError(f"the log holds a gradient of shard {shard}, which the job does not have")
         if len(values) != store.theta.nbytes:
@@ -130,7 +132,8 @@ class Partition:
         for session in self._sessions.values():
             # The layout tells a worker how to read θ in shared memory.
             if session.memory is not None and self.store.is_volatile != was_volatile:
-                session.knows_layout, session.held = False, None
+                session.knows_layout = False
+                session.held = None
 
     def why_unusable(self) -> str:
         """Return why this part of θ cannot be the result of the job; empty if it can."""

@@ -17,10 +17,10 @@ from paramserver.wire.transport.features import PROTOCOL
 log = logging.getLogger(__name__)
 
 #: Number of refused workers that the status shows.
-_MOST_REFUSALS = 8
+_MAX_REFUSALS = 8
 
 #: Maximum number of the fallback messages that the status shows.
-_MOST_FALLBACKS = 8
+_MAX_FALLBACKS = 8
 
 
 class WorkerHost(ABC):
@@ -36,7 +36,7 @@ class WorkerHost(ABC):
         #: The key to which the current job belongs.
         self.owner = ROOT
         #: The limit of `check_state`. A follower gets it from its coordinator.
-        self.most_state_bytes = 0
+        self.max_state_bytes = 0
         #: Why the last workers of another protocol version were refused, by name.
         self.refusals: dict[str, str] = {}
 
@@ -47,7 +47,7 @@ class WorkerHost(ABC):
             ProtocolError: with the name of the worker and both versions.
         """
         name = join.worker
-        before = self.refusals.pop(name, "")
+        last_reason = self.refusals.pop(name, "")
         if join.protocol == PROTOCOL:
             return
         older = "worker" if join.protocol < PROTOCOL else "server"
@@ -55,8 +55,8 @@ class WorkerHost(ABC):
             f"worker {name!r} is refused: it speaks protocol {join.protocol}, this server speaks {PROTOCOL}, so they "
             f"would not compute the same. Upgrade the {older}"
         )
-        self.refusals = dict([*self.refusals.items(), (name, reason)][-_MOST_REFUSALS:])
-        if reason != before:
+        self.refusals = dict([*self.refusals.items(), (name, reason)][-_MAX_REFUSALS:])
+        if reason != last_reason:
             log.warning("%s", reason)
         raise ProtocolError(reason)
 
@@ -105,8 +105,9 @@ class WorkerHost(ABC):
 
     def _check_arriving(self, session: Session) -> None:
         """Fail the job if the first parameters, or the rows of gradients that a worker is sending, are too large."""
-        drafts = () if session.initial is None else (each.initial for each in self.sessions.values())
-        nbytes = session.rows.nbytes + sum(draft.nbytes for draft in drafts if draft is not None)
+        nbytes = session.rows.nbytes
+        if session.initial is not None:
+            nbytes += sum(other.initial.nbytes for other in self.sessions.values() if other.initial is not None)
         try:
             self.check_state(session.key.limited_as(self.owner), nbytes)
         except Busy as error:
@@ -115,10 +116,10 @@ class WorkerHost(ABC):
 
     def check_state(self, key: str, nbytes: int) -> None:
         """Check the size of a snapshot, or of the state of a script; raise `Busy` if it exceeds the key's limit."""
-        if key != ROOT and nbytes > self.most_state_bytes:
+        if key != ROOT and nbytes > self.max_state_bytes:
             raise Busy(
                 f"the job's state takes at least {nbytes / 1e6:,.1f} MB, but the key {key} is limited to "
-                f"{self.most_state_bytes / 1e6:,.1f} MB, half of `serve --quota` or a quarter of the server's memory, "
+                f"{self.max_state_bytes / 1e6:,.1f} MB, half of `serve --quota` or a quarter of the server's memory, "
                 "whichever is less. Use a smaller model, or the server's own key for the job and its workers"
             )
 
@@ -129,7 +130,7 @@ class WorkerHost(ABC):
 
     def fallbacks(self) -> list[str]:
         """Return why connected workers have no data channel, each reason once."""
-        return sorted({session.fallback for session in self.sessions.values()} - {""})[:_MOST_FALLBACKS]
+        return sorted({session.fallback for session in self.sessions.values()} - {""})[:_MAX_FALLBACKS]
 
     @abstractmethod
     def join(self, session: Session) -> None:

@@ -123,8 +123,9 @@ class Session:
     held: int | None = None
     #: Sequence number of the worker's last pull. Only used on followers.
     number: int = 0
-    #: The seconds of computing that the worker reported with its last pull, and when it last said that θ had arrived.
+    #: The seconds of computing that the worker reported with its last pull.
     computing_s: float = 0.0
+    #: When the worker last reported that θ had arrived.
     began_at: float = -math.inf
     #: Set from the welcome until `accept_memory`.
     memory_offer: MemoryOffer | None = None
@@ -132,7 +133,7 @@ class Session:
     memory: MemorySocket | None = None
     #: Shared memory with the worker's gradients, by the number of the slot.
     slots: dict[int, SharedVector] = field(default_factory=dict)
-    #: Its messages are about the current job: this is the stream's first job, or the worker has pulled with its id.
+    #: Whether messages are about the current job: it is the stream's first, or the worker has pulled with its id.
     has_begun: bool = True
     has_worked: bool = False
     #: The worker is barred from the current job, and has been told so.
@@ -154,15 +155,16 @@ class Session:
     _backlog: int = 0
     #: Added to `MAX_BACKLOG_BYTES` if the server passes on whole vectors.
     extra_backlog: int = 0
-    #: Replaces the stream for answers. The channel then owns `_outbox`; answers queued earlier move to `_last`.
+    #: Replaces the stream for answers. The channel then owns `_outbox`.
     _channel: DataChannel | None = None
-    _last: deque[Sequence[Message]] = field(default_factory=deque)
+    #: The answers that were queued before the channel opened. They still travel on the stream.
+    _stream_outbox: deque[Sequence[Message]] = field(default_factory=deque)
     #: Wakes the writer of the stream; None while it has something to send.
     _waiting: asyncio.Future[None] | None = None
     closed: bool = False
     #: The worker has sent `Leave`. Otherwise the end of its stream counts as its death.
     has_left: bool = False
-    #: See `Leave.comes_back`.
+    #: The worker has left only to start the process for its next job, so it keeps its place for a while.
     comes_back: bool = False
     #: Held while gRPC writes a message, because a stream cannot be ended during a write.
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -176,7 +178,7 @@ class Session:
     cut: Callable[[], object] = lambda: None
     #: Watches the connection on which the worker's messages arrive; None if they use no network.
     meter: Meter | None = None
-    #: See `Heartbeat.fallback`.
+    #: Why the worker has no data channel; empty if it has reported no reason.
     fallback: str = ""
 
     def __post_init__(self) -> None:
@@ -198,18 +200,23 @@ class Session:
 
     def is_of_same_process(self, other: Session) -> bool:
         """Return whether another stream belongs to the same worker process, which has reconnected."""
-        mine, others = ((each.key, each.join.host, each.join.pid, each.join.instance) for each in (self, other))
-        return mine == others
+        return (
+            self.key == other.key
+            and self.join.host == other.join.host
+            and self.join.pid == other.join.pid
+            and self.join.instance == other.join.instance
+        )
 
     def offer_memory(self) -> bytes:
-        """Return `Welcome.memory_secret`."""
+        """Offer the worker shared memory, and return the secret for its `Welcome`."""
         self.memory_offer = MemoryOffer()
         return self.memory_offer.secret
 
     def accept_memory(self) -> bool:
         """End the offer, and return whether the worker shares memory."""
         if self.memory_offer is not None:
-            self.memory, self.memory_offer = self.memory_offer.accept(), None
+            self.memory = self.memory_offer.accept()
+            self.memory_offer = None
         return self.memory is not None
 
     @property
@@ -268,7 +275,8 @@ class Session:
         """
         self._channel = DataChannel(connection, on_data, self._after_flush, fail, reads_in_threads=True)
         self.meter = Meter(lambda: [connection.socket.fileno()])
-        self._last, self._outbox = self._outbox, self._channel.outbox
+        self._stream_outbox = self._outbox
+        self._outbox = self._channel.outbox
         return self._channel
 
     def _after_flush(self) -> None:
@@ -307,7 +315,7 @@ class Session:
 
     async def next_answer(self) -> Sequence[Message] | None:
         """Wait for the next messages to send on the stream; return None when the stream should end."""
-        while not (queue := self._outbox if self._channel is None else self._last):
+        while not (queue := self._outbox if self._channel is None else self._stream_outbox):
             if self.closed and (self._channel is None or self._channel.is_drained):
                 return None
             self._waiting = asyncio.get_running_loop().create_future()
@@ -317,13 +325,15 @@ class Session:
     def drop_tensors(self) -> None:
         """Free the tensors that the worker has sent."""
         self.push = self.initial = None
-        self.rows, self.slots = ArrivingRows(), {}
+        self.rows = ArrivingRows()
+        self.slots = {}
 
     def start_job(self) -> None:
         """Forget what belonged to an earlier job."""
         self.drop_tensors()
         self.discarding = self.held = None
         self.knows_stats = self.knows_layout = False
-        self.has_begun, self.has_worked = not self.has_worked, True
+        self.has_begun = not self.has_worked
+        self.has_worked = True
         self.is_refused = False
         self.received = self.sent = self.shared = 0

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from paramserver.server.controller.history import POINTS_PER_REPLY, thinned
 from paramserver.server.controller.running_job import RunningJob
-from paramserver.server.controller.timeline import KEPT
+from paramserver.server.controller.timeline import KEPT_SPANS
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
@@ -51,7 +51,7 @@ def _of_current_job(controller: RunningJob, max_spans: int, max_points: int) -> 
 
     began = controller.engine.train_started
     reply = pb.TimelineResponse(
-        job_id=controller.job_id, spans=messages(controller.timeline.since(began, max_spans or KEPT))
+        job_id=controller.job_id, spans=messages(controller.timeline.since(began, max_spans or KEPT_SPANS))
     )
     if not controller.engine.ended:
         reply.unfinished.extend(messages(controller.timeline.unfinished(began, controller.clock())))

@@ -104,7 +104,7 @@ class ScriptController:
         self._owner_host = record.submitted_by.rpartition("@")[2]
         self._relay = Relay()
         self.processes = Processes(is_restored)
-        # A server without its disk knows no earlier plan, so their numbers come from the clock.
+        # A server without its disk knows no earlier plan, so the numbers of plans come from the clock.
         self.loops = Loops(self.processes, states.find, self._is_alive, last_plan=int(clock() * 1e6))
         self.loops.expected = script.expected
         self.blocks = Blocks(self.loops)
@@ -171,7 +171,8 @@ class ScriptController:
 
     def _is_alive(self, name: str) -> bool:
         # The engine hears of a process only after the decision to admit it.
-        return (worker := self.engine.workers.get(name)) is None or worker.usable
+        worker = self.engine.workers.get(name)
+        return worker is None or worker.usable
 
     def includes(self, session: Session) -> bool:
         """Return whether a stream belongs to a process of this script."""
@@ -214,12 +215,15 @@ class ScriptController:
 
     def on_message(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Handle a message of a process. One that is not in the open loop may still send what it has computed."""
-        name, kind = session.name, message.WhichOneof("kind")
+        name = session.name
+        kind = message.WhichOneof("kind")
         if kind == "heartbeat" and message.heartbeat.transfers:
             self.inbox.put(ev.Transferred(name, self.clock()))
         if self._in_loop(name) is None:
             return
-        waits = kind == "progress" and self._on_progress(session, message.progress)
+        waits = False
+        if kind == "progress":
+            waits = self._on_progress(session, message.progress)
         self.inbox.put(ev.Pulled(name) if waits else ev.Heartbeat(name))
         if kind == "connections":
             self.loops.rounds.on_connections(name, message.connections)
@@ -230,7 +234,8 @@ class ScriptController:
 
     def _in_loop(self, name: str) -> Session | None:
         """Return the stream of a process in the open loop; None if a worker outside the job has taken its name."""
-        loop, session = self.loops.open, self.sessions.get(name)
+        loop = self.loops.open
+        session = self.sessions.get(name)
         if loop is None or session is None or not self.includes(session):
             return None
         return session if name in loop.admitted or name in loop.leaving else None
@@ -244,8 +249,10 @@ class ScriptController:
                 other.send(encode(pb.TrainResponse(peer=pb.Peer(process=name, left=True))))
 
     def _on_progress(self, session: Session, progress: pb.Progress) -> bool:
-        """Return whether the process now waits for others."""
-        name, rounds, now = session.name, self.loops.rounds, self.clock()
+        """Check and record the progress of a process, and return whether it now waits for others."""
+        name = session.name
+        rounds = self.loops.rounds
+        now = self.clock()
         for part in progress.parts:
             if len(part.attachment) * self.job.data.shards > MAX_ATTACHED_BYTES:
                 raise ProtocolError(f"an attachment of {len(part.attachment)} bytes is too large")
@@ -261,23 +268,27 @@ class ScriptController:
 
     def _advance(self) -> None:
         """Carry out the decisions about the rounds of the open loop."""
-        loops, processes, now, saves = self.loops, self.processes, self.clock(), False
+        loops = self.loops
+        processes = self.processes
+        now = self.clock()
+        saves = False
         if loops.open is None or self.engine.ended:
             return
         if loops.upload is None:
             loops.rounds.awaited = None
         leaving = [name for name in loops.open.leaving if name in self.sessions]
         running = {*processes.running(), *loops.open.admitted}.union(*processes.unheard.values())
-        is_wanted = loops.upload is None and loops.needs_state
-        for effect in loops.rounds.decide(loops.present, leaving, running, processes.main, is_wanted, now):
+        needs_state = loops.upload is None and loops.needs_state
+        for effect in loops.rounds.decide(loops.present, leaving, running, processes.main, needs_state, now):
             match effect:
                 case Close():
                     self._close_round(effect)
-                    saves = is_wanted or (loops.upload is None and now >= self.state_saver.due_at)
+                    saves = needs_state or (loops.upload is None and now >= self.state_saver.due_at)
                 case Open(deal):
                     self.inbox.put(Planned(deal, processes.main))
                 case Send(name, message):
-                    message.is_main, message.saves = processes.tell(name), saves and not loops.rounds.is_behind(name)
+                    message.is_main = processes.tell(name)
+                    message.saves = saves and not loops.rounds.is_behind(name)
                     self.sessions[name].send(encode(pb.TrainResponse(round=message)))
                 case GiveUp(name):
                     self._notify(f"process {name} has to start again: nobody has the gradients that it has missed")
@@ -313,14 +324,18 @@ class ScriptController:
             # The server has lost its state.
             self.processes.is_restored = True
         is_current = (report.job_id, report.attempt) == (self.job_id, self._run.attempt)
+        reported = report.processes if report.job_id == self.job_id else ()
         processes = [
-            Process(each.name, each.exit_status if each.HasField("exit_status") else None, each.is_main, each.error)
-            for each in (report.processes if report.job_id == self.job_id else ())
+            Process(
+                entry.name, entry.exit_status if entry.HasField("exit_status") else None, entry.is_main, entry.error
+            )
+            for entry in reported
             # A process of an earlier attempt continues if it still runs, and it may be the main one.
-            if is_current or not each.HasField("exit_status")
+            if is_current or not entry.HasField("exit_status")
         ]
         refusal = report.refusal if is_current else ""
-        planned, self.loops.pause_s = report.planned if is_current else 0, answer.pause_s
+        planned = report.planned if is_current else 0
+        self.loops.pause_s = answer.pause_s
         self.processes.report(report.worker, processes, refusal, planned, report.host == self._owner_host, self.clock())
         self._carry_out_all()
         if (outcome := self.processes.outcome(self._idle())) is not None:
@@ -333,7 +348,9 @@ class ScriptController:
         answer.main = self.processes.main
         if self.loops.open is not None and self.processes.clock >= SETTLE_S and (counts := self.processes.planned):
             answer.further = max(0, math.ceil((self.loops.open.shards - sum(counts)) / len(counts)))
-        answer.restart.update({each.name: why for each in processes if (why := self.processes.restart.get(each.name))})
+        for process in processes:
+            if reason := self.processes.restart.get(process.name):
+                answer.restart[process.name] = reason
 
     def _idle(self) -> list[str]:
         """Return the processes for which the end of the job need not wait."""
@@ -365,11 +382,13 @@ class ScriptController:
 
     def _admit(self, session: Session, admit: Admit) -> None:
         admission = pb.Admission(is_behind=admit.round < 0, round=max(admit.round, 0), notice=admit.notice)
-        admission.is_main, admission.takes_over = self.processes.tell(session.name), admit.takes_over
+        admission.is_main = self.processes.tell(session.name)
+        admission.takes_over = admit.takes_over
         if admit.state is not None:
             self._loadable[session.name] = admit.state
             admission.shards = admit.state.shards
-            admission.loads, admission.is_earlier = True, not admit.state.run.shares_attempt(self._run)
+            admission.loads = True
+            admission.is_earlier = not admit.state.run.shares_attempt(self._run)
         started = pb.JobStarted(job_id=self.job_id, job_json=self.job.to_json(), admission=admission)
         started.heartbeat_s = self.engine.longest_heartbeat_s
         if admit.is_finished:
@@ -422,7 +441,8 @@ class ScriptController:
             self.loops.rounds.await_processes(self.clock())
         reply = pb.SaveStateResponse(send=answer.send, is_behind=answer.is_behind, is_main=answer.is_main)
         if answer.state is not None and answer.state.digest != offer.digest[:64].hex():
-            self._loadable[name], reply.differs = answer.state, True
+            self._loadable[name] = answer.state
+            reply.differs = True
         return reply
 
     def save(self, offer: pb.SaveStateRequest, chunks: Sequence[bytes], checksum: str, took_s: float) -> None:

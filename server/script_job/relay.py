@@ -16,7 +16,7 @@ class Relay:
     """Keeps the queued messages of all processes of a job within a quarter of the machine's memory."""
 
     def __init__(self) -> None:
-        self._most_bytes = physical_bytes() // 4
+        self._max_bytes = physical_bytes() // 4
         #: The streams that have a backlog, by `id`. One that was replaced keeps its messages too.
         self._behind: dict[int, Session] = {}
 
@@ -30,11 +30,12 @@ class Relay:
         if kind not in ("call", "invitation", "piece", "fetch", "gone") or payload.nbytes > MAX_PIECE_BYTES:
             raise ProtocolError(f"the server does not pass on {kind!r} with {payload.nbytes} bytes from {sender.name}")
         message.DiscardUnknownFields()
-        message.process, message.is_local = sender.name, sender.join.loop.machine == receiver.join.loop.machine
-        receiver.extra_backlog = self._most_bytes
+        message.process = sender.name
+        message.is_local = sender.join.loop.machine == receiver.join.loop.machine
+        receiver.extra_backlog = self._max_bytes
         # A view of the payload would keep the whole received message, which may be much longer.
         receiver.send(encode(pb.TrainResponse(peer=message), np.frombuffer(payload, np.uint8)))
         if receiver.backlog:
-            self._behind = {id(each): each for each in (*self._behind.values(), receiver) if each.backlog}
-            if sum(each.backlog for each in self._behind.values()) > self._most_bytes:
-                max(self._behind.values(), key=lambda each: each.backlog).give_up()
+            self._behind = {id(stream): stream for stream in (*self._behind.values(), receiver) if stream.backlog}
+            if sum(stream.backlog for stream in self._behind.values()) > self._max_bytes:
+                max(self._behind.values(), key=lambda stream: stream.backlog).give_up()

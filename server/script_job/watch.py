@@ -11,8 +11,10 @@ from paramserver.server.script.processes import SETTLE_S, Outcome
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import duration
 
-#: A process is named if it takes longer than this, and than `NOTABLE_STEPS` times the longest round so far.
-NOTABLE_S, NOTABLE_STEPS = 45.0, 3
+#: The owner is not told about a busy process before this many seconds have passed.
+NOTABLE_S = 45.0
+#: A busy process is reported only after this many times the duration of the longest round.
+NOTABLE_STEPS = 3
 
 #: The default limit for a step, including the code between two steps, such as a validation.
 HANG_S = 1800.0
@@ -27,22 +29,26 @@ class ScriptWatch:
 
     def __init__(self, loops: Loops, job: Job, notify: Callable[[str], None], now: float) -> None:
         assert job.script is not None
-        self._loops, self._processes, self._notify = loops, loops.processes, notify
+        self._loops = loops
+        self._processes = loops.processes
+        self._notify = notify
         self._absent_s = job.server.absent_s
         self.hang_s = job.script.hang_s or HANG_S
         #: Preparing data or evaluating a model may take hours, so outside the loops only the user's limit applies.
         self._outside_s = job.script.hang_s or math.inf
-        #: The duration of the longest round, and when the open one began.
+        #: The duration of the longest round so far.
         self.longest_round_s = 0.0
         self._round_began_at = self._running_at = now
-        #: When each process last waited for the server, and when each failed one was first seen.
+        #: When each process last waited for the server.
         self._waited_at: dict[str, float] = {}
+        #: When the failure of each process was first seen.
         self._failed_at: dict[str, float] = {}
-        self._said: set[object] = set()
+        self._notified: set[object] = set()
 
     def close_round(self, now: float) -> None:
         """Measure the round that has ended."""
-        self.longest_round_s, self._round_began_at = max(self.longest_round_s, now - self._round_began_at), now
+        self.longest_round_s = max(self.longest_round_s, now - self._round_began_at)
+        self._round_began_at = now
 
     def note_waiting(self, process: str, now: float) -> None:
         """Note that a process is held up by others."""
@@ -50,7 +56,8 @@ class ScriptWatch:
 
     def check(self, engine: ScriptEngine, now: float) -> str:
         """Look at all processes. Return why the job fails; usually empty."""
-        running, loop = [*self._processes.running()], self._loops.open
+        running = [*self._processes.running()]
+        loop = self._loops.open
         if not self._loops.present:
             self._round_began_at = now
         for name in running:
@@ -65,24 +72,27 @@ class ScriptWatch:
                 self._check_hang(name, where, since, self._outside_s, now)
             else:
                 self._check_hang(name, f"at step {engine.version}", since, self.hang_s, now)
-        for each in self._processes:
+        for process in self._processes:
             # An error of the script soon ends the main process too, and one traceback is enough.
-            if (each.exit_status or 0) > 0 and now > self._failed_at.setdefault(each.name, now) + SETTLE_S:
-                self._name_failure(each.name, each.error)
-        for worker_name, refusal in self._processes.refusals.items() if running else ():
-            self._say(worker_name, f"worker {worker_name} takes no part: {refusal}")
+            if (process.exit_status or 0) > 0 and now > self._failed_at.setdefault(process.name, now) + SETTLE_S:
+                self._report_failure(process.name, process.error)
+        if running:
+            for worker_name, refusal in self._processes.refusals.items():
+                self._notify_once(worker_name, f"worker {worker_name} takes no part: {refusal}")
         for name, reason in self._loops.rounds.without_chunks.items():
             machine = f"the machine of worker {self._processes.worker_of(name)}"
             text = f"{machine} computes gradients, but leaves the adding to others: {reason}"
-            self._say(text, text)
+            self._notify_once(text, text)
         if loop is not None and len(self._loops.present) >= loop.shards and self._loops.waiting:
-            parts = f"{loop.shards} part{'s' * (loop.shards > 1)}"
+            parts = "1 part" if loop.shards == 1 else f"{loop.shards} parts"
             advice = f"to use all {len(running)}, begin a new run with --shards {len(running)}"
-            self._say("idle", f"processes are idle, because a batch of this run has only {parts}; {advice}")
+            self._notify_once("idle", f"processes are idle, because a batch of this run has only {parts}; {advice}")
         if running and now - self._processes.reported_at < SETTLE_S:
             self._running_at = now
         elif now - self._running_at > NOTABLE_S / 3:
-            self._say(self._running_at, "no worker runs the script; start one with `paramserver work --accept-code`")
+            self._notify_once(
+                self._running_at, "no worker runs the script; start one with `paramserver work --accept-code`"
+            )
         if 0 < self._absent_s < now - self._running_at:
             return f"no worker has run the script for {duration(self._absent_s)}"
         return ""
@@ -96,22 +106,27 @@ class ScriptWatch:
             then = (
                 "--hang-limit would restart it" if limit_s == math.inf else f"it is restarted after {duration(limit_s)}"
             )
-            self._say(
+            self._notify_once(
                 (name, since), f"process {name} has been busy {where} for {duration(now - since)}; if it hangs, {then}"
             )
 
     def name_failures(self, outcome: Outcome) -> None:
         """At the end of the job, show the errors that the owner has not seen."""
         shown = self._processes.get(self._processes.shown)
-        for each in self._processes if outcome.is_done or shown is None or not shown.exit_status else ():
-            if (each.exit_status or 0) > 0:
-                self._name_failure(each.name, each.error)
+        if not outcome.is_done and shown is not None and shown.exit_status:
+            # The owner has already seen an error in the output.
+            return
+        for process in self._processes:
+            if (process.exit_status or 0) > 0:
+                self._report_failure(process.name, process.error)
 
-    def _name_failure(self, name: str, error: str) -> None:
+    def _report_failure(self, name: str, error: str) -> None:
         error = "" if name == self._processes.shown else f":\n{error.strip()}"
-        self._say(error.rpartition("\n")[2] or name, f"process {name} has failed, and takes no further part{error}")
+        self._notify_once(
+            error.rpartition("\n")[2] or name, f"process {name} has failed, and takes no further part{error}"
+        )
 
-    def _say(self, key: object, text: str) -> None:
-        if key not in self._said:
-            self._said.add(key)
+    def _notify_once(self, key: object, text: str) -> None:
+        if key not in self._notified:
+            self._notified.add(key)
             self._notify(text)

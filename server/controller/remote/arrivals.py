@@ -87,7 +87,8 @@ class Arrivals(Generic[T]):
 
     def pop_released(self) -> set[str]:
         """Return the workers for which `is_waited_for` has become false since the last call."""
-        released, self._released = self._released, set()
+        released = self._released
+        self._released = set()
         return {worker for worker in released if worker not in self._missing}
 
     def forget(self, shard: int, term: int, step: int | None = None) -> None:

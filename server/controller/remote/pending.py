@@ -90,7 +90,8 @@ class PendingTensors:
     def _start_if_initialised(self) -> None:
         if self._initial is None or self.uninitialised:
             return
-        event, self._initial = self._initial, None
+        event = self._initial
+        self._initial = None
         store = self._partition.store
         if store is not None and any(digest not in (b"", store.layout_digest) for digest in self._remote_layouts):
             store.is_whole = False

@@ -36,7 +36,7 @@ MAX_ROWS = 2**40
 MAX_FEATURES = 2**63 - 1
 
 
-class _Held(NamedTuple):
+class _ShardReport(NamedTuple):
     stats: pb.ShardStats
     moments: Moments | None
     worker: str
@@ -52,11 +52,11 @@ class CollectedStats:
     """The statistics that workers have sent: the newest of each shard."""
 
     def __init__(self) -> None:
-        self._all: dict[int, _Held] = {}
+        self._reports: dict[int, _ShardReport] = {}
 
     def hold(self, stats: pb.ShardStats, moments: Moments | None, worker: str = "") -> None:
         """Hold the statistics of a shard, the moments that `moments_of` returned, and the name of its worker."""
-        self._all[stats.shard] = _Held(stats, moments, worker)
+        self._reports[stats.shard] = _ShardReport(stats, moments, worker)
 
     def receive(
         self, worker: str, stats: pb.ShardStats, payload: memoryview, needs_moments: bool, is_expected: bool
@@ -84,30 +84,32 @@ class CollectedStats:
             DataError: if the shards are not parts of the same data, if moments are missing, or if the result is too
                 large for a message.
         """
-        # In shard order, since the bits of the moments depend on it.
-        held = [self._all[shard] for shard in sorted(self._all)]
-        self._all.clear()
+        # The bits of the moments depend on the order of the shards.
+        reports = [self._reports[shard] for shard in sorted(self._reports)]
+        self._reports.clear()
         if sites:
-            held = [each._replace(site=sites[i * len(sites) // len(held)]) for i, each in enumerate(held)]
-        held = [held[0], *(_reordered(each, held[0].stats.columns) for each in held[1:])]
-        for other in held[1:]:
-            _check_alike(held[0], other)
-        stats = _dataset_stats([each.stats for each in held], max_categories)
-        moments = _moments(held, stats) if needs_moments else None
+            reports = [report._replace(site=sites[i * len(sites) // len(reports)]) for i, report in enumerate(reports)]
+        reports = [reports[0], *(_reordered(report, reports[0].stats.columns) for report in reports[1:])]
+        for other in reports[1:]:
+            _check_alike(reports[0], other)
+        stats = _dataset_stats([report.stats for report in reports], max_categories)
+        moments = _moments(reports, stats) if needs_moments else None
         if sites:
-            _add_sites(stats, held)
+            _add_sites(stats, reports)
         # The combined statistics may be too large to send, even if each shard's were not.
         check_statistics(stats, 0 if moments is None else moments.to_flat().nbytes)
         return stats, moments
 
 
-def _add_sites(stats: pb.DatasetStats, held: Sequence[_Held]) -> None:
+def _add_sites(stats: pb.DatasetStats, reports: Sequence[_ShardReport]) -> None:
     """Add the rows of each site, and notes on how the sites differ."""
     sites = {}
-    for name, group in groupby(held, attrgetter("site")):
+    for name, group in groupby(reports, attrgetter("site")):
         shards = [*group]
-        sites[name] = SiteStats([each.stats for each in shards], [each.moments for each in shards if each.moments])
-        stats.sites.add(name=name, rows=sum(each.stats.rows for each in shards))
+        sites[name] = SiteStats(
+            [report.stats for report in shards], [report.moments for report in shards if report.moments]
+        )
+        stats.sites.add(name=name, rows=sum(report.stats.rows for report in shards))
     stats.notes[:] = [*notes_on_differences(sites, stats), *stats.notes][:MAX_NOTES]
 
 
@@ -176,45 +178,50 @@ def _moment_columns(stats: pb.ShardStats | pb.DatasetStats) -> int:
     return stats.features or len(stats.columns)
 
 
-def _check_alike(one: _Held, other: _Held) -> None:
+def _check_alike(one: _ShardReport, other: _ShardReport) -> None:
     """Refuse shards that come from different datasets, which can happen if every worker has its own file."""
-    a, b = one.stats, other.stats
+    first = one.stats
+    second = other.stats
     differ_in = f"the {'sites' if one.site else 'shards'} differ in"
     # The label comes first: if the job names none, it is the last column, and then missing from the others.
-    if a.label and b.label and a.label != b.label:
-        raise DataError(f"{differ_in} their label: {one} has {a.label!r} and {other} has {b.label!r}. Set data.label")
-    if a.columns and b.columns and a.columns != b.columns:
+    if first.label and second.label and first.label != second.label:
+        raise DataError(
+            f"{differ_in} their label: {one} has {first.label!r} and {other} has {second.label!r}. Set data.label"
+        )
+    if first.columns and second.columns and first.columns != second.columns:
         advice = "List the columns that all have in data.features"
-        if a.sparse and a.features:
+        if first.sparse and first.features:
             advice = "In svmlight files, all must count the features from 0, or all from 1"
         raise DataError(f"{differ_in} their columns: {_difference(one, other)}. {advice}")
-    if bool(a.names) != bool(b.names):
-        text, numbers = (one, other) if a.names else (other, one)
+    if bool(first.names) != bool(second.names):
+        text, numbers = (one, other) if first.names else (other, one)
         raise DataError(
-            f"{differ_in} their label {a.label!r}: it is text in {text}, but not in {numbers}. Write it in the same "
-            "way in all files"
+            f"{differ_in} their label {first.label!r}: it is text in {text}, but not in {numbers}. Write it in the "
+            "same way in all files"
         )
-    if differ := {*_kinds(a).items()} ^ {*_kinds(b).items()}:
+    if differ := {*_kinds(first).items()} ^ {*_kinds(second).items()}:
         column = min(differ)[0]
-        name = repr(a.columns[column]) if column < len(a.columns) else str(column)
-        kinds = [_kinds(stats).get(column) or _numbers_or_nothing(stats, column) for stats in (a, b)]
+        name = repr(first.columns[column]) if column < len(first.columns) else str(column)
+        kinds = [_kinds(stats).get(column) or _numbers_or_nothing(stats, column) for stats in (first, second)]
         advice = f"set categories = [{name}]" if "dates" not in kinds else f"leave it out with ignore = [{name}]"
         raise DataError(
             f"{differ_in} column {name}: it holds {kinds[0]} in {one} and {kinds[1]} in {other}. Write it in the same "
             f"way in all files, or {advice}"
         )
     # A sparse shard knows only the features up to the last one that it uses.
-    if a.features != b.features and not (a.sparse and b.sparse):
+    if first.features != second.features and not (first.sparse and second.sparse):
         raise DataError(
-            f"the shards differ in their number of features: {one} has {a.features} and {other} has {b.features}"
+            f"the shards differ in their number of features: {one} has {first.features} and {other} has "
+            f"{second.features}"
         )
-    if a.source_rows and b.source_rows and a.source_rows != b.source_rows:
+    if first.source_rows and second.source_rows and first.source_rows != second.source_rows:
         raise DataError(
-            f"the workers' data differ: {one} has {a.rows} of {a.source_rows} rows and {other} has {b.rows} of "
-            f"{b.source_rows}, so some rows would be left out. Give all workers the same data. {OWN_DATA}"
+            f"the workers' data differ: {one} has {first.rows} of {first.source_rows} rows and {other} has "
+            f"{second.rows} of {second.source_rows}, so some rows would be left out. Give all workers the same "
+            f"data. {OWN_DATA}"
         )
-    if versions_differ(a.source_version, b.source_version):
-        if is_sketch(a.source_version):
+    if versions_differ(first.source_version, second.source_version):
+        if is_sketch(first.source_version):
             raise DataError(
                 f"the workers' data differ: {one} has other rows than {other}, or another order. {OTHER_ROWS}"
             )
@@ -224,26 +231,28 @@ def _check_alike(one: _Held, other: _Held) -> None:
         )
 
 
-def _reordered(held: _Held, names: Sequence[str]) -> _Held:
+def _reordered(report: _ShardReport, names: Sequence[str]) -> _ShardReport:
     """Return the statistics with their columns in the order of `names`, because sites may order columns differently."""
-    stats, moments = held.stats, held.moments
+    stats = report.stats
+    moments = report.moments
     if stats.columns == names or sorted(stats.columns) != sorted(names) or len({*names}) < len(names):
-        return held
+        return report
     numbers = {name: number for number, name in enumerate(stats.columns)}
     order = [numbers[name] for name in names]
     place = {old: new for new, old in enumerate(order)}
     new = pb.ShardStats()
     new.CopyFrom(stats)
-    new.columns[:], new.dates[:] = names, sorted(place[column] for column in stats.dates)
-    for each in new.categories:
-        each.column = place[each.column]
+    new.columns[:] = names
+    new.dates[:] = sorted(place[column] for column in stats.dates)
+    for categories in new.categories:
+        categories.column = place[categories.column]
     if new.counts:
         new.counts[:] = [stats.counts[old] for old in order]
-    new.categories.sort(key=lambda each: each.column)
+    new.categories.sort(key=lambda categories: categories.column)
     if moments is not None:
         count = moments.count if isinstance(moments.count, int) else moments.count[order]
         moments = Moments(count, moments.mean[order], moments.m2[order])
-    return held._replace(stats=new, moments=moments)
+    return report._replace(stats=new, moments=moments)
 
 
 def _kinds(stats: pb.ShardStats) -> dict[int, str]:
@@ -255,14 +264,17 @@ def _numbers_or_nothing(stats: pb.ShardStats, column: int) -> str:
     return "only empty cells" if stats.counts[column : column + 1] == [0] else "numbers or booleans"
 
 
-def _difference(one: _Held, other: _Held) -> str:
-    a, b = list(one.stats.columns), list(other.stats.columns)
-    for has, lacks, own, others in ((one, other, a, {*b}), (other, one, b, {*a})):
-        if names := [name for name in own if name not in others]:
+def _difference(one: _ShardReport, other: _ShardReport) -> str:
+    first = list(one.stats.columns)
+    second = list(other.stats.columns)
+    for has, lacks, columns, other_columns in ((one, other, first, {*second}), (other, one, second, {*first})):
+        if names := [name for name in columns if name not in other_columns]:
             more = f" and {len(names) - 3} more" if len(names) > 3 else ""
             return f"{has} has {', '.join(map(repr, names[:3]))}{more}, which {lacks} does not have"
-    place = next((place for place, (x, y) in enumerate(zip(a, b, strict=False)) if x != y), min(len(a), len(b)))
-    return f"feature {place} is {_at(a, place)} in {one} and {_at(b, place)} in {other}"
+    place = next(
+        (place for place, (x, y) in enumerate(zip(first, second, strict=False)) if x != y), min(len(first), len(second))
+    )
+    return f"feature {place} is {_at(first, place)} in {one} and {_at(second, place)} in {other}"
 
 
 def _at(names: list[str], place: int) -> str:
@@ -274,8 +286,9 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
     labels = () if names else merge_labels(map(labels_of, shards))
     label_mean, label_deviation = _label_scaling(shards)
     by_column = defaultdict[int, list[pb.Categories]](list)
-    for each in (each for shard in shards for each in shard.categories):
-        by_column[each.column].append(each)
+    for shard in shards:
+        for categories in shard.categories:
+            by_column[categories.column].append(categories)
     return pb.DatasetStats(
         rows=sum(shard.rows for shard in shards),
         features=max(shard.features for shard in shards),
@@ -318,8 +331,9 @@ def _label_scaling(shards: list[pb.ShardStats]) -> tuple[float, float]:
 
 def _class_sizes(shards: list[pb.ShardStats]) -> list[pb.ClassSize]:
     sizes = defaultdict[str, float](float)
-    for each in (size for shard in shards for size in shard.class_sizes):
-        sizes[each.label] += each.weight
+    for shard in shards:
+        for size in shard.class_sizes:
+            sizes[size.label] += size.weight
     return [pb.ClassSize(label=label, weight=sizes[label]) for label in sorted(sizes)]
 
 
@@ -327,39 +341,40 @@ def _categories(of_column: list[pb.Categories], is_hashed: bool, max_categories:
     """Merge a column's categories across all shards. If there are many, only the frequent ones get a feature."""
     column = of_column[0].column
     if is_hashed:
-        values = {value for each in of_column for value in each.values}
-        if len(values) > max_categories or any(each.many for each in of_column):
+        values = {value for part in of_column for value in part.values}
+        if len(values) > max_categories or any(part.many for part in of_column):
             return pb.Categories(column=column, many=True)
-        return pb.Categories(column=column, values=sorted(values), whole=all(each.whole for each in of_column))
+        return pb.Categories(column=column, values=sorted(values), whole=all(part.whole for part in of_column))
     counts = Counter[str]()
-    for each in of_column:
-        counts.update(dict(zip(each.values, each.counts or [2] * len(each.values), strict=True)))
-    rest = any(each.rest for each in of_column)
+    for part in of_column:
+        counts.update(dict(zip(part.values, part.counts or [2] * len(part.values), strict=True)))
+    rest = any(part.rest for part in of_column)
     # Categories without counts are those of an earlier model, which has a feature for each of them.
-    if len(counts) > min(FEW_TEXTS, max_categories) and any(each.counts for each in of_column):
+    if len(counts) > min(FEW_TEXTS, max_categories) and any(part.counts for part in of_column):
         # If few features are allowed, a category that occurs only once does not get one.
-        least = 2 if max_categories <= FEW_CATEGORIES else 1
-        chosen = sorted((-count, value) for value, count in counts.items() if count >= least)[:max_categories]
+        min_count = 2 if max_categories <= FEW_CATEGORIES else 1
+        chosen = sorted((-count, value) for value, count in counts.items() if count >= min_count)[:max_categories]
         rest |= len(chosen) < len(counts)
         counts = Counter({value: -count for count, value in chosen})
     return pb.Categories(column=column, values=sorted(counts), rest=rest)
 
 
-def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
+def _moments(reports: list[_ShardReport], stats: pb.DatasetStats) -> Moments:
     """Return the moments of all rows. A missing value counts as the mean."""
-    parts, features = [], _moment_columns(stats)
-    for each in held:
-        if each.moments is None:
-            raise DataError(f"the job needs the means of {each}, which sent none")
-    # Only now is `features` known to be the length of something that has arrived.
-    for each in held:
-        assert each.moments is not None
+    parts = []
+    features = _moment_columns(stats)
+    for report in reports:
+        if report.moments is None:
+            raise DataError(f"the job needs the means of {report}, which sent none")
+    # It is safe to allocate `features` values only now that moments of this length are known to have arrived.
+    for report in reports:
+        assert report.moments is not None
         # In a sparse shard, all features after its last one are zero.
-        missing = np.zeros(features - _moment_columns(each.stats))
-        mean, m2 = (np.concatenate([part, missing]) for part in (each.moments.mean, each.moments.m2))
-        count = each.moments.count
+        missing = np.zeros(features - _moment_columns(report.stats))
+        mean, m2 = (np.concatenate([part, missing]) for part in (report.moments.mean, report.moments.m2))
+        count = report.moments.count
         if not isinstance(count, int):
-            count = np.concatenate([count, missing + (each.stats.weight or each.stats.rows)])
+            count = np.concatenate([count, missing + (report.stats.weight or report.stats.rows)])
         parts.append(Moments(count, mean, m2))
     total = combine(parts)
     if not isinstance(total.count, int):
@@ -372,10 +387,10 @@ def _moments(held: list[_Held], stats: pb.DatasetStats) -> Moments:
         total = Moments(stats.rows, total.mean, total.m2 * (stats.rows / (stats.weight or stats.rows)))
     if total.overflown.size:
         number = int(total.overflown[0])
-        what = f"feature {stats.columns[number]!r}" if number < len(stats.columns) else f"feature {number}"
+        feature = f"feature {stats.columns[number]!r}" if number < len(stats.columns) else f"feature {number}"
         largest = max((part.mean[number] for part in parts), key=abs)
         raise DataError(
-            f"{what} has no finite deviation over all shards: its mean is {largest:g} in one of them. Scale the column "
-            f"down, leave it out or set {how_to_set('data.standardize', False)}"
+            f"{feature} has no finite deviation over all shards: its mean is {largest:g} in one of them. Scale the "
+            f"column down, leave it out or set {how_to_set('data.standardize', False)}"
         )
     return total

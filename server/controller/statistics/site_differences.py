@@ -17,7 +17,7 @@ FAR_APART = 2.5
 #: With more classes than this, it is normal that a site lacks some.
 FEW_CLASSES = 10
 
-_MOST_NOTES = 5
+_MAX_NOTES = 5
 
 
 class SiteStats(NamedTuple):
@@ -30,19 +30,19 @@ class SiteStats(NamedTuple):
 def notes_on_differences(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> list[str]:
     """Return at most a few notes; `sites` is keyed by name, and `stats` are the statistics of all of them."""
     sites = dict(sorted(sites.items()))
-    return [*_classes(sites, stats), *_spellings(sites, stats), *_scales(sites, stats)][:_MOST_NOTES]
+    return [*_classes(sites, stats), *_spellings(sites, stats), *_scales(sites, stats)][:_MAX_NOTES]
 
 
 def _classes(sites: Mapping[str, SiteStats], stats: pb.DatasetStats) -> Iterator[str]:
     """Yield a note if no site has all classes, as with 0 and 1 at one site, and 1 and 2 at the other."""
-    are_values = stats.label_deviation and not stats.names
+    are_values = bool(stats.label_deviation) and not stats.names
     if are_values or not 2 < stats.classes <= FEW_CLASSES:
         return
     classes = {
         name: sorted({str(label) for shard in site.shards for label in shard.names or labels_of(shard)})
         for name, site in sites.items()
     }
-    if all(len(own) < stats.classes for own in classes.values()):
+    if all(len(labels) < stats.classes for labels in classes.values()):
         first, *_ = classes
         other = next(name for name in classes if classes[name] != classes[first])
         lists = [f"{name} has {', '.join(map(repr, classes[name]))}" for name in (first, other)]
@@ -83,22 +83,25 @@ def _label_moments(shard: pb.ShardStats) -> Moments:
 
 def _far_apart(sites: Mapping[str, Moments], name_of: Callable[[int], str], dates: Sequence[int]) -> Iterator[str]:
     """Yield a note on each column that is empty at a site, or whose values at two sites are far apart."""
-    names, totals = [*sites], [*sites.values()]
+    names = [*sites]
+    totals = [*sites.values()]
     counts = np.array([np.broadcast_to(total.count, total.mean.shape) for total in totals])
     with np.errstate(all="ignore"):
-        means, deviations = np.array([total.mean for total in totals]), np.array([total.std for total in totals])
+        means = np.array([total.mean for total in totals])
+        deviations = np.array([total.std for total in totals])
     columns = np.arange(means.shape[1])
-    low, high = means.argmin(axis=0), means.argmax(axis=0)
+    low = means.argmin(axis=0)
+    high = means.argmax(axis=0)
     # A column that is constant at a site, such as the site's number, has no scale to compare with.
     spreads = deviations[low, columns], deviations[high, columns]
     is_far = (np.ptp(means, axis=0) > FAR_APART * sum(spreads)) & (np.minimum(*spreads) > 0)
     is_far[[*dates]] = False
-    for column in np.flatnonzero(is_far | (counts == 0).any(axis=0))[:_MOST_NOTES].tolist():
+    for column in np.flatnonzero(is_far | (counts == 0).any(axis=0))[:_MAX_NOTES].tolist():
         if not counts[:, column].all():
             yield f"{name_of(column)} is empty at {names[counts[:, column].argmin()]}"
             continue
-        found = [f"about {means[site, column]:.3g} at {names[site]}" for site in (low[column], high[column])]
-        yield f"{name_of(column)} is {', but '.join(found)}. Check that all sites use the same unit"
+        extremes = [f"about {means[site, column]:.3g} at {names[site]}" for site in (low[column], high[column])]
+        yield f"{name_of(column)} is {', but '.join(extremes)}. Check that all sites use the same unit"
 
 
 def _name_of(stats: pb.DatasetStats, column: int) -> str:

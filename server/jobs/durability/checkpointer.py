@@ -53,17 +53,17 @@ class Checkpointer:
             self._wal.request_snapshot = self._request
         self._requested: asyncio.TimerHandle | None = None
         #: The log requested a snapshot while one was being written, which may be too old for the log.
-        self._needs_another = False
+        self._log_needs_another = False
         #: Another snapshot became due while one was being written.
-        self._again = False
+        self._became_due = False
         self._directory = directory
         #: The newest version of θ that every server can restore.
-        self._common = common_version
+        self._common_version = common_version
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
         #: The snapshot that was started last, until its outcome is recorded.
         self._pending: asyncio.Future[Saved] | None = None
-        self._asking = asyncio.Lock()
-        #: Held while this server writes its part. Until it has, all servers keep their snapshots of version `_common`.
+        self._saving_on_request = asyncio.Lock()
+        #: Held while this server writes its part. Until then, all servers keep their snapshots of `_common_version`.
         self.completing = asyncio.Lock()
         self._phase = controller.engine.phase
         self._job = controller.job
@@ -71,19 +71,22 @@ class Checkpointer:
         self._saved_state: tuple[int, str, Job] | None = self._state
         self._last: tuple[Saved, float] | None = None
         #: The version that was on disk before this checkpointer took a snapshot.
-        self._first = directory.newest_version
+        self._initial_version = directory.newest_version
         self._began_at = time.monotonic()
-        #: Why the last snapshot failed; empty if it did not. `_failing_since` is when the failures began.
+        #: Why the last snapshot failed; empty if it did not.
         self.error = ""
+        #: When the current series of failures began.
         self._failing_since = 0.0
         self._timer = self._start_timer()
 
     def save_if_due(self) -> None:
         """Take a snapshot if the job has reached a milestone or has a new policy."""
-        phase, job = self._controller.engine.phase, self._controller.job
+        phase = self._controller.engine.phase
+        job = self._controller.job
         if (phase != self._phase and phase in _MILESTONES) or job is not self._job:
             self._start_snapshot()
-        self._phase, self._job = phase, job
+        self._phase = phase
+        self._job = job
 
     async def save(self) -> Saved:
         """Take a snapshot and wait until it is on the disk.
@@ -94,8 +97,8 @@ class Checkpointer:
         """
         if self._controller.engine.phase not in _MILESTONES:
             raise NotReady(f"the job is in its {self._controller.engine.phase} phase: there is nothing to save")
-        # One at a time, because each holds a copy of θ.
-        async with self._asking:
+        # Snapshots are taken one at a time, because each holds a copy of θ.
+        async with self._saving_on_request:
             await self.until_idle()
             try:
                 return await asyncio.shield(self._start_snapshot())
@@ -175,21 +178,21 @@ class Checkpointer:
             return f"{self._wal.error}; training waits"
         if self.error:
             since_s = time.monotonic() - self._failing_since
-            newest = self._first if self._last is None else self._last[0].version
+            newest = self._initial_version if self._last is None else self._last[0].version
             return (
                 f"snapshots have failed for {since_s:.0f} s: {self.error}; the newest is of version {newest}; "
                 f"the next is tried within {self._controller.job.server.snapshot_every_s:g} s"
             )
         logged = "" if self._wal is None else f"log of every gradient up to version {self._wal.durable}, "
         if self._last is None:
-            return f"{logged}snapshot of version {self._first}"
-        saved, at = self._last
-        return f"{logged}snapshot of version {saved.version}, taken {time.monotonic() - at:.0f} s ago"
+            return f"{logged}snapshot of version {self._initial_version}"
+        saved, taken_at = self._last
+        return f"{logged}snapshot of version {saved.version}, taken {time.monotonic() - taken_at:.0f} s ago"
 
     def _start_timer(self) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(self._controller.job.server.snapshot_every_s, self._on_time)
+        return asyncio.get_running_loop().call_later(self._controller.job.server.snapshot_every_s, self._on_timer)
 
-    def _on_time(self) -> None:
+    def _on_timer(self) -> None:
         # If the disk takes longer than the interval, snapshots become rarer instead of piling up.
         if self._is_due() and self._pending is None:
             self._start_snapshot()
@@ -209,7 +212,7 @@ class Checkpointer:
         if self._pending is None:
             self._start_snapshot()
         else:
-            self._needs_another = True
+            self._log_needs_another = True
 
     @property
     def _state(self) -> tuple[int, str, Job]:
@@ -220,11 +223,11 @@ class Checkpointer:
 
     def _start_snapshot(self) -> asyncio.Future[Saved]:
         if self._pending is not None:
-            self._again = True
+            self._became_due = True
             return self._pending
         taken_at = time.monotonic()
         self._pending = pending = asyncio.ensure_future(self._write(self._controller.inbox.between_events(self._copy)))
-        pending.add_done_callback(lambda done: self._note(done, taken_at))
+        pending.add_done_callback(lambda done: self._on_written(done, taken_at))
         return pending
 
     def _copy(self) -> tuple[Snapshot, list[Answer]]:
@@ -232,10 +235,11 @@ class Checkpointer:
         if self._controller.engine.phase == "failed":
             # A snapshot of a failed job has no parameters, and would replace snapshots that do.
             raise StateError("the job has failed; its earlier snapshots stay")
-        snapshot, self._saved_state = self._controller.snapshot(), self._state
+        snapshot = self._controller.snapshot()
+        self._saved_state = self._state
         if self._wal is not None:
             self._wal.snapshot_begun()
-        return snapshot, [remote.save(self._common) for remote in self._remotes]
+        return snapshot, [remote.save(self._common_version) for remote in self._remotes]
 
     async def _write(self, copying: asyncio.Future[tuple[Snapshot, list[Answer]]]) -> Saved:
         snapshot, answers = await copying
@@ -244,8 +248,8 @@ class Checkpointer:
                 raise StateError(f"a follower could not write it: {error}")
         loop = asyncio.get_running_loop()
         async with self.completing:
-            saved = await loop.run_in_executor(self._thread, self._directory.save, snapshot, self._common)
-        self._common = None if snapshot.engine is None else snapshot.version
+            saved = await loop.run_in_executor(self._thread, self._directory.save, snapshot, self._common_version)
+        self._common_version = None if snapshot.engine is None else snapshot.version
         # The hash of a part is not that of θ.
         return saved._replace(theta_sha256="") if answers else saved
 
@@ -255,15 +259,16 @@ class Checkpointer:
             return ""
         return "; training waits for the disk" if self._wal is not None and self._wal.error else "; training continues"
 
-    def _note(self, done: asyncio.Future[Saved], taken_at: float) -> None:
+    def _on_written(self, done: asyncio.Future[Saved], taken_at: float) -> None:
         self._pending = None
         if done.cancelled():
             return
         error = done.exception()
         if error is not None:
             reason = why_no_snapshot(error)
-            is_news = reason != self.error
-            self._failing_since = self._failing_since if self.error else time.monotonic()
+            is_new_reason = reason != self.error
+            if not self.error:
+                self._failing_since = time.monotonic()
             self.error = reason
             # This version still has to be saved, even if the job has ended.
             self._saved_state = None
@@ -272,7 +277,7 @@ class Checkpointer:
             if self._wal is not None:
                 self._wal.snapshot_failed(self.error)
             # The status shows how long snapshots have been failing. A line for every attempt would fill the log.
-            if is_news:
+            if is_new_reason:
                 log.error("%s%s", reason, self._describe_effect())
             if isinstance(error, JobError):
                 # No later attempt would succeed, and the next job waits for this one to be saved.
@@ -281,19 +286,20 @@ class Checkpointer:
             # Logging every snapshot at INFO would drown out the other lines.
             level = logging.INFO if self.error else logging.DEBUG
             log.log(level, "saved version %d in %.3f s", done.result().version, time.monotonic() - taken_at)
-            self.error, self._last = "", (done.result(), taken_at)
+            self.error = ""
+            self._last = (done.result(), taken_at)
             if self._wal is not None:
                 self._wal.snapshot_saved(done.result().version)
-        if self._again:
-            self._again = False
+        if self._became_due:
+            self._became_due = False
             if (
                 self._controller.inbox.closed_by is None
                 and self._saved_state != self._state
                 and self._controller.engine.phase != "failed"
             ):
                 self._start_snapshot()
-        if self._needs_another:
-            self._needs_another = False
+        if self._log_needs_another:
+            self._log_needs_another = False
             self._request()
 
 

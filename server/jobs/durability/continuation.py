@@ -39,7 +39,8 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     Raises:
         RequestError: if `job` is shorter.
     """
-    state, parameters = snapshot.engine, snapshot.parameters
+    state = snapshot.engine
+    parameters = snapshot.parameters
     train = None if snapshot.train is None else _policy_for(job, snapshot.train, snapshot.job)
     if (job, job.project, train) != (snapshot.job, snapshot.job.project, snapshot.train):
         _check_length(snapshot, job)
@@ -47,7 +48,7 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     if state is None:
         return snapshot
     if parameters is None:
-        # It was stopped before it had parameters.
+        # The job was stopped before it had parameters.
         return Snapshot(snapshot.job_id, job, train=train, submitted_by=snapshot.submitted_by, secret=snapshot.secret)
     total = total_steps(job, [shard.rows for shard in state.shards])
     if total == state.total_steps and state.phase != "stopped":
@@ -78,9 +79,11 @@ def _problem(job: Job) -> dict[str, str]:
     """Return the part of its identity that a job must keep when it continues. Files may have other names."""
     identity = identity_of(job.model_copy(update={"versions": {}}))
     files = ["task.start", "data.source", "data.test", "data.validation", *custom_methods(job)]
-    files += ["task.use"] if is_custom(job.task.use) else []
+    if is_custom(job.task.use):
+        files.append("task.use")
     for key in identity.keys() & files:
-        if isinstance(name := attrgetter(key)(job), str) and name:
+        name = attrgetter(key)(job)
+        if isinstance(name, str) and name:
             identity[key] = "a file"
     return {key: value for key, value in identity.items() if key not in ("train.epochs", "train.steps")}
 
@@ -107,7 +110,8 @@ def _continue_in(folder: Path, job: Job) -> None:
 
     def checked(train: TrainSection) -> TrainSection:
         for key in ("mode", "aggregate"):
-            if is_custom(name := getattr(train, key)) and name != getattr(job.train, key):
+            name = getattr(train, key)
+            if is_custom(name) and name != getattr(job.train, key):
                 raise RequestError(
                     f"the job in {folder} was switched to train.{key} = {name!r}, which is code that this job does "
                     f"not name: continue it on a server that you start with `paramserver serve --state {folder}`"
@@ -126,24 +130,26 @@ def _continue_in(folder: Path, job: Job) -> None:
     rewrite(folder, change, change_policy)
 
 
-def _policy_for(job: Job, train: TrainSection, before: Job) -> TrainSection:
-    """Adapt a policy of the job `before`: use the length of `job`, and its names for methods that were not switched."""
-    keys = [key for key in ("mode", "aggregate") if getattr(train, key) == getattr(before.train, key)]
+def _policy_for(job: Job, train: TrainSection, saved: Job) -> TrainSection:
+    """Adapt a policy of the job `saved`: use the length of `job`, and its names for methods that were not switched."""
+    keys = [key for key in ("mode", "aggregate") if getattr(train, key) == getattr(saved.train, key)]
     return train.model_copy(update={key: getattr(job.train, key) for key in (*LENGTH_KEYS, *keys)})
 
 
 def _check_length(snapshot: Snapshot, job: Job) -> None:
-    before, now, state = snapshot.job.train, job.train, snapshot.engine
+    saved = snapshot.job.train
+    requested = job.train
+    state = snapshot.engine
     if state is not None and snapshot.parameters is not None:
         is_shorter = total_steps(job, [shard.rows for shard in state.shards]) < state.total_steps
     else:
-        pairs = (now.epochs, before.epochs), (now.steps, before.steps)
+        pairs = (requested.epochs, saved.epochs), (requested.steps, saved.steps)
         is_shorter = any(new and old and new < old for new, old in pairs)
     if is_shorter:
         raise RequestError(
-            f"{_describe_length(now)} is shorter than {_describe_length(before)}, with which job {snapshot.job_id} was "
-            "started: a job can continue only with the same or a greater length. For a shorter one, choose a new run "
-            "directory"
+            f"{_describe_length(requested)} is shorter than {_describe_length(saved)}, with which job "
+            f"{snapshot.job_id} was started: a job can continue only with the same or a greater length. For a "
+            "shorter one, choose a new run directory"
         )
 
 
@@ -173,14 +179,18 @@ def _why_over(job: Job, state: EngineState, parameters: Parameters, total: int) 
 
 def _training_again(snapshot: Snapshot, state: EngineState, parameters: Parameters) -> Snapshot:
     """Undo what the end of the job has done to a snapshot."""
-    validation, validations, version = state.validation, snapshot.validations, state.version
+    validation = state.validation
+    validations = snapshot.validations
+    version = state.version
     if validation.before_extra is not None:
         if validation.best_version == validation.version:
             parameters = replace(parameters, best=parameters.former_best, former_best=None)
-        validation, validations = validation.before_extra, validations[:-1]
+        validation = validation.before_extra
+        validations = validations[:-1]
     if snapshot.job.optimizer.uses_line_search and version > state.finished_steps:
         trial = lbfgs.trial(lbfgs.LbfgsState(**parameters.optimizer_state))
-        parameters, version = replace(parameters, theta=np.asarray(trial, parameters.layout.dtype)), version - 1
+        parameters = replace(parameters, theta=np.asarray(trial, parameters.layout.dtype))
+        version = version - 1
     state = state.model_copy(update={"phase": "train", "version": version, "validation": validation})
     # A private job that was done has erased its secret. Its further steps are new, so any secret serves for them.
     secret = snapshot.secret or new_secret(snapshot.job)

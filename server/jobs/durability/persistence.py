@@ -91,7 +91,8 @@ class Persistence:
         """
         job = self._current()
         # The last snapshot of this job must not overwrite the first of the next one.
-        checkpointer, self.checkpointer = self.checkpointer, None
+        checkpointer = self.checkpointer
+        self.checkpointer = None
         if checkpointer is None:
             yield
             return
@@ -229,7 +230,8 @@ class Persistence:
 
     async def close(self) -> None:
         """Save any unsaved state before the process ends."""
-        checkpointer, self.checkpointer = self.checkpointer, None
+        checkpointer = self.checkpointer
+        self.checkpointer = None
         if checkpointer is not None:
             await checkpointer.close()
         await self.loop_states.close()

@@ -26,8 +26,10 @@ def newest_common(reaches: Sequence[Sequence[tuple[int, int]]]) -> int | None:
     `reaches` lists, for each server, the ranges of versions that it can restore from its snapshots and logs.
     """
     ends = {end for ranges in reaches for pair in ranges for end in pair}
-    common = (v for v in ends if all(any(first <= v <= last for first, last in ranges) for ranges in reaches))
-    return max(common, default=None)
+    for version in sorted(ends, reverse=True):
+        if all(any(first <= version <= last for first, last in ranges) for ranges in reaches):
+            return version
+    return None
 
 
 def read_version(directory: StateDirectory, version: int, load: Loader) -> Snapshot:
@@ -91,8 +93,8 @@ def check_replayed(record: Record, store: Store | None, engine: LoggedEngine) ->
     Raises:
         StateError: if it has not.
     """
-    made = None if store is None else store.version
-    if made != record.version or engine.version != record.version or engine.phase == "failed":
+    store_version = None if store is None else store.version
+    if store_version != record.version or engine.version != record.version or engine.phase == "failed":
         raise StateError(
             f"the gradient that made version {record.version} of θ made version {engine.version} when it "
             f"was replayed: {engine.reason or 'it is not the next one'}"

@@ -24,7 +24,7 @@ from paramserver.wire.security.ownership import KeyIdentity
 _NEW_NAME = "To start a new run, choose another name"
 
 
-class Progress(NamedTuple):
+class ProgramProgress(NamedTuple):
     """The state of a job as its workers see it; see `PollProgramResponse`."""
 
     state: str
@@ -83,11 +83,12 @@ class ProgramJobs:
         if job.program is None:
             raise RequestError("the job has no section `program`: submit it instead")
         check_parameters(job)
-        given, servers = job.server.partitions, self._jobs.place.partitions
-        if given != servers:
+        addresses = job.server.partitions
+        servers = self._jobs.place.partitions
+        if addresses != servers:
             raise RequestError(
-                f"the number of addresses is {given}, but the number of servers is {servers}: name each server once, "
-                "the coordinator first, separated by commas"
+                f"the number of addresses is {addresses}, but the number of servers is {servers}: name each server "
+                "once, the coordinator first, separated by commas"
             )
         if job.server.durability == "log" and not self._jobs.keeps_results:
             raise RequestError("durability = 'log' needs a disk: start the server with --state DIR")
@@ -111,9 +112,9 @@ class ProgramJobs:
         # If workers are training with fewer steps, one of the two numbers is a mistake.
         if not is_longer or (not has_ended and self._jobs.programs.has_active_workers(record.job_id)):
             state = "has already ended, and had" if has_ended else "exists with"
-            way_on = _NEW_NAME if has_ended else f"To join it, use its settings. {_NEW_NAME}"
+            advice = _NEW_NAME if has_ended else f"To join it, use its settings. {_NEW_NAME}"
             listed = "; ".join(differing)
-            raise RequestError(f"job {record.name} {state} other settings. In your call, {listed}. {way_on}")
+            raise RequestError(f"job {record.name} {state} other settings. In your call, {listed}. {advice}")
         if caller.key.role == "worker":
             raise NotReady(f"job {record.name} has {saved.train.steps} steps, and only its owner can extend it")
         await self._jobs.until_free()
@@ -136,7 +137,8 @@ class ProgramJobs:
         await self._jobs.queue.submit(record.job_id, job, caller)
 
     def _check_not_ended(self, record: JobRecord, finished_ok: bool) -> None:
-        end, name = self._end_of(record.job_id), shlex.quote(record.name)
+        end = self._end_of(record.job_id)
+        name = shlex.quote(record.name)
         if end is None or (finished_ok and end.status != "failed"):
             return
         to_continue = "increase steps" if end.status == "done" else f"run `paramserver resume {name}` first"
@@ -200,7 +202,7 @@ class ProgramJobs:
         end = self._end_of(job_id)
         return end is not None and end.cause == "abandoned"
 
-    async def progress(self, job_id: str) -> Progress:
+    async def progress(self, job_id: str) -> ProgramProgress:
         """Return the state of a job for one of its workers. If the job was abandoned, it returns to the queue.
 
         Raises:
@@ -215,15 +217,15 @@ class ProgramJobs:
             await jobs.persistence.until_idle()
             is_failed = jobs.controller is not None and jobs.controller.engine.phase == "failed"
             if jobs.persistence.saver is not None and jobs.persistence.saver.disk_error and not is_failed:
-                return Progress("train", f"the server to save the result: {jobs.persistence.saver.disk_error}")
+                return ProgramProgress("train", f"the server to save the result: {jobs.persistence.saver.disk_error}")
         if (controller := self.running(job_id)) is not None:
-            return Progress(controller.phase, _awaited_by(controller), tuple(controller.engine.clocks))
+            return ProgramProgress(controller.phase, _awaited_by(controller), tuple(controller.engine.clocks))
         if (end := self._end_of(job_id)) is None:
-            return Progress("waiting", self._describe_running_job())
+            return ProgramProgress("waiting", self._describe_running_job())
         clocks: tuple[int, ...] = ()
         with suppress(JobFailed):
             clocks = applied_steps(await jobs.find(job_id))
-        return Progress(end.status, end.reason, clocks)
+        return ProgramProgress(end.status, end.reason, clocks)
 
     def _describe_running_job(self) -> str:
         controller = self._running_job(self._jobs.job_list.current_id)

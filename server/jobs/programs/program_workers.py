@@ -18,7 +18,7 @@ from paramserver.wire.errors import Busy, Unreachable
 #: A program's job is paused for a waiting job after this many seconds without a worker.
 ABANDONED_S = 60.0
 
-#: The same before the first update, which is where most new programs crash.
+#: Replaces `ABANDONED_S` until the first update, before which most new programs crash.
 UNUSED_S = 10.0
 
 #: After the end of a job, its workers have this many seconds to read the result before the next job may start.
@@ -95,12 +95,12 @@ class ProgramWorkers:
         holder = self.holder_of(join.program, join.accepts[0]) if join.accepts else None
         if holder is None or holder.name == join.worker:
             return
-        who = "a worker that calls Pull and Push" if holder.is_unary else f"process {holder.join.pid}"
-        taken = f"rank {join.accepts[0]} is already taken by {who} on {holder.join.host}"
+        holder_name = "a worker that calls Pull and Push" if holder.is_unary else f"process {holder.join.pid}"
+        conflict = f"rank {join.accepts[0]} is already taken by {holder_name} on {holder.join.host}"
         if not self._is_silent(holder):
-            raise Busy(f"{taken}: give each worker its own rank, or close the earlier connection")
+            raise Busy(f"{conflict}: give each worker its own rank, or close the earlier connection")
         if not holder.is_unary:
-            raise Unreachable(f"{taken}, which is silent. The rank becomes free if that connection breaks")
+            raise Unreachable(f"{conflict}, which is silent. The rank becomes free if that connection breaks")
         self._manager.leave(holder, "another worker has taken its rank")
 
     def _is_silent(self, session: Session) -> bool:
