@@ -23,7 +23,7 @@ from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.times import bottleneck
 from paramserver.server.partition import delivery
 from paramserver.server.partition.intake import Received, receive_push, split_pushes
-from paramserver.server.partition.noise import noise_of
+from paramserver.server.partition.noise import make_noise
 from paramserver.server.partition.norms import needs_norm
 from paramserver.server.partition.partition import Partition, discard_push, log_failure
 from paramserver.server.partition.store import Store
@@ -163,7 +163,7 @@ class Controller:
         if isinstance(event, CompletePush):
             self._gradients = {(each.header.shard, each.header.step): each for each in event.gradients}
             headers = tuple([gradient.header for gradient in event.gradients])
-            timing = messages.timing_of(self.sessions.get(headers[-1].worker))
+            timing = messages.reported_timing(self.sessions.get(headers[-1].worker))
             return self.engine.handle(ev.Pushed(headers, event.pulls, timing), self._now)
         with membership.recording_deaths(self, event, self._now):
             effects = self.engine.handle(event, self._now)
@@ -174,7 +174,9 @@ class Controller:
     def _hold(self, gradient: Received) -> None:
         """Keep an accepted gradient until it is applied."""
         header = gradient.header
-        self.timeline.ended(header.worker, header.shard, header.step, self._now, count=1 + len(header.rest))
+        self.timeline.record_push(
+            header.worker, header.shard, header.step, self._now, count=1 + len(header.summed_with)
+        )
         self.partition.hold(gradient)
 
     def _apply(self, update: ev.Apply) -> None:
@@ -182,19 +184,19 @@ class Controller:
         store = self.partition.store
         assert store is not None
         if self.replayed is not None:
-            update = update._replace(squares=self.replayed.squares)
-        elif self.remotes and update.squares is None and needs_norm(self.job):
+            update = update._replace(global_squared_norm=self.replayed.squares)
+        elif self.remotes and update.global_squared_norm is None and needs_norm(self.job):
             # A single partition would find the norm itself, while it applies the update.
             query = NormQuery(self.partition, self.remotes, update)
-            self._after(query.answers, lambda: self._apply(update._replace(squares=query.result())))
+            self._when_answered(query.answers, lambda: self._apply(update._replace(global_squared_norm=query.result())))
             return
         for remote in self.remotes:
             remote.apply(update)
         if self.wal is not None:
             self.wal.append(update, self._now - self.engine.train_started, store)
-        noise = noise_of(self.job, self.secret, self.statistics.stats)
-        norm = store.apply(update.version, update.step, update.gradients, update.squares, noise)
-        for header in ev.addends(update.gradients):
+        noise = make_noise(self.job, self.secret, self.statistics.stats)
+        norm = store.apply(update.version, update.step, update.gradients, update.global_squared_norm, noise)
+        for header in ev.shard_headers(update.gradients):
             self._totals.examples += header.samples
             session = self.sessions.get(header.worker)
             if session is not None and session.join.acknowledge:
@@ -205,7 +207,7 @@ class Controller:
             self.inbox.follow_up = ev.Measured(norm)
 
     def _answer(self, grant: ev.Grant) -> None:
-        self.timeline.granted(grant, self._now)
+        self.timeline.record_grant(grant, self._now)
         session = self.sessions.get(grant.worker)
         if session is not None and not session.on_grant(grant):
             self.send_work(session, grant)
@@ -215,11 +217,11 @@ class Controller:
         self.statistics.send_once(session)
         store = self.partition.store
         if store is None:
-            session.send(encode(delivery.work_message(grant, in_step=False)))
+            session.send(encode(delivery.work_message(grant, may_prefetch=False)))
             return
         # With tables, a pull also tells the other servers that earlier rows belong to no push.
-        in_step = bool(self.remotes) and not store.is_volatile and store.tables is None
-        delivery.send_parameters(session, store, delivery.work_message(grant, in_step))
+        may_prefetch = bool(self.remotes) and not store.is_volatile and store.tables is None
+        delivery.send_parameters(session, store, delivery.work_message(grant, may_prefetch))
 
     def on_message(self, session: Session, message: pb.TrainRequest, payload: memoryview) -> None:
         """Turn a message of a worker into events for the inbox.
@@ -293,7 +295,7 @@ class Controller:
         match event:
             case ev.Pulled(worker):
                 if not self.pending.hold_pull(worker):
-                    self.inbox.put(ev.Pulled(worker, messages.timing_of(self.sessions.get(worker))))
+                    self.inbox.put(ev.Pulled(worker, messages.reported_timing(self.sessions.get(worker))))
             case ev.Pushed((header,)):
                 self.inbox.put(then=lambda: self._refuse_incomplete(header))
             case ev.Initialised():
@@ -324,17 +326,17 @@ class Controller:
                 self.history.record(effect)
                 self._totals.steps += 1
             case ev.Refuse():
-                self.timeline.ended(effect.worker, effect.shard, effect.step, self._now, lost=True)
+                self.timeline.record_push(effect.worker, effect.shard, effect.step, self._now, lost=True)
                 if effect.worker in self.sessions:
                     delivery.send_refusal(self.sessions[effect.worker], effect)
             case ev.Revoke():
-                self.timeline.revoked(effect.worker, effect.shard, self._now)
+                self.timeline.record_revocation(effect.worker, effect.shard, self._now)
                 self.pending.on_revoke(effect)
                 if effect.worker in self.sessions:
                     discard_push(self.sessions[effect.worker], self.engine, effect.shard)
-            case ev.Dealt(reason):
+            case ev.Rebalanced(reason):
                 log.info("shards move to faster workers: %s", reason)
-            case ev.Bar(worker, reason) if worker in self.sessions:
+            case ev.BarWorker(worker, reason) if worker in self.sessions:
                 membership.refuse(self.sessions[worker], self.job_id, reason)
             case ev.Warn(text):
                 self.statistics.add_note(text)
@@ -353,7 +355,7 @@ class Controller:
                 for partition in partitions:
                     partition.keep_best(effect)
             case ev.Validated():
-                self.history.validated(effect, self.engine.validation.state.best_version)
+                self.history.record_validation(effect, self.engine.validation.state.best_version)
             case ev.SwitchPolicy(train):
                 for partition in partitions:
                     partition.switch_policy(train)
@@ -367,9 +369,9 @@ class Controller:
 
     def _prepare_remotes(self) -> None:
         """Wait until the other servers expect the first parameters."""
-        self._after([remote.prepare(self.engine.total_steps) for remote in self.remotes], lambda: None)
+        self._when_answered([remote.prepare(self.engine.total_steps) for remote in self.remotes], lambda: None)
 
-    def _after(self, answers: Sequence[Answer], finish: Callable[[], None]) -> None:
+    def _when_answered(self, answers: Sequence[Answer], finish: Callable[[], None]) -> None:
         """Call `finish` once the other servers have answered. All further effects and events wait until then."""
         if answers:
             self.inbox.pause(answers, Resumption(finish))
@@ -379,7 +381,7 @@ class Controller:
     def _check_and_end(self, end: ev.End) -> None:
         if end.status == "done" and self.replayed is None and self.store is not None:
             query = ResultQuery(self.partition, self.remotes)
-            self._after(query.answers, lambda: self._end(end.reason, query.result()))
+            self._when_answered(query.answers, lambda: self._end(end.reason, query.result()))
         else:
             self._end(end.reason)
 
@@ -390,7 +392,7 @@ class Controller:
             return
         for remote in self.remotes:
             remote.end(reason)
-        self.timeline.stopped(self._now)
+        self.timeline.record_job_end(self._now)
         for session in self.sessions.values():
             self.announce_end(session)
 

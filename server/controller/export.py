@@ -110,7 +110,7 @@ def table_rows(controller: Controller) -> dict[str, int]:
     store = controller.store
     rows = Counter({} if store is None or store.tables is None else store.tables.counts)
     for remote in controller.remotes:
-        rows.update(dict(zip(rows, remote.beat.table_rows, strict=False)))
+        rows.update(dict(zip(rows, remote.last_heartbeat.table_rows, strict=False)))
     return dict(rows)
 
 
@@ -118,4 +118,4 @@ def removed_rows(controller: Controller) -> int:
     """Return the number of rows that all servers have removed from embedding tables so far."""
     store = controller.store
     local = 0 if store is None or store.tables is None else store.tables.removed
-    return local + sum(remote.beat.removed_rows for remote in controller.remotes)
+    return local + sum(remote.last_heartbeat.removed_rows for remote in controller.remotes)

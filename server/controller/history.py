@@ -78,7 +78,7 @@ class History:
         self._columns["samples"].append(progress.samples)
         self._columns["seconds"].append(progress.elapsed_s)
 
-    def validated(self, effect: Validated, best_version: int) -> None:
+    def record_validation(self, effect: Validated, best_version: int) -> None:
         """Add a validation. Thinning never removes the validation of `best_version`."""
         if len(self.validations) >= MAX_VALIDATIONS:
             old = self.validations[: MAX_VALIDATIONS // 2]
@@ -99,7 +99,7 @@ class History:
         )
         self._largest_validation = max(self._largest_validation, self.validations[-1].ByteSize())
 
-    def validation_of(self, version: int) -> pb.Validation | None:
+    def find_validation(self, version: int) -> pb.Validation | None:
         """Return the validation of a version; None if there is none."""
         place = bisect.bisect_left(self.validations, version, key=lambda each: each.version)
         candidates = self.validations[place : place + 1]
@@ -121,7 +121,7 @@ class History:
         return pb.TimelineResponse(
             steps=[self._steps[end - 1] for end in ends.tolist()],
             losses=means.tolist(),
-            validations=[pb.Validation(step=each.step, loss=each.loss) for each in thinned(self.validations, limit)],
+            validations=[pb.Validation(step=each.step, loss=each.loss) for each in downsample(self.validations, limit)],
         )
 
     def after(self, step: int) -> list[pb.Point]:
@@ -134,7 +134,7 @@ class History:
         ]
 
 
-def thinned(values: Sequence[T], limit: int) -> list[T]:
+def downsample(values: Sequence[T], limit: int) -> list[T]:
     """Return at most `limit` evenly spaced values, including the last one."""
     width = _stride(len(values), limit)
     return [*values[width - 1 : -1 : width], *values[-1:]]

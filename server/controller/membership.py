@@ -26,7 +26,7 @@ def introduce(session: Session, job: Job, started: pb.JobStarted, has_tables: bo
     """Send a worker the message that starts a job, or a refusal, and return the event for the engine."""
     session.start_job()
     join = session.join
-    failure = why_unfit(join, job, has_tables)
+    failure = why_ineligible(join, job, has_tables)
     if failure:
         refuse(session, started.job_id, failure)
     else:
@@ -38,7 +38,7 @@ def introduce(session: Session, job: Job, started: pb.JobStarted, has_tables: bo
     return ev.Joined(session.name, accepted_shards, printable(join.site), failure, join.processes, join.bytes_per_s)
 
 
-def why_unfit(join: pb.Join, job: Job, has_tables: bool) -> str:
+def why_ineligible(join: pb.Join, job: Job, has_tables: bool) -> str:
     """Return why a worker cannot take part in a job; empty if it can."""
     missing = [feature for feature in required_features(job, has_tables) if feature not in join.features]
     if missing:
@@ -77,17 +77,17 @@ def recording_deaths(job: RunningJob, event: object, now: float) -> Iterator[Non
     match event:
         case ev.Joined():
             yield
-            job.timeline.alive(event.worker, now)
+            job.timeline.record_alive(event.worker, now)
         case ev.Left() if event.died and event.worker in workers and not job.engine.ended:
             yield
-            job.timeline.died(event.worker, now)
+            job.timeline.record_death(event.worker, now)
         case ev.Tick():
             # A worker that was refused sends no heartbeats, and has not died.
             were_alive = {name: worker for name, worker in workers.items() if worker.alive and not worker.failure}
             yield
             for name, worker in were_alive.items():
                 if worker.alive:
-                    job.timeline.alive(name, now)
+                    job.timeline.record_alive(name, now)
                 else:
                     _record_silence(job, name, now - worker.last_seen, now)
         case _:
@@ -95,7 +95,7 @@ def recording_deaths(job: RunningJob, event: object, now: float) -> Iterator[Non
 
 
 def _record_silence(job: RunningJob, name: str, silent_s: float, now: float) -> None:
-    job.timeline.died(name, now)
+    job.timeline.record_death(name, now)
     session = job.sessions.get(name)
     if session is not None and session.presence is not None:
         session.presence.fell_silent(silent_s)
@@ -108,7 +108,7 @@ def require_tables(job: RunningJob, declared_by: str) -> None:
     for session in list(job.sessions.values()):
         if not job.includes(session) or session.is_refused:
             continue
-        if reason := why_unfit(session.join, job.job, has_tables=True):
+        if reason := why_ineligible(session.join, job.job, has_tables=True):
             refuse(session, job.job_id, reason)
             job.feed(ev.Failed(session.name, reason))
 

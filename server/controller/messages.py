@@ -34,6 +34,6 @@ def read_failure(worker: str, failure: pb.Failure) -> ev.Failed:
     return ev.Failed(worker, failure.reason[:TEXT], to_word(pb.FailureKind, failure.kind))
 
 
-def timing_of(session: Session | None) -> ev.Timing | None:
+def reported_timing(session: Session | None) -> ev.Timing | None:
     """Return what a worker has reported about the time of its last work; None if it is no longer connected."""
     return None if session is None else ev.Timing(session.computing_s, session.began_at)

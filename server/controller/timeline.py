@@ -9,32 +9,32 @@ from paramserver.server.engine import events as ev
 from paramserver.wire.job.timing import Death, Span
 
 #: Number of recent steps that are kept. They take 3 MB.
-KEPT_SPANS = 20_000
+MAX_SPANS_KEPT = 20_000
 
 #: Number of recent deaths that are kept.
-KEPT_DEATHS = 1000
+MAX_DEATHS_KEPT = 1000
 
 
 class Timeline:
     """Records the newest steps of a job, and the newest deaths of its workers."""
 
     def __init__(self) -> None:
-        self._spans: deque[Span] = deque(maxlen=KEPT_SPANS)
+        self._spans: deque[Span] = deque(maxlen=MAX_SPANS_KEPT)
         #: For each busy worker: when it began its current step, and its unfinished (shard, step) pairs.
         self._busy: dict[str, tuple[float, list[tuple[int, int]]]] = {}
         #: Deaths of workers that have returned.
-        self._deaths: deque[Death] = deque(maxlen=KEPT_DEATHS)
+        self._deaths: deque[Death] = deque(maxlen=MAX_DEATHS_KEPT)
         #: When each worker died that has not returned, oldest first.
         self._dead: dict[str, float] = {}
 
-    def granted(self, grant: ev.Grant, now: float) -> None:
+    def record_grant(self, grant: ev.Grant, now: float) -> None:
         """Record that a worker gets work."""
         steps = [(each.shard, each.step) for each in grant.assignments if each.kind == ev.Kind.GRADIENT]
         self._busy[grant.worker] = now, steps
         if self._dead:
-            self.alive(grant.worker, now)
+            self.record_alive(grant.worker, now)
 
-    def ended(self, worker: str, shard: int, step: int, now: float, lost: bool = False, count: int = 1) -> None:
+    def record_push(self, worker: str, shard: int, step: int, now: float, lost: bool = False, count: int = 1) -> None:
         """Record that the gradient of a step has arrived; `lost` means that it was refused.
 
         A sum of `count` shards gives each an equal part of its time.
@@ -48,7 +48,7 @@ class Timeline:
                 self._busy[worker] = (end, steps)
                 since = end
 
-    def revoked(self, worker: str, shard: int, now: float) -> None:
+    def record_revocation(self, worker: str, shard: int, now: float) -> None:
         """Record that a worker loses a shard, most often because it has died."""
         since, steps = self._busy.get(worker, (now, []))
         # A worker computes its steps in order, so only the first can be in progress.
@@ -57,25 +57,25 @@ class Timeline:
             since = now
         self._busy[worker] = since, [each for each in steps if each[0] != shard]
 
-    def died(self, worker: str, now: float) -> None:
+    def record_death(self, worker: str, now: float) -> None:
         """Record that a worker is dead, unless that is known."""
         self._dead.setdefault(worker, now)
-        if len(self._dead) > KEPT_DEATHS:
+        if len(self._dead) > MAX_DEATHS_KEPT:
             del self._dead[next(iter(self._dead))]
 
-    def alive(self, worker: str, now: float) -> None:
+    def record_alive(self, worker: str, now: float) -> None:
         """Record that a worker is alive. If it was dead, it has returned."""
         if worker in self._dead:
             self._deaths.append(Death(worker, self._dead.pop(worker), now))
 
-    def stopped(self, now: float) -> None:
+    def record_job_end(self, now: float) -> None:
         """Record that the job has ended while some workers still compute."""
         for worker, (since, steps) in self._busy.items():
             if steps and now > since:
                 self._spans.append(Span(worker, *steps[0], since, now, lost=True))
         self._busy.clear()
 
-    def since(self, start: float, max_spans: int = KEPT_SPANS) -> list[Span]:
+    def since(self, start: float, max_spans: int = MAX_SPANS_KEPT) -> list[Span]:
         """Return the newest `max_spans` spans ordered by end time, with times relative to `start`."""
         newest = reversed([*islice(reversed(self._spans), max_spans)])
         return [

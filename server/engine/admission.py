@@ -83,14 +83,14 @@ def _why_invalid(engine: TrainingView, header: GradientHeader) -> str:
     return ""
 
 
-def check_sum(engine: TrainingView, header: GradientHeader, answers: Sequence[Refuse | None]) -> Refuse | None:
-    """Return why a sum is refused, given the answer for each of its gradients; None if it counts."""
-    refusals = [answer for answer in answers if answer is not None]
+def check_sum(engine: TrainingView, header: GradientHeader, verdicts: Sequence[Refuse | None]) -> Refuse | None:
+    """Return why a sum is refused, given the verdict for each of its gradients; None if it counts."""
+    refusals = [verdict for verdict in verdicts if verdict is not None]
     if refusals:
         first = refusals[0]
         duplicates = [refusal for refusal in refusals if refusal.code is Code.DUPLICATE]
         # A worker ignores DUPLICATE, but it has to compute the rest of this sum again.
-        is_partly_counted = first.code is Code.DUPLICATE and len(duplicates) < len(answers)
+        is_partly_counted = first.code is Code.DUPLICATE and len(duplicates) < len(verdicts)
         code = Code.STALE if is_partly_counted else first.code
         reason = f"the sum of {name_of(header.node)}: {first.reason}"
         return first._replace(shard=header.shard, code=code, reason=reason)

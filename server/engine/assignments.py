@@ -34,7 +34,7 @@ def _next_steps(engine: TrainingView, worker: WorkerState) -> list[Assignment]:
     shards, clocks = engine.leases.shards, engine.clocks
     ready = []
     for shard in worker.shards:
-        # In sync, `may_start` is `Barrier.may_pass`. In ssp it is the staleness bound, and in async it is always true.
+        # In sync, `may_start` is `Barrier.may_start`. In ssp it is the staleness bound, and in async it is always true.
         if clocks[shard] < engine.total_steps and engine.policy.may_start(shard, clocks, engine.slowest_clock):
             ready.append(shard)
     ready.sort(key=lambda shard: (clocks[shard], shard))
@@ -57,7 +57,7 @@ def grant(engine: TrainingView, name: str, work: Sequence[Assignment], now: floa
     worker.loads_data = not all(shards[assignment.shard].is_loaded for assignment in work)
     for assignment in work:
         shards[assignment.shard].assign(assignment.step)
-    heartbeat_s = engine.deadlines.heartbeat_of(worker)
+    heartbeat_s = engine.deadlines.heartbeat_interval_s(worker)
     new_heartbeat_s = None if heartbeat_s == worker.heartbeat_s else heartbeat_s
     worker.heartbeat_s = heartbeat_s
     return Grant(name, engine.version, tuple(work), new_heartbeat_s, engine.policy.allows_sums)

@@ -1,6 +1,6 @@
 """The barrier of `sync` mode: no shard starts step n + 1 before the round of step n has closed.
 
-No thread blocks here. A worker waits because the engine leaves its pull unanswered until `Barrier.may_pass` is true.
+No thread blocks here. A worker waits because the engine leaves its pull unanswered until `Barrier.may_start` is true.
 `async` and `ssp` apply each gradient at once, so their barrier stays empty.
 
 This module imports no grpc, no threading, no time and no random.
@@ -32,15 +32,15 @@ class Barrier:
         self.pushes: list[GradientHeader] = []
 
     @staticmethod
-    def may_pass(shard: int, clocks: Sequence[int], slowest: int) -> bool:
+    def may_start(shard: int, clocks: Sequence[int], slowest: int) -> bool:
         """Return whether a shard may start its next step. The barrier blocks each shard that is ahead of another."""
         return clocks[shard] <= slowest
 
     def arrive(self, header: GradientHeader) -> None:
         """Add an accepted push to the open round."""
         self.pushes.append(header)
-        for addend in header.addends:
-            self.arrived[addend.shard] = addend
+        for shard_header in header.shard_headers:
+            self.arrived[shard_header.shard] = shard_header
 
     def is_complete(self, step: int, quorum: int, shards_per_site: int) -> bool:
         """Return whether the round of `step` can close: no shard is missing, or a quorum has arrived.

@@ -3,8 +3,8 @@
 A worker loses its shards to other workers when
 
 1. its connection breaks, which takes effect at once (`Left`; `app.OPTIONS` detects dead connections),
-2. it was silent for longer than `Deadlines.silence_s`,
-3. it has computed for longer than `Deadlines.compute_s` and another worker can replace it,
+2. it was silent for longer than `Deadlines.silence_timeout_s`,
+3. it has computed for longer than `Deadlines.compute_timeout_s` and another worker can replace it,
 4. it failed, or broke the protocol `server.max_bad_pushes` times.
 
 A job fails if a shard has had no worker for `server.absent_s`, or if its worker has been late for that long and no
@@ -21,7 +21,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from paramserver.server.engine.leases import Leases, WorkerState
-from paramserver.server.engine.placement.ranks import HEARTBEAT_S
+from paramserver.server.engine.placement.ranks import PROGRAM_HEARTBEAT_INTERVAL_S
 from paramserver.wire.job.schema import ServerSection
 
 #: Length of a lease, in heartbeats. It survives one lost heartbeat and a late one, and ends before the third.
@@ -34,7 +34,7 @@ SHORTEST_HEARTBEAT_S = 0.5
 STUCK_FACTOR = 10
 
 #: Longest pause between two checks of the workers.
-CHECK_EVERY_S = 1.0
+HEALTH_CHECK_INTERVAL_S = 1.0
 
 
 class Deadlines:
@@ -45,7 +45,7 @@ class Deadlines:
         self._lease_s = server.lease_s
         self._stuck_s = server.stuck_s
         #: Heartbeat interval of a worker whose step time is not measured yet.
-        self.longest_heartbeat_s = HEARTBEAT_S if is_program else server.lease_s / HEARTBEATS_PER_LEASE
+        self.longest_heartbeat_s = PROGRAM_HEARTBEAT_INTERVAL_S if is_program else server.lease_s / HEARTBEATS_PER_LEASE
         self.heartbeat_s = self.longest_heartbeat_s
         #: Step time of the slowest worker; NaN before the first step.
         self.step_s = math.nan
@@ -61,13 +61,13 @@ class Deadlines:
         self.checked_at = -math.inf
         for worker in workers:
             worker.step_s = 0.0
-            worker.assigned = 0
+            worker.assignment_count = 0
 
     def next_check(self, workers: Iterable[WorkerState]) -> float:
         """Return when the workers have to be checked next."""
-        silent_at = [worker.last_seen + self.silence_s(worker) for worker in workers if worker.alive]
+        silent_at = [worker.last_seen + self.silence_timeout_s(worker) for worker in workers if worker.alive]
         # Stuck workers and shards without a worker are found at the regular check.
-        return min([self.checked_at + CHECK_EVERY_S, *silent_at])
+        return min([self.checked_at + HEALTH_CHECK_INTERVAL_S, *silent_at])
 
     def measure(self, workers: Iterable[WorkerState], now: float) -> None:
         """Adapt the heartbeat to the slowest worker's step.
@@ -76,7 +76,7 @@ class Deadlines:
         of two, so that they rarely change.
         """
         self.checked_at = now
-        active = [worker for worker in workers if worker.alive and (worker.shards or not worker.is_left_out)]
+        active = [worker for worker in workers if worker.alive and (worker.shards or not worker.is_excluded)]
         steps = [worker.step_s for worker in active if worker.step_s]
         if steps:
             self.step_s = max(steps)
@@ -92,9 +92,9 @@ class Deadlines:
         if worker.validates:
             self.validation_s = max(self.validation_s, turn_s)
         else:
-            worker.step_s = turn_s / worker.assigned
+            worker.step_s = turn_s / worker.assignment_count
 
-    def heartbeat_of(self, worker: WorkerState) -> float:
+    def heartbeat_interval_s(self, worker: WorkerState) -> float:
         """Return the heartbeat interval for a worker's new assignments."""
         # A worker without a measured step may still be loading data. A validation can take much longer than a step.
         if not worker.step_s or worker.validates:
@@ -102,13 +102,13 @@ class Deadlines:
         # `measure` may not have seen this worker's last step yet.
         return self.heartbeat_s if worker.step_s <= self.heartbeat_s else self._interval_s(worker.step_s)
 
-    def silence_s(self, worker: WorkerState) -> float:
+    def silence_timeout_s(self, worker: WorkerState) -> float:
         """Return how long a worker may be silent."""
         if self._is_program:
             return math.inf
         return min(self._lease_s, HEARTBEATS_PER_LEASE * worker.heartbeat_s)
 
-    def compute_s(self, worker: WorkerState) -> float:
+    def compute_timeout_s(self, worker: WorkerState) -> float:
         """Return how long a worker may compute its current assignments."""
         if self._is_program:
             return math.inf
@@ -119,36 +119,36 @@ class Deadlines:
         if math.isnan(self.step_s):
             return loading_s
         step_s = max(self.step_s, worker.step_s)
-        computing_s = max(self._stuck_s, STUCK_FACTOR * step_s * max(1, worker.assigned))
+        computing_s = max(self._stuck_s, STUCK_FACTOR * step_s * max(1, worker.assignment_count))
         return max(loading_s, computing_s) if worker.loads_data else computing_s
 
     def is_overdue(self, worker: WorkerState, now: float) -> bool:
         """Return whether a worker has computed for too long."""
-        return self.late_s(worker, now) >= 0
+        return self.overdue_s(worker, now) >= 0
 
-    def late_s(self, worker: WorkerState, now: float) -> float:
+    def overdue_s(self, worker: WorkerState, now: float) -> float:
         """Return how late a worker is, in seconds; negative if it still has time."""
         since = max(worker.assigned_at, worker.transferred_at)
-        return -math.inf if worker.is_waiting else now - since - self.compute_s(worker)
+        return -math.inf if worker.is_waiting else now - since - self.compute_timeout_s(worker)
 
-    def punctual(self, workers: Mapping[str, WorkerState], now: float) -> list[str]:
+    def on_time_workers(self, workers: Mapping[str, WorkerState], now: float) -> list[str]:
         """Return the workers that could replace one that is stuck."""
         return [name for name, worker in workers.items() if worker.usable and not self.is_overdue(worker, now)]
 
     def why_silent(self, name: str, worker: WorkerState, now: float) -> str:
         """Return why a worker counts as dead; empty if it does not."""
-        limit_s = self.silence_s(worker)
+        limit_s = self.silence_timeout_s(worker)
         # Use the same sum as `next_check`: a difference could round down, and the tick would repeat at once.
         if not worker.alive or now < worker.last_seen + limit_s:
             return ""
         return f"worker {name} was silent for {now - worker.last_seen:.1f} s; a lease ends after {limit_s:g} s"
 
-    def why_stuck(self, name: str, leases: Leases, punctual: Sequence[str], now: float) -> str:
-        """Return why a worker counts as stuck; empty if it does not, or if no `punctual` worker could replace it."""
+    def why_stuck(self, name: str, leases: Leases, on_time: Sequence[str], now: float) -> str:
+        """Return why a worker counts as stuck; empty if it does not, or if no `on_time` worker could replace it."""
         worker = leases.workers[name]
         if not worker.usable or not self.is_overdue(worker, now):
             return ""
-        replacements = (other for shard in worker.shards for other in leases.candidates(shard, punctual))
+        replacements = (other for shard in worker.shards for other in leases.candidates(shard, on_time))
         if next(replacements, None) is None:
             return ""
         took_s = now - worker.assigned_at
@@ -159,7 +159,7 @@ class Deadlines:
 
     def why_hanging(self, name: str, worker: WorkerState, now: float) -> str:
         """Return why the process of a worker should be restarted; empty unless it is overdue with a step."""
-        if worker.failure or worker.loads_data or not worker.assigned or not self.is_overdue(worker, now):
+        if worker.failure or worker.loads_data or not worker.assignment_count or not self.is_overdue(worker, now):
             return ""
         took_s = now - worker.assigned_at
         return f"worker {name} hangs: it has computed for {took_s:.1f} s (if it needs this long, raise server.stuck_s)"

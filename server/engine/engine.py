@@ -141,29 +141,29 @@ class Engine:
         self._accept(header, effects, now)
 
     def _accept(self, header: GradientHeader, effects: list[Effect], now: float) -> None:
-        for addend in header.addends:
-            self.clocks[addend.shard] += 1
-            self.shards[addend.shard].record_gradient(addend, now)
-            self.samples += addend.samples
-            self.staleness[self.version - addend.version] += 1
+        for shard_header in header.shard_headers:
+            self.clocks[shard_header.shard] += 1
+            self.shards[shard_header.shard].record_gradient(shard_header, now)
+            self.samples += shard_header.samples
+            self.staleness[self.version - shard_header.version] += 1
         if self.policy.has_rounds:
             # In sync, the gradient waits at the barrier until its round is complete.
             self.barrier.arrive(header)
             if self.barrier.is_complete(header.step, self.policy.quorum, self.policy.shards_per_site):
-                self._apply(self.barrier.close_round(header.step), effects)
+                self._emit_apply(self.barrier.close_round(header.step), effects)
                 if self.policy.allows_sums:
                     self._balance.plan(effects, now)
         else:
             # In async and ssp, the gradient is applied at once.
-            self._apply((header,), effects)
+            self._emit_apply((header,), effects)
         if min(self.clocks) > self._finished_steps:
             self._finish_step(effects, now)
 
-    def _apply(self, gradients: tuple[GradientHeader, ...], effects: list[Effect]) -> None:
+    def _emit_apply(self, gradients: tuple[GradientHeader, ...], effects: list[Effect]) -> None:
         self.version += 1
         # Reset here, not on arrival: if the round is rolled back, the shard has still missed the earlier steps.
-        for addend in ev.addends(gradients):
-            self.shards[addend.shard].missed = 0
+        for shard_header in ev.shard_headers(gradients):
+            self.shards[shard_header.shard].missed = 0
         # With rounds, the step equals the version. Without rounds, one step is as many updates as there are shards.
         step = 1 + (sum(self.clocks) - 1) // len(self.shards)
         effects.append(ev.Apply(self.version, step, gradients))
@@ -172,7 +172,7 @@ class Engine:
         worker = self.workers.get(name)
         if worker is None:
             return
-        if worker.assigned and not worker.is_waiting:
+        if worker.assignment_count and not worker.is_waiting:
             self._measure_turn(worker, timing, now)
         self.leases.mark_waiting(worker, now)
 
@@ -217,10 +217,10 @@ class Engine:
     def check_gradient(self, header: GradientHeader) -> ev.Refuse | None:
         """Return why a gradient or a sum is refused, judging by its header; None if it counts. Changes nothing."""
         refusals = []
-        for addend in header.addends:
-            refusal = self.check(addend.worker, addend.shard, addend.term, addend.step)
-            refusals.append(refusal or admission.check_header(self, addend))
-        return admission.check_sum(self, header, refusals) if header.rest else refusals[0]
+        for shard_header in header.shard_headers:
+            refusal = self.check(shard_header.worker, shard_header.shard, shard_header.term, shard_header.step)
+            refusals.append(refusal or admission.check_header(self, shard_header))
+        return admission.check_sum(self, header, refusals) if header.summed_with else refusals[0]
 
     def _on_other_event(self, event: ev.Event, effects: list[Effect], now: float) -> None:
         match event:
@@ -296,7 +296,7 @@ class Engine:
         for broken in failures.expire_leases(self, effects, now):
             self._fail(broken.reason, broken.kind, effects, now)
         if self.policy.allows_sums and self.phase == "train" and not self.is_finishing:
-            self._balance.overtake(self.version, effects, now)
+            self._balance.preempt_stragglers(self.version, effects, now)
             self._balance.plan(effects, now)
         if not self.ended:
             self._end_if(no_progress.why_give_up(self, now), effects, now)

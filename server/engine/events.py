@@ -47,7 +47,7 @@ class Assignment(NamedTuple):
 class GradientHeader(NamedTuple):
     """The gradient of (shard, step) without its values, which the engine never sees.
 
-    With `rest`, it stands for a worker's sum of several gradients, which counts as a whole or not at all.
+    With `summed_with`, it stands for a worker's sum of several gradients, which counts as a whole or not at all.
     """
 
     worker: str
@@ -62,17 +62,17 @@ class GradientHeader(NamedTuple):
     #: What the summed loss was divided by (`Push.denominator`); None if the loss is a mean over the samples.
     denominator: float | None = None
     #: The gradients of the following shards, if the worker has added them to this one.
-    rest: tuple[GradientHeader, ...] = ()
+    summed_with: tuple[GradientHeader, ...] = ()
 
     @property
-    def addends(self) -> tuple[GradientHeader, ...]:
+    def shard_headers(self) -> tuple[GradientHeader, ...]:
         """One header for each shard in this gradient or sum."""
-        return self, *self.rest
+        return self, *self.summed_with
 
     @property
     def node(self) -> Node:
         """The place of this gradient or sum in the sum tree."""
-        return self.shard, 1 + len(self.rest)
+        return self.shard, 1 + len(self.summed_with)
 
     @property
     def weight(self) -> float:
@@ -80,9 +80,9 @@ class GradientHeader(NamedTuple):
         return self.samples if self.denominator is None else self.denominator
 
 
-def addends(headers: Iterable[GradientHeader]) -> list[GradientHeader]:
+def shard_headers(headers: Iterable[GradientHeader]) -> list[GradientHeader]:
     """Return one header for each shard in these gradients and sums."""
-    return [addend for header in headers for addend in header.addends]
+    return [shard_header for header in headers for shard_header in header.shard_headers]
 
 
 class Timing(NamedTuple):
@@ -95,10 +95,10 @@ class Timing(NamedTuple):
 
 
 class Joined(NamedTuple):
-    """A worker has joined. It can read the shards in `accepts` (None: all), or else has the data of a `site`."""
+    """A worker has joined. It can read the shards in `allowed_shards` (None: all), or else has the data of a `site`."""
 
     worker: str
-    accepts: frozenset[int] | None = None
+    allowed_shards: frozenset[int] | None = None
     site: str = ""
     #: Why the worker is barred from this job; empty if it is not.
     failure: str = ""
@@ -309,7 +309,7 @@ class Apply(NamedTuple):
     step: int
     gradients: tuple[GradientHeader, ...]
     #: Sum of squares of the whole gradient, if several servers share θ and the update needs its norm.
-    squares: float | None = None
+    global_squared_norm: float | None = None
 
 
 class Settle(NamedTuple):
@@ -351,13 +351,13 @@ class Revoke(NamedTuple):
     reason: str
 
 
-class Dealt(NamedTuple):
+class Rebalanced(NamedTuple):
     """Shards move to other workers, because that is faster."""
 
     reason: str
 
 
-class Bar(NamedTuple):
+class BarWorker(NamedTuple):
     """Tell a worker that it takes no part in the job."""
 
     worker: str
@@ -427,8 +427,8 @@ Effect = (
     | Grant
     | Refuse
     | Revoke
-    | Dealt
-    | Bar
+    | Rebalanced
+    | BarWorker
     | Warn
     | Progress
     | Keep

@@ -13,17 +13,17 @@ from dataclasses import dataclass, field
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
-from paramserver.server.engine.times import DECAY
+from paramserver.server.engine.times import TURN_DECAY
 from paramserver.wire.job.timing import Seconds
 
 #: Number of departed workers kept by name; older ones are only counted.
-MAX_LEFT = 100
+MAX_DEPARTED_WORKERS = 100
 
 #: The weight of a worker that gets a shard only if no other worker can take it.
-NO_SHARE = 1e-9
+EXCLUDED_WEIGHT = 1e-9
 
 #: A worker's speed is judged by the best of this many turns.
-TURNS = 3
+TIMING_WINDOW = 3
 
 #: Loads within this factor count as equal, whatever the rounding of the weights.
 _LOAD_TOLERANCE = 1 + 1e-9
@@ -98,7 +98,7 @@ class WorkerState:
     """State of one worker."""
 
     #: Shards that it can read; None: all.
-    accepts: frozenset[int] | None
+    allowed_shards: frozenset[int] | None
     #: Position in the order of joining; breaks ties.
     order: int
     last_seen: float
@@ -125,7 +125,7 @@ class WorkerState:
     #: When the worker last asked for work.
     waiting_since: float = 0.0
     #: Number of assignments that it was last given, for each process; 0 before the first.
-    assigned: int = 0
+    assignment_count: int = 0
     #: Number of pushes in its current turn; a sum counts once.
     pushes_in_turn: int = 0
     #: How long it waited before its current turn.
@@ -136,12 +136,12 @@ class WorkerState:
     seconds: Seconds = field(default_factory=Seconds)
     recent: Seconds = field(default_factory=Seconds)
     #: Seconds per transfer and per computed shard in the last turns, from which `balance` estimates the speed.
-    transfers: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
-    computations: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
+    transfers: deque[float] = field(default_factory=lambda: deque(maxlen=TIMING_WINDOW))
+    computations: deque[float] = field(default_factory=lambda: deque(maxlen=TIMING_WINDOW))
     #: Number of consecutive turns in which faster workers took its shards, and how long the last one had run.
-    overtaken: int = 0
-    overtaken_after_s: float = 0.0
-    #: When the worker gets shards again, if it `is_left_out`.
+    preemption_count: int = 0
+    preempted_after_s: float = 0.0
+    #: When the worker gets shards again, if it `is_excluded`.
     retry_at: float = 0.0
     #: The worker's last assignments include a shard that it has to load first.
     loads_data: bool = False
@@ -170,27 +170,27 @@ class WorkerState:
         return self.alive and not self.failure and not self.stuck
 
     @property
-    def is_left_out(self) -> bool:
+    def is_excluded(self) -> bool:
         """Whether rounds are shorter without the worker."""
-        return self.weight == NO_SHARE
+        return self.weight == EXCLUDED_WEIGHT
 
-    def begin_turn(self, assigned: int, now: float) -> None:
-        """Note that the worker's pull is answered with `assigned` assignments for each of its processes."""
+    def begin_turn(self, assignment_count: int, now: float) -> None:
+        """Note that the worker's pull is answered with `assignment_count` assignments for each of its processes."""
         self.is_waiting = False
         self.assigned_at = now
-        self.assigned = assigned
+        self.assignment_count = assignment_count
         self.pushes_in_turn = 0
 
     def record_push(self, header: ev.GradientHeader) -> None:
         """Count a gradient or a sum that was accepted."""
-        self.pushes += len(header.addends)
+        self.pushes += len(header.shard_headers)
         self.pushes_in_turn += 1
 
     def record_turn(self, turn: Seconds, turn_s: float) -> None:
         """Add the times of a turn in training, which has lasted `turn_s` seconds."""
         self.turn_s = turn_s
         self.seconds.add(turn)
-        self.recent.add(turn, DECAY)
+        self.recent.add(turn, TURN_DECAY)
 
 
 class Leases:
@@ -201,7 +201,7 @@ class Leases:
         self.shards = [ShardState() for _ in range(shards)]
         #: Connected workers, by name.
         self.workers: dict[str, WorkerState] = {}
-        #: Departed workers, for the status: at most `MAX_LEFT`, the earliest first.
+        #: Departed workers, for the status: at most `MAX_DEPARTED_WORKERS`, the earliest first.
         self.left: dict[str, WorkerState] = {}
         #: Counts of refused messages, by reason, of the workers that were dropped from `left`.
         self.forgotten: Counter[str] = Counter()
@@ -216,8 +216,8 @@ class Leases:
         self.revoke_all(name, "joined again", effects, now)
         self._joined += 1
         # `Sites` gives the worker of a site its shards, once it is known which data it has.
-        accepts = frozenset() if event.site else event.accepts
-        state = WorkerState(accepts, self._joined, now, heartbeat_s, assigned_at=now, failure=event.failure)
+        allowed_shards = frozenset() if event.site else event.allowed_shards
+        state = WorkerState(allowed_shards, self._joined, now, heartbeat_s, assigned_at=now, failure=event.failure)
         # Further processes would have nothing to compute.
         state.processes = max(1, min(event.processes, len(self.shards)))
         state.weight = state.processes
@@ -285,7 +285,7 @@ class Leases:
             state = self.left[name] = self.workers.pop(name)
             state.died = died
             state.left_at = now
-        while len(self.left) > MAX_LEFT:
+        while len(self.left) > MAX_DEPARTED_WORKERS:
             self.forgotten += self.left.pop(next(iter(self.left))).rejected
 
     def rejected(self) -> Counter[str]:
@@ -365,7 +365,7 @@ class Leases:
     def may_read(self, name: str, shard: int) -> bool:
         """Return whether a present or departed worker can read a shard."""
         worker = self.workers.get(name) or self.left[name]
-        return worker.accepts is None or shard in worker.accepts
+        return worker.allowed_shards is None or shard in worker.allowed_shards
 
     def _moves(self, usable: dict[str, WorkerState], busy: bool) -> Iterator[tuple[int, str]]:
         """Yield the next shard to move and its recipient, after each move. `busy` selects busy shards, not idle ones.
@@ -424,6 +424,6 @@ def _readers(workers: dict[str, WorkerState]) -> tuple[list[str], dict[int, list
     """
     by_shard: dict[int, list[str]] = {}
     for name, worker in workers.items():
-        for shard in worker.accepts or ():
+        for shard in worker.allowed_shards or ():
             by_shard.setdefault(shard, []).append(name)
-    return [name for name, worker in workers.items() if worker.accepts is None], by_shard
+    return [name for name, worker in workers.items() if worker.allowed_shards is None], by_shard

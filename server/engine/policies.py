@@ -70,7 +70,7 @@ def make_policy(train: TrainSection, methods: Methods, shards: int, sites: int =
             needs_single = quorum or train.is_robust or train.refuse_norm or methods.compressor is not None
             return Policy(
                 "sync",
-                Barrier.may_pass,
+                Barrier.may_start,
                 has_rounds=True,
                 quorum=quorum,
                 shards_per_site=shards_per_site,

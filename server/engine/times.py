@@ -14,10 +14,10 @@ from paramserver.server.engine.events import Timing
 from paramserver.wire.job.timing import Seconds
 
 #: Each turn reduces the weight of the earlier ones in `WorkerState.recent` to this share.
-DECAY = 0.9
+TURN_DECAY = 0.9
 
 #: A worker holds the others up if their share of waiting time exceeds its own by at least this much.
-HOLDS_UP = 0.25
+STRAGGLER_WAIT_GAP = 0.25
 
 
 def split_turn(waited_s: float, assigned_at: float, timing: Timing | None, now: float) -> Seconds:
@@ -49,7 +49,7 @@ def bottleneck(recent: Mapping[str, Seconds]) -> str:
     transfer = slowest.transfer / slowest.total
     if shares[name] > 0.5:
         return f"the server: every worker waits for at least {shares[name]:.0%} of the time"
-    if others and min(others) - shares[name] >= HOLDS_UP:
+    if others and min(others) - shares[name] >= STRAGGLER_WAIT_GAP:
         wait = f"the others wait for at least {min(others):.0%} of the time"
         if transfer > computing:
             return f"the link of worker {name}: it sends and receives for {transfer:.0%} of the time, and {wait}"

@@ -299,7 +299,7 @@ class CommandRunner:
                     term=header.term,
                     step=step,
                     version=header.version,
-                    rest_terms=[addend.term for addend in header.rest],
+                    rest_terms=[shard_header.term for shard_header in header.summed_with],
                 )
                 self._send(pb.FollowResponse(held=held))
             case Measure(update):
@@ -308,7 +308,7 @@ class CommandRunner:
             case ev.Apply():
                 if self.wal is not None:
                     self.wal.append(effect, 0.0, store)
-                store.apply(effect.version, effect.step, effect.gradients, effect.squares)
+                store.apply(effect.version, effect.step, effect.gradients, effect.global_squared_norm)
             case SendParameters(worker):
                 session = self._sessions.get(worker)
                 if session is not None:

@@ -109,8 +109,8 @@ class FollowerEngine:
             return [refusal]
         # A newer computation of the same step replaces the older one. In rounds both have the same bits; otherwise the
         # coordinator names the newer one.
-        for addend in (header, *header.rest):
-            self._fences[addend.shard] = addend.term
+        for shard_header in (header, *header.summed_with):
+            self._fences[shard_header.shard] = shard_header.term
         self._held[header.node] = header
         return [ev.Accept(header.shard, header.step)]
 
@@ -134,7 +134,7 @@ class FollowerEngine:
         match command:
             case ev.Apply(version, _, gradients):
                 self.version = version
-                applied = ev.addends(gradients)
+                applied = ev.shard_headers(gradients)
                 for header in applied:
                     self.clocks[header.shard] = header.step + 1
                 if len(applied) > 1:
@@ -170,8 +170,8 @@ class FollowerEngine:
 
     def check_gradient(self, header: GradientHeader) -> ev.Refuse | None:
         """Return why a gradient is refused; None if it may be held. Changes nothing."""
-        for addend in (header, *header.rest):
-            if (refusal := self.check(header.worker, addend.shard, addend.term, header.step)) is not None:
+        for shard_header in (header, *header.summed_with):
+            if (refusal := self.check(header.worker, shard_header.shard, shard_header.term, header.step)) is not None:
                 return refusal._replace(shard=header.shard)
         if self.phase != "train":
             reason = f"the job is in its {self.phase} phase, not training"

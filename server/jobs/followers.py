@@ -199,9 +199,9 @@ class Followers:
                     address=remote.address,
                     state="ready" if self.is_open else remote.state,
                     ready=self.is_open,
-                    version=remote.beat.version,
-                    bytes_received=remote.beat.bytes_received,
-                    bytes_sent=remote.beat.bytes_sent,
+                    version=remote.last_heartbeat.version,
+                    bytes_received=remote.last_heartbeat.bytes_received,
+                    bytes_sent=remote.last_heartbeat.bytes_sent,
                 )
             )
         if isinstance(controller, Controller) and controller.store is not None:

@@ -456,7 +456,11 @@ class JobManager(WorkerHost):
         """Return why workers of any server, or this server itself, have no data channel."""
         remotes = self.followers.remotes
         local = [remote.fallback for remote in remotes if remote.fallback]
-        return [*local, *super().fallbacks(), *(reason for remote in remotes for reason in remote.beat.fallbacks)]
+        return [
+            *local,
+            *super().fallbacks(),
+            *(reason for remote in remotes for reason in remote.last_heartbeat.fallbacks),
+        ]
 
     def _check_size(self) -> None:
         """Fail a job whose parameters are too large for its owner's quota."""

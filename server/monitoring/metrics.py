@@ -22,10 +22,12 @@ WORKER_STATES = ("ready", "silent", "stuck", "slow", "failed")
 
 def traffic_metrics(totals: Totals) -> Iterator[Metric]:
     """Yield the metrics that every server has, including followers."""
-    yield CounterMetricFamily("paramserver_received_bytes", "Tensor bytes received from workers.", totals.received)
-    yield CounterMetricFamily("paramserver_sent_bytes", "Tensor bytes sent to workers.", totals.sent)
     yield CounterMetricFamily(
-        "paramserver_shared_bytes", "Estimate of the tensor bytes exchanged in shared memory.", totals.shared
+        "paramserver_received_bytes", "Tensor bytes received from workers.", totals.bytes_received
+    )
+    yield CounterMetricFamily("paramserver_sent_bytes", "Tensor bytes sent to workers.", totals.bytes_sent)
+    yield CounterMetricFamily(
+        "paramserver_shared_bytes", "Estimate of the tensor bytes exchanged in shared memory.", totals.bytes_shared
     )
 
 

@@ -33,13 +33,13 @@ def send_end(session: Session, job_id: str, status: str, reason: str, durable: b
     session.send(encode(pb.TrainResponse(ended=ended)), durable=durable)
 
 
-def work_message(grant: ev.Grant, in_step: bool) -> pb.TrainResponse:
-    """Return the message with a worker's assignments. `in_step` sets the field of that name in `pb.Work`."""
+def work_message(grant: ev.Grant, may_prefetch: bool) -> pb.TrainResponse:
+    """Return the message with a worker's assignments. `may_prefetch` sets the field of that name in `pb.Work`."""
     message = pb.TrainResponse()
     work = message.work
     work.version = grant.version
     work.last = True
-    work.in_step = in_step
+    work.in_step = may_prefetch
     work.sums = grant.sums
     if grant.heartbeat_s is not None:
         work.heartbeat_s = grant.heartbeat_s
@@ -65,7 +65,7 @@ def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -
         # The worker reads θ and writes at least one gradient.
         nbytes = 2 * store.layout.whole.size * store.theta.itemsize
         session.shared += nbytes
-        session.totals.shared += nbytes
+        session.totals.bytes_shared += nbytes
     if is_shared or session.held == store.version:
         session.send(encode(message))
         return
@@ -76,7 +76,7 @@ def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -
         return
     nbytes = store.theta_nbytes if change is None else change.size
     session.sent += nbytes
-    session.totals.sent += nbytes
+    session.totals.bytes_sent += nbytes
     session.send(*messages)
 
 
@@ -90,6 +90,6 @@ def send_rows(session: Session, pull: pb.PullRows, payload: memoryview, store: S
         reason = f"rows for worker {session.name}, shard {pull.shard}, step {pull.step}: {error}"
         return ev.Misbehaved(session.name, pull.shard, pull.step, reason, error.fault)
     session.sent += rows.nbytes
-    session.totals.sent += rows.nbytes
+    session.totals.bytes_sent += rows.nbytes
     session.send(encode(pb.TrainResponse(rows=pb.Rows(number=pull.number)), rows))
     return ev.Heartbeat(session.name)

@@ -76,7 +76,7 @@ def receive_push(
         the chunk is ignored.
     """
     session.received += payload.nbytes
-    session.totals.received += payload.nbytes
+    session.totals.bytes_received += payload.nbytes
     header = header_of(session.name, push)
     push_id = (header.shard, header.term, header.step)
     if push.offset == 0:
@@ -84,7 +84,7 @@ def receive_push(
         session.push = PushInProgress(header)
         if store is not None and store.tables is not None:
             counts = push.rows, *(addend.rows for addend in push.rest)
-            claimed = (session.rows.claim(part.shard, part.term, part.step) for part in (header, *header.rest))
+            claimed = (session.rows.claim(part.shard, part.term, part.step) for part in (header, *header.summed_with))
             session.push.rows = list(zip(claimed, counts, strict=True))
         # A gradient that fits in one message is checked only once it is complete. For a longer one, the first chunk
         # decides whether the other chunks are discarded.
@@ -135,7 +135,7 @@ def header_of(worker: str, push: pb.Push) -> ev.GradientHeader:
         ev.GradientHeader(worker, shard, addend.term, step, version, addend.samples, addend.loss, _denominator(addend))
         for shard, addend in enumerate(push.rest, push.shard + 1)
     )
-    return header._replace(rest=tuple(rest))
+    return header._replace(summed_with=tuple(rest))
 
 
 def _denominator(message: pb.Push | pb.Addend) -> float | None:
@@ -254,7 +254,7 @@ def receive_rows(
 ) -> ev.Event | None:
     """Receive gradients of table rows, which travel ahead of their push; return the event for the engine."""
     session.received += payload.nbytes
-    session.totals.received += payload.nbytes
+    session.totals.bytes_received += payload.nbytes
     if engine.check(session.name, push.shard, push.term, push.step) is not None:
         # The push that follows is refused with the reason.
         return None

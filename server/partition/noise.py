@@ -35,7 +35,7 @@ class Noise:
         return np.asarray((total + self.std * normal) / self.batch_size, total.dtype)
 
 
-def noise_of(job: Job, secret: bytes, stats: pb.DatasetStats | None) -> Noise | None:
+def make_noise(job: Job, secret: bytes, stats: pb.DatasetStats | None) -> Noise | None:
     """Return the noise for the updates of a job; None unless it is private."""
     if job.privacy is None:
         return None

@@ -63,7 +63,7 @@ class PendingGradients:
 
     def release(self, headers: Sequence[GradientHeader]) -> None:
         """Forget the gradients of an update."""
-        if len(headers) > 1 or headers[0].rest:
+        if len(headers) > 1 or headers[0].summed_with:
             # No gradient outlives its round.
             self.held.clear()
         else:

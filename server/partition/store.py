@@ -9,7 +9,7 @@ from weakref import ref
 
 import numpy as np
 
-from paramserver.server.engine.events import GradientHeader, addends
+from paramserver.server.engine.events import GradientHeader, shard_headers
 from paramserver.server.partition.decoder import Decoder
 from paramserver.server.partition.embeddings.tablestore import RowGradients, TableStore
 from paramserver.server.partition.noise import Noise
@@ -180,7 +180,7 @@ class Store:
         The result is a pair: the output of `partial_squares`, and numbers that add up to the share of the table rows.
         """
         blocks = self._gradient_blocks(headers)
-        headers = addends(headers)
+        headers = shard_headers(headers)
         self._gradient = self.updater.gradient(blocks, headers)
         rows = [] if self.tables is None else self.tables.sum_up(headers)
         return partial_squares(self.layout, self._gradient, self.updater.averaged), rows
@@ -190,21 +190,21 @@ class Store:
         version: int,
         step: int,
         headers: Sequence[GradientHeader],
-        squares: float | None = None,
+        global_squared_norm: float | None = None,
         noise: Noise | None = None,
     ) -> float | None:
         """Update θ with gradients that are held here; return the gradient's norm if the job needs it.
 
         Args:
             step: number of the update in the learning-rate schedule.
-            squares: the gradient's sum of squares over all servers, after `measure`.
+            global_squared_norm: the gradient's sum of squares over all servers, after `measure`.
             noise: required for a private job.
         """
         gradient = self._gradient
         self._gradient = None
         blocks: GradientBlocks = self._gradient_blocks(headers) if gradient is None else []
         self.incoming.release(headers)
-        headers = addends(headers)
+        headers = shard_headers(headers)
         if noise is not None:
             gradient = noise.noisy_mean(self.updater.total(blocks), version)
         rows = self.tables.sum_up(headers) if self.tables is not None and gradient is None else ()
@@ -213,7 +213,7 @@ class Store:
         self._shared.sequence[0] += 1
         try:
             base = None if self._changes is None else self.theta.copy()
-            norm = self.updater.apply(self.theta, blocks, version, step, headers, rows, gradient, squares)
+            norm = self.updater.apply(self.theta, blocks, version, step, headers, rows, gradient, global_squared_norm)
             if self._changes is not None and base is not None:
                 self._change = self._changes.round(self.theta, base, version)
         finally:

@@ -19,9 +19,9 @@ class Totals:
     #: Examples in the applied gradients.
     examples: int = 0
     #: Tensor bytes, as in `Session`.
-    received: int = 0
-    sent: int = 0
-    shared: int = 0
+    bytes_received: int = 0
+    bytes_sent: int = 0
+    bytes_shared: int = 0
     #: The time of all workers in training.
     seconds: Seconds = field(default_factory=Seconds)
     #: Number of `worker_died` lines in the log.

@@ -130,7 +130,7 @@ class Updater:
         headers: Sequence[GradientHeader],
         rows: Sequence[float] = (),
         gradient: Array | None = None,
-        squares: float | None = None,
+        global_squared_norm: float | None = None,
     ) -> float | None:
         """Update `theta` in place; return the norm of the gradient if the job needs it.
 
@@ -141,7 +141,7 @@ class Updater:
             headers: one for each shard.
             rows: numbers that add up to the sum of squares of the gradients of table rows.
             gradient: the combined gradient, if it was computed before.
-            squares: the gradient's sum of squares over all servers, if this server holds only a part.
+            global_squared_norm: the gradient's sum of squares over all servers, if this server holds only a part.
         """
         info, scale, staleness_factor = update_scalars(self._job, self._total_steps, version, step, headers)
         if self._uses_line_search:
@@ -158,9 +158,9 @@ class Updater:
             gradient = self.gradient(blocks, headers)
         if gradient is not None:
             if self._needs_norm:
-                if squares is None:
-                    squares = squared_norm(self._layout, gradient, rows, self.averaged)
-                gradient_norm = math.sqrt(squares)
+                if global_squared_norm is None:
+                    global_squared_norm = squared_norm(self._layout, gradient, rows, self.averaged)
+                gradient_norm = math.sqrt(global_squared_norm)
                 factor = clip_factor(gradient_norm, self._job.optimizer.clip_norm)
                 if factor != 1.0:
                     for place in self._clipped:

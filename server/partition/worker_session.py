@@ -25,20 +25,20 @@ from paramserver.wire.transport.framing import Data, Message
 from paramserver.wire.transport.shared_memory import MemoryOffer, MemorySocket, SharedVector, SharedVectorWriter
 
 #: Number of answers that may be queued for a worker, whatever their size.
-MAX_WAITING = 64
+MAX_QUEUED_ANSWERS = 64
 
-#: Byte limit for a queue that is longer than `MAX_WAITING`. A worker that keeps reading stays far below it: an
+#: Byte limit for a queue that is longer than `MAX_QUEUED_ANSWERS`. A worker that keeps reading stays far below it: an
 #: acknowledgement and a refusal for each of 65,536 shards take half of it.
 MAX_BACKLOG_BYTES = 48 << 20
 
 #: Memory overhead of a queued answer.
-_ANSWER_BYTES = 128
+_ANSWER_OVERHEAD_BYTES = 128
 
 #: Maximum number of queued answers that contain θ. A worker requests them one at a time.
-MAX_PARAMETERS_WAITING = 4
+MAX_QUEUED_THETA_ANSWERS = 4
 
 #: Answers up to this size do not count as θ: they may be refusals, and a worker can get one per shard at once.
-SMALL = 4096
+SMALL_ANSWER_BYTES = 4096
 
 
 class MessageHandler(Protocol):
@@ -237,9 +237,9 @@ class Session:
     @property
     def is_full(self) -> bool:
         """Whether the queue holds the maximum number of answers with θ."""
-        if len(self._outbox) < MAX_PARAMETERS_WAITING:
+        if len(self._outbox) < MAX_QUEUED_THETA_ANSWERS:
             return False
-        return sum(len(answer[-1]) > SMALL for answer in self._outbox) >= MAX_PARAMETERS_WAITING
+        return sum(len(answer[-1]) > SMALL_ANSWER_BYTES for answer in self._outbox) >= MAX_QUEUED_THETA_ANSWERS
 
     def send(self, *messages: Message, durable: bool = False) -> None:
         """Queue an answer of encoded messages, unless the log defers it; never waits."""
@@ -251,8 +251,8 @@ class Session:
         if not self._outbox:
             self._backlog = 0
         else:
-            self._backlog += sum(map(len, messages)) + _ANSWER_BYTES
-            if len(self._outbox) >= MAX_WAITING and self._backlog > MAX_BACKLOG_BYTES + self.extra_backlog:
+            self._backlog += sum(map(len, messages)) + _ANSWER_OVERHEAD_BYTES
+            if len(self._outbox) >= MAX_QUEUED_ANSWERS and self._backlog > MAX_BACKLOG_BYTES + self.extra_backlog:
                 self.give_up()
         if not self.closed:
             self._outbox.append(messages)

@@ -207,7 +207,7 @@ def _add_training(status: pb.StatusResponse, engine: Engine, history: History) -
     status.steps_per_epoch = engine.steps_per_epoch
     if history.validations:
         status.validation.CopyFrom(history.validations[-1])
-    if (best := history.validation_of(engine.validation.state.best_version)) is not None:
+    if (best := history.find_validation(engine.validation.state.best_version)) is not None:
         status.best.CopyFrom(best)
     if engine.ended:
         status.test.extend(pb.Metric(name=name, value=value) for name, value in engine.test_scores.items())
@@ -216,8 +216,8 @@ def _add_training(status: pb.StatusResponse, engine: Engine, history: History) -
         if entry.name in waits:
             entry.waits = waits[entry.name]
         worker = engine.workers.get(entry.name)
-        if worker is not None and worker.accepts:
-            entry.site = engine.sites.name_of(min(worker.accepts))
+        if worker is not None and worker.allowed_shards:
+            entry.site = engine.sites.name_of(min(worker.allowed_shards))
 
 
 def _without_arguments(job: Job) -> Job:
@@ -272,7 +272,7 @@ def _workers(controller: RunningJob, now: float) -> list[pb.WorkerStatus]:
 def _state(worker: WorkerState) -> pb.WorkerState:
     if worker.failure:
         return pb.WORKER_STATE_FAILED
-    if worker.alive and not worker.shards and (worker.is_left_out or (worker.stuck and worker.overtaken)):
+    if worker.alive and not worker.shards and (worker.is_excluded or (worker.stuck and worker.preemption_count)):
         return pb.WORKER_STATE_SLOW
     if worker.stuck:
         return pb.WORKER_STATE_STUCK

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paramserver.server.controller.history import POINTS_PER_REPLY, thinned
+from paramserver.server.controller.history import POINTS_PER_REPLY, downsample
 from paramserver.server.controller.running_job import RunningJob
-from paramserver.server.controller.timeline import KEPT_SPANS
+from paramserver.server.controller.timeline import MAX_SPANS_KEPT
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
@@ -32,9 +32,9 @@ async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb
     if max_points and has_ended and not reply.steps:
         saved_curve = jobs.outputs.curve(reply.job_id)
         # A full disk may have cut the file short.
-        reply.steps[:] = thinned(saved_curve.steps[: len(saved_curve.losses)], max_points)
-        reply.losses[:] = thinned(saved_curve.losses, max_points)
-        reply.validations.extend(thinned(saved_curve.validations, max_points))
+        reply.steps[:] = downsample(saved_curve.steps[: len(saved_curve.losses)], max_points)
+        reply.losses[:] = downsample(saved_curve.losses, max_points)
+        reply.validations.extend(downsample(saved_curve.validations, max_points))
     return reply
 
 
@@ -51,7 +51,7 @@ def _of_current_job(controller: RunningJob, max_spans: int, max_points: int) -> 
 
     began = controller.engine.train_started
     reply = pb.TimelineResponse(
-        job_id=controller.job_id, spans=messages(controller.timeline.since(began, max_spans or KEPT_SPANS))
+        job_id=controller.job_id, spans=messages(controller.timeline.since(began, max_spans or MAX_SPANS_KEPT))
     )
     if not controller.engine.ended:
         reply.unfinished.extend(messages(controller.timeline.unfinished(began, controller.clock())))

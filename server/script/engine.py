@@ -181,7 +181,7 @@ class ScriptEngine:
             self._fail(broken, effects, now)
         if not self.ended:
             overtaking: list[ev.Effect] = []
-            self._balance.overtake(self.version, overtaking, now)
+            self._balance.preempt_stragglers(self.version, overtaking, now)
             effects.extend(effect for effect in overtaking if isinstance(effect, ev.Revoke))
 
     def _on_event_after_end(self, event: ScriptEvent) -> list[ev.Effect]:

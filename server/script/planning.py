@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from statistics import median, median_high
 
-from paramserver.server.engine.leases import TURNS
+from paramserver.server.engine.leases import TIMING_WINDOW
 from paramserver.server.engine.placement.allocation import Speed, fastest_counts
 from paramserver.server.engine.placement.balance import MIN_GAIN, MIN_GAIN_S
 from paramserver.v1 import paramserver_pb2 as pb
@@ -34,9 +34,9 @@ class Traits:
     is_near: bool = False
     unreachable: frozenset[str] = frozenset()
     #: The shortest time for a shard in each of the last periods.
-    shard_s: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
+    shard_s: deque[float] = field(default_factory=lambda: deque(maxlen=TIMING_WINDOW))
     #: `Progress.bytes_per_s` in the last rounds.
-    rates: deque[float] = field(default_factory=lambda: deque(maxlen=TURNS))
+    rates: deque[float] = field(default_factory=lambda: deque(maxlen=TIMING_WINDOW))
     period_ends_at: float = -math.inf
 
     def measure(self, shard_s: float, now: float) -> None:
@@ -82,7 +82,9 @@ def _shard_counts(processes: Mapping[str, Traits], shards: int, before: Mapping[
     counts = {name: share + 1 if index < rest else share for index, name in enumerate(processes)}
     if before.keys() == processes.keys():
         counts = {name: len(before[name]) for name in processes}
-    measured_s = {name: min(traits.shard_s) for name, traits in processes.items() if len(traits.shard_s) == TURNS}
+    measured_s = {
+        name: min(traits.shard_s) for name, traits in processes.items() if len(traits.shard_s) == TIMING_WINDOW
+    }
     if not measured_s:
         return counts
     speeds = {name: Speed(0.0, measured_s.get(name, median(measured_s.values()))) for name in processes}
@@ -115,7 +117,7 @@ def _why_no_chunks(reducers: Mapping[str, Traits], owned: Mapping[str, bool]) ->
     and with two machines the shares do not matter.
     """
     reasons = {}
-    rates = {name: traits.rates for name, traits in reducers.items() if len(traits.rates) == TURNS}
+    rates = {name: traits.rates for name, traits in reducers.items() if len(traits.rates) == TIMING_WINDOW}
     usual = median_high(map(min, rates.values())) if len(rates) > 2 else 0.0
     for name in reducers:
         failed = {other for other, traits in reducers.items() if name in traits.unreachable}

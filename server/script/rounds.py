@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paramserver.server.engine.placement.balance import PLAN_EVERY_S
+from paramserver.server.engine.placement.balance import PLAN_INTERVAL_S
 from paramserver.server.script.planning import Traits, deal_of, make_plan
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -302,7 +302,7 @@ class RoundScheduler:
     def _open(self, names: Sequence[str], now: float) -> dict[str, pb.Round]:
         self._reports = {}
         is_new = self.deal.keys() != {*names}
-        if is_new or now >= self._planned_at + PLAN_EVERY_S:
+        if is_new or now >= self._planned_at + PLAN_INTERVAL_S:
             traits = {name: self._processes[name].traits for name in names}
             self._planned_at = now
             plan, self.without_chunks = make_plan(traits, self._shards, self.plan)

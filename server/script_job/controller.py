@@ -153,14 +153,14 @@ class ScriptController:
     def _record(self, effect: ev.Effect, now: float) -> None:
         match effect:
             case ev.Grant():
-                self.timeline.granted(effect, now)
+                self.timeline.record_grant(effect, now)
             case ev.Revoke():
-                self.timeline.revoked(effect.worker, effect.shard, now)
+                self.timeline.record_revocation(effect.worker, effect.shard, now)
             case ev.Progress():
                 self.history.record(effect)
                 self._totals.steps += 1
             case ev.End():
-                self.timeline.stopped(now)
+                self.timeline.record_job_end(now)
                 for session in self.sessions.values():
                     self.announce_end(session)
 
@@ -263,7 +263,7 @@ class ScriptController:
         self.watch.note_waiting(name, now)
         if progress.parts and progress.plan == rounds.plan.number:
             for first, count in sum_tree(self.job.data.shards).cover(rounds.deal.get(name, ())):
-                self.timeline.ended(name, first, progress.round, now, count=count)
+                self.timeline.record_push(name, first, progress.round, now, count=count)
         return rounds.on_progress(name, progress, now)
 
     def _advance(self) -> None:

@@ -171,7 +171,7 @@ class WriteAheadLog:
             return
         (header,) = update.gradients
         pieces = [piece.data.cast("B") for piece in store.incoming.held[header.node].blocks if piece.size]
-        record = Record(update.version, update.step, elapsed_s, header, pieces, update.squares)
+        record = Record(update.version, update.step, elapsed_s, header, pieces, update.global_squared_norm)
         size = record.nbytes
         # The log is useless without the snapshot from which the segment starts.
         durable = self._on_disk[0] if self._missing_base is None else 0

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver.server.engine.deadlines import CHECK_EVERY_S
+from paramserver.server.engine.deadlines import HEALTH_CHECK_INTERVAL_S
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, job_process, signal_family, until
 from tests.support.processes.raw_worker import RawWorker
@@ -83,7 +83,7 @@ def test_a_frozen_worker_is_replaced_before_its_lease_ends_and_fenced_when_it_wa
     # Otherwise it may be overtaken as a slow worker before its heartbeats are missed.
     control.submit(steady_job(cluster, server__balance="processes", server__lease_s=3600.0))
     # The pace is measured every second and sent with the next work.
-    measured = control.when(lambda status: status.version > 3).seconds + 2 * CHECK_EVERY_S
+    measured = control.when(lambda status: status.version > 3).seconds + 2 * HEALTH_CHECK_INTERVAL_S
     version = control.when(lambda status: status.seconds > measured).version
     control.when(lambda status: status.version > version + 1)
     signal_family(frozen, signal.SIGSTOP)

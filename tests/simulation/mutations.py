@@ -752,14 +752,14 @@ MUTATIONS = (
     Mutation(
         "count only the first shard of a sum",
         "server.engine.engine:Engine._accept",
-        "in header.addends",
+        "in header.shard_headers",
         "in (header,)",
         FAULTLESS_SUMS,
     ),
     Mutation(
         "ignore the leases of the later shards of a sum",
         "server.engine.engine:Engine.check_gradient",
-        "in header.addends",
+        "in header.shard_headers",
         "in (header,)",
         UNRELIABLE_SUMS,
         seed=2,

@@ -52,27 +52,29 @@ class Situations:
     def _before(self, engine: Engine, event: ev.Event) -> None:
         match event:
             case ev.PolicyChanged():
-                self.counts["a switch takes a sum back"] += sum(bool(c.rest) for c in engine.barrier.pushes)
+                self.counts["a switch takes a sum back"] += sum(bool(c.summed_with) for c in engine.barrier.pushes)
             case ev.Pushed(gradients):
-                self.counts["several sums come in one message"] += len(gradients) > 1 and bool(gradients[0].rest)
+                self.counts["several sums come in one message"] += len(gradients) > 1 and bool(gradients[0].summed_with)
                 for c in gradients:
-                    counted = {each.step < engine.clocks[each.shard] for each in (c, *c.rest)}
+                    counted = {each.step < engine.clocks[each.shard] for each in (c, *c.summed_with)}
                     self.counts["a sum is partly a duplicate"] += len(counted) > 1
 
     def _after(self, event: ev.Event, effects: list[ev.Effect]) -> None:
         for effect in effects:
             match effect:
                 case ev.Apply():
-                    self.counts["a sum counts"] += sum(bool(c.rest) for c in effect.gradients)
+                    self.counts["a sum counts"] += sum(bool(c.summed_with) for c in effect.gradients)
                 case ev.Refuse() if isinstance(event, ev.Pushed):
-                    self.counts["a sum is refused"] += any(c.rest and c.shard == effect.shard for c in event.gradients)
+                    self.counts["a sum is refused"] += any(
+                        c.summed_with and c.shard == effect.shard for c in event.gradients
+                    )
                 case ev.Revoke():
                     self.counts["workers trade shards"] += "can add it" in effect.reason
                 case ev.Warn():
                     self.counts["a validation lacks a site"] += "when the model was scored" in effect.text
-                case ev.Dealt() if isinstance(event, ev.Tick):
+                case ev.Rebalanced() if isinstance(event, ev.Tick):
                     self.counts["shards are taken over within a round"] += 1
-                case ev.Dealt():
+                case ev.Rebalanced():
                     self.counts["shards move by speed"] += 1
         self.counts["a worker has several processes"] += isinstance(event, ev.Joined) and event.processes > 1
 
@@ -81,7 +83,7 @@ class Situations:
         sessions = list(jobs.sessions.values())
         ended = [session for session in self._receiving.get(number, ()) if session not in sessions]
         self.counts["a stream ends in the middle of a sum"] += len(ended)
-        self._receiving[number] = [each for each in sessions if each.push is not None and each.push.header.rest]
+        self._receiving[number] = [each for each in sessions if each.push is not None and each.push.header.summed_with]
         if isinstance(jobs, Follower) and jobs.runner is not None:
             if not any(
                 first + count > after for (first, count), (after, _) in pairwise(sorted(jobs.runner.engine._held))

@@ -19,7 +19,7 @@ from paramserver.server.engine.events import GradientHeader
 from paramserver.server.follower.follower import Follower
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.store import Store
-from paramserver.server.partition.worker_session import MAX_WAITING
+from paramserver.server.partition.worker_session import MAX_QUEUED_ANSWERS
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, ModelError, ParamserverError
@@ -344,7 +344,7 @@ class World:
             return
         self.situations.look(host.number, jobs)
         for session in jobs.sessions.values():
-            if len(session._outbox) > MAX_WAITING + AHEAD_VERSIONS:
+            if len(session._outbox) > MAX_QUEUED_ANSWERS + AHEAD_VERSIONS:
                 raise Violation(f"{len(session._outbox)} answers wait for worker {session.name}")
         if isinstance(jobs, JobManager):
             self._look_at_lead(jobs)
@@ -865,7 +865,7 @@ class _ObservedStore(Store):
         noise: Any = None,
     ) -> float | None:
         norm = super().apply(version, step, gradients, squares, noise)
-        jobs, gradients = self._host.jobs, [each for c in gradients for each in (c, *c.rest)]
+        jobs, gradients = self._host.jobs, [each for c in gradients for each in (c, *c.summed_with)]
         if (current := _current(jobs)) is None or current.store is not self:
             # The log is being replayed by a run that has no workers yet.
             self._oracle.restored(self._host.number, version, self.theta)

@@ -164,7 +164,7 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
 
     def best(workers: int, **changes: Any) -> tuple[pb.Validation, str, int]:
         run = Training(tables | changes, Access.unrestricted(tmp_path)).finish(*[at_once] * workers).controller
-        validation = run.history.validation_of(run.engine.validation.state.best_version)
+        validation = run.history.find_validation(run.engine.validation.state.best_version)
         assert validation is not None
         assert run.store is not None
         assert run.store.best is not None

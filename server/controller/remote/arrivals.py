@@ -21,12 +21,12 @@ class GradientId(NamedTuple):
     step: int
     version: int
     #: The number of further shards in its sum.
-    rest: int = 0
+    extra_shards: int = 0
 
     @classmethod
     def of(cls, header: GradientHeader) -> GradientId:
         """Return the id of a gradient."""
-        return cls(header.shard, header.term, header.step, header.version, len(header.rest))
+        return cls(header.shard, header.term, header.step, header.version, len(header.summed_with))
 
 
 class Arrivals(Generic[T]):

@@ -69,12 +69,12 @@ class RemotePartition:
         #: Carries messages instead of the gRPC call, if it can be opened.
         self._data_channel: DataChannel | None = None
         #: Futures of unanswered commands, in order, by the kind of answer. Any other message is a report.
-        self._asked: dict[str, deque[Answer]] = defaultdict(deque)
+        self._pending_answers: dict[str, deque[Answer]] = defaultdict(deque)
         self._tasks: list[asyncio.Task[None]] = []
         #: Receives the error that breaks the connection.
         self.broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.is_following = False
-        self.beat = pb.Beat()
+        self.last_heartbeat = pb.Beat()
         #: Why there is no data channel, and what helps; usually empty.
         self.fallback = ""
 
@@ -178,7 +178,7 @@ class RemotePartition:
         if self.broken.done() and (error := self.broken.exception()) is not None:
             fail(answer, error)
         else:
-            self._asked[kind].append(answer)
+            self._pending_answers[kind].append(answer)
             self._outbox.send(command)
         return answer
 
@@ -208,7 +208,7 @@ class RemotePartition:
             async for reply in call:
                 yield reply
         except grpc.RpcError as error:
-            raise self._translated(error) from None
+            raise self._translate_error(error) from None
 
     async def close(self) -> None:
         """End the connection."""
@@ -227,7 +227,7 @@ class RemotePartition:
             while (report := await self._call.read()) is not grpc.aio.EOF:
                 self._on_response(report)
         except grpc.RpcError as failure:
-            error = self._translated(failure)
+            error = self._translate_error(failure)
         except ParamserverError as failure:
             error = failure
         finally:
@@ -245,32 +245,32 @@ class RemotePartition:
     def _on_response(self, report: pb.FollowResponse) -> None:
         kind = report.WhichOneof("kind")
         if kind == "beat":
-            self.beat = report.beat
-        elif self._asked.get(kind):
-            answer = self._asked[kind].popleft()
+            self.last_heartbeat = report.beat
+        elif self._pending_answers.get(kind):
+            answer = self._pending_answers[kind].popleft()
             if not answer.done():
                 answer.set_result(report)
         else:
             self._on_report(self, report)
 
-    def _translated(self, failure: grpc.RpcError) -> ParamserverError:
+    def _translate_error(self, failure: grpc.RpcError) -> ParamserverError:
         error = from_rpc_error(failure, self.address)
         return error if isinstance(error, Unreachable) else type(error)(f"{self.name}: {error}")
 
     def disconnect(self, error: ParamserverError) -> None:
         """Give the connection up, and fail every command that waits for an answer."""
-        for future in itertools.chain(*self._asked.values()):
+        for future in itertools.chain(*self._pending_answers.values()):
             fail(future, error)
-        self._asked.clear()
+        self._pending_answers.clear()
         fail(self.broken, error)
 
 
 def _apply_message(update: ev.Apply) -> pb.Apply:
-    gradients = map(_counted, update.gradients)
-    return pb.Apply(version=update.version, step=update.step, squares=update.squares, gradients=gradients)
+    gradients = map(_counted_message, update.gradients)
+    return pb.Apply(version=update.version, step=update.step, squares=update.global_squared_norm, gradients=gradients)
 
 
-def _counted(header: ev.GradientHeader) -> pb.Counted:
+def _counted_message(header: ev.GradientHeader) -> pb.Counted:
     return pb.Counted(
         shard=header.shard,
         term=header.term,
@@ -278,7 +278,7 @@ def _counted(header: ev.GradientHeader) -> pb.Counted:
         version=header.version,
         samples=header.samples,
         denominator=header.denominator,
-        rest=map(_counted, header.rest),
+        rest=map(_counted_message, header.summed_with),
     )
 
 

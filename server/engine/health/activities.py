@@ -13,7 +13,7 @@ from paramserver.server.engine.policies import slowest_shards, why_it_waits
 from paramserver.server.engine.view import SupervisionView, TrainingView
 
 #: Maximum number of workers listed in `Activity.waits_for`.
-_MAX_NAMED = 4
+_MAX_NAMES_LISTED = 4
 
 
 class Activity(NamedTuple):
@@ -40,7 +40,7 @@ def activities(engine: SupervisionView) -> dict[str, Activity]:
     # Everyone waits for the same shards, so they are looked up once.
     holders = {shards[shard].holder for shard in late}
     late_workers = sorted(holder for holder in holders if holder is not None)
-    slowest = tuple(nsmallest(_MAX_NAMED, late_workers, key=lambda name: workers[name].assigned_at))
+    slowest = tuple(nsmallest(_MAX_NAMES_LISTED, late_workers, key=lambda name: workers[name].assigned_at))
     by_worker = {}
     for name, worker in workers.items():
         if not worker.usable:

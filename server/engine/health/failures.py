@@ -30,13 +30,13 @@ def expire_leases(engine: SupervisionView, effects: list[Effect], now: float) ->
     """End the leases of silent and stuck workers. A death that fails the job is yielded before its leases end."""
     leases, deadlines = engine.leases, engine.deadlines
     deadlines.measure(leases.workers.values(), now)
-    punctual = deadlines.punctual(leases.workers, now)
+    on_time = deadlines.on_time_workers(leases.workers, now)
     for name, worker in leases.workers.items():
         if reason := deadlines.why_silent(name, worker, now):
             if broken := record_death(engine, name, reason):
                 yield broken
             leases.revoke_all(name, reason, effects, now)
-        elif reason := deadlines.why_stuck(name, leases, punctual, now):
+        elif reason := deadlines.why_stuck(name, leases, on_time, now):
             leases.mark_stuck(name, reason, effects, now)
     for shard in leases.shards:
         # The first tick starts the timeout for shards without a worker.
@@ -95,7 +95,7 @@ def bar_worker(engine: TrainingView, failed: ev.Failed, effects: list[Effect], n
     if worker is None:
         return None
     leases.mark_failed(failed.worker, failed.reason, effects, now)
-    if engine.job.data.sites and not worker.accepts:
+    if engine.job.data.sites and not worker.allowed_shards:
         # The worker belongs to no site yet. A site whose disk is not mounted after a reboot must not end the job.
         engine.sites.note_failure(failed.worker, failed.kind)
         return None
@@ -111,8 +111,8 @@ def bar_worker(engine: TrainingView, failed: ev.Failed, effects: list[Effect], n
     if failed.kind == "not_finite":
         # If all workers find values that are not finite, the shard is not the cause.
         reason = explain_divergence(engine.job, engine.version, reason)
-    elif engine.sites.chosen and worker.accepts:
-        reason = f"site {engine.sites.name_of(min(worker.accepts))}, {reason}"
+    elif engine.sites.chosen and worker.allowed_shards:
+        reason = f"site {engine.sites.name_of(min(worker.allowed_shards))}, {reason}"
     elif has_workers:
         reason = f"every worker that can read shard {unreadable[0]} has failed; {reason}"
     return ev.Broken(reason, failed.kind)

@@ -94,4 +94,4 @@ def _waited_s(engine: TrainingView, shard: int, now: float) -> float:
     state = engine.leases.shards[shard]
     if state.holder is None:
         return now - state.since
-    return engine.deadlines.late_s(engine.leases.workers[state.holder], now)
+    return engine.deadlines.overdue_s(engine.leases.workers[state.holder], now)

@@ -19,9 +19,9 @@ from paramserver.v1.paramserver_pb2 import Wait
 MAX_WAITS = 8
 
 #: A reason mentions what happens next only if it happens within this many seconds.
-_SOON_S = 30.0
+_COUNTDOWN_THRESHOLD_S = 30.0
 
-_MAX_NAMED = 4
+_MAX_NAMES_LISTED = 4
 
 
 def late_shards(phase: str, shards: Sequence[ShardState], clocks: Sequence[int]) -> list[int]:
@@ -105,11 +105,11 @@ def explain_wait(
     heard_s = now - worker.last_seen
     then = "no other worker can take it over"
     due_s = None
-    left_s = -deadlines.late_s(worker, now)
+    left_s = -deadlines.overdue_s(worker, now)
     others = [leases.workers[name] for name in leases.candidates(shard) if name != state.holder]
     if heard_s > worker.heartbeat_s:
         then = "its lease ends if it stays silent"
-        due_s = max(0.0, deadlines.silence_s(worker) - heard_s)
+        due_s = max(0.0, deadlines.silence_timeout_s(worker) - heard_s)
     elif any(not deadlines.is_overdue(other, now) for other in others):
         then = "another worker takes the shard over if it pushes nothing"
         due_s = None if worker.is_waiting else max(0.0, left_s)
@@ -119,9 +119,9 @@ def explain_wait(
     reason = f"{work} of {_name_of(sites, shard)} waits for worker {state.holder}"
     if heard_s > worker.heartbeat_s:
         reason += f", which has been silent for {heard_s:.1f} s"
-    elif not worker.is_waiting and worker.assigned:
+    elif not worker.is_waiting and worker.assignment_count:
         reason += f", which has computed for {now - worker.assigned_at:.1f} s"
-    if due_s is not None and due_s < _SOON_S:
+    if due_s is not None and due_s < _COUNTDOWN_THRESHOLD_S:
         reason += f"; {then}{_due_in(due_s)}"
     return Wait(
         shard=shard, worker=state.holder, since_s=since_s, reason=reason, heard_s=heard_s, then=then, due_s=due_s
@@ -149,7 +149,7 @@ def missing_worker(leases: Leases, sites: Sites, shard: int) -> str:
 def _name_lost_workers(leases: Leases) -> str:
     """Name the last workers that died at the same work, as in "w1 and w2 were lost at step 1"."""
     lost = [(name, worker.lost_at) for name, worker in leases.left.items() if worker.lost_at]
-    names = [name for name, work in lost if work == lost[-1][1]][-_MAX_NAMED:]
+    names = [name for name, work in lost if work == lost[-1][1]][-_MAX_NAMES_LISTED:]
     if not names:
         return ""
     if len(names) == 1:

@@ -23,24 +23,24 @@ from statistics import median
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
-from paramserver.server.engine.leases import NO_SHARE, TURNS, Leases, WorkerState
+from paramserver.server.engine.leases import EXCLUDED_WEIGHT, TIMING_WINDOW, Leases, WorkerState
 from paramserver.server.engine.placement.allocation import Speed, fastest_allocation, round_s, with_fewer_sums
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Seconds
 from paramserver.wire.tensors.sum_tree import sum_tree
 
 #: Interval between searches for a faster allocation of shards to workers.
-PLAN_EVERY_S = 0.25
+PLAN_INTERVAL_S = 0.25
 
 #: A new allocation must save this share of a round, and this many seconds. Smaller differences are mostly noise.
 MIN_GAIN = 0.2
 MIN_GAIN_S = 0.01
 
 #: The assumed cost of any change, besides loading.
-CHANGE_S = 1.0
+REBALANCE_COST_S = 1.0
 
 #: Rule 3 applies when a worker has taken this many times as long as the others would need.
-OVERTAKE_FACTOR = 3
+STRAGGLER_FACTOR = 3
 
 #: A worker is tried again after this multiple of the delay that it caused, so retries take 2 % of the time.
 RETRY_FACTOR = 50
@@ -62,18 +62,18 @@ class Balance:
         self._tree = sum_tree(job.data.shards)
         self._by_speed = job.server.balance == "speed"
         #: The lease term when the workers last traded shards.
-        self._traded_at = -1
+        self._last_trade_term = -1
         self._planned_at = math.nan
         #: Seconds that the present allocation has lost against a faster one.
         self._lost_s = 0.0
         #: The shortest time in which a worker has loaded a shard; None before the first.
         self._load_s: float | None = None
         #: The last version whose round had shards taken over. If the step is slow everywhere, once is enough.
-        self._overtaken_in = -1
+        self._last_preempted_version = -1
 
     def measure(self, worker: WorkerState, turn: Seconds, is_training: bool, now: float) -> None:
         """Record a worker's turn."""
-        per_shard_s = turn.computing / worker.assigned
+        per_shard_s = turn.computing / worker.assignment_count
         if worker.loads_data:
             self._load_s = per_shard_s if self._load_s is None else min(per_shard_s, self._load_s)
         if not is_training or not worker.alive:
@@ -82,11 +82,11 @@ class Balance:
         if not (worker.loads_data or worker.validates):
             worker.computations.append(per_shard_s)
         if not worker.stuck:
-            worker.overtaken = 0
+            worker.preemption_count = 0
         # A first step may be slow because the model is compiled. That does not explain a slow transfer.
-        elif worker.overtaken > 1 or (worker.overtaken and turn.transfer > worker.overtaken_after_s):
-            worker.weight = NO_SHARE
-            worker.retry_at = now + RETRY_FACTOR * worker.overtaken_after_s
+        elif worker.preemption_count > 1 or (worker.preemption_count and turn.transfer > worker.preempted_after_s):
+            worker.weight = EXCLUDED_WEIGHT
+            worker.retry_at = now + RETRY_FACTOR * worker.preempted_after_s
 
     def choose_fastest_link(self, effects: list[Effect], now: float) -> None:
         """Give shard 0, whose holder sends the first θ, to a worker with a fast link."""
@@ -109,7 +109,7 @@ class Balance:
         was_unbalanced = leases.unbalanced
         if was_unbalanced:
             leases.distribute(effects, now)
-        if may_trade and leases.term != self._traded_at:
+        if may_trade and leases.term != self._last_trade_term:
             self._trade(effects, now)
         return was_unbalanced or leases.term != previous_term
 
@@ -124,11 +124,11 @@ class Balance:
             moves = [(shard, name) for name in allocation for shard in better[name] if shard not in allocation[name]]
             for shard, name in moves:
                 leases.move(shard, name, "which can add it to its other shards", effects, now)
-        self._traded_at = leases.term
+        self._last_trade_term = leases.term
 
     def plan(self, effects: list[Effect], now: float) -> None:
         """Adapt the weights to the speeds of the workers (rules 2 and 4). Called after every round and at ticks."""
-        if now < self._planned_at + PLAN_EVERY_S:
+        if now < self._planned_at + PLAN_INTERVAL_S:
             return
         passed_s = now - self._planned_at
         self._planned_at = now
@@ -136,10 +136,10 @@ class Balance:
             return
         workers = self._unrestricted_workers()
         for name, worker in workers.items():
-            if worker.is_left_out and now >= worker.retry_at:
+            if worker.is_excluded and now >= worker.retry_at:
                 self._forget_speed(name)
         # A worker that has shards must have been timed often enough to rule out a single slow turn.
-        is_known = all(len(worker.transfers) == TURNS for worker in workers.values() if worker.shards)
+        is_known = all(len(worker.transfers) == TIMING_WINDOW for worker in workers.values() if worker.shards)
         allocation = {name: worker.shards for name, worker in workers.items() if worker.shards}
         if not is_known or not allocation or math.isnan(passed_s):
             return
@@ -147,7 +147,7 @@ class Balance:
         eligible = {
             name: worker
             for name, worker in workers.items()
-            if worker.shards or not (worker.is_left_out and worker.overtaken)
+            if worker.shards or not (worker.is_excluded and worker.preemption_count)
         }
         speeds = _speeds(eligible)
         movable = sorted(shard for held in allocation.values() for shard in held)
@@ -161,31 +161,33 @@ class Balance:
             self._lost_s = 0.0
             return
         self._lost_s += passed_s * (1 - faster_s / current_s)
-        if self._lost_s >= self._change_s:
+        if self._lost_s >= self._rebalance_cost_s:
             self._adopt({name: len(shards) for name, shards in faster.items()}, now)
             counts = ", ".join(f"{name} {len(shards)}" for name, shards in sorted(faster.items())[:8])
-            effects.append(ev.Dealt(f"rounds should take {faster_s:.2g} s instead of {current_s:.2g} s with {counts}"))
+            effects.append(
+                ev.Rebalanced(f"rounds should take {faster_s:.2g} s instead of {current_s:.2g} s with {counts}")
+            )
 
     def _adopt(self, counts: dict[str, int], now: float) -> None:
         workers = self._leases.workers
         # A worker that joins later has the weight of its processes, so the mean weight of a process must stay 1.
         scale = sum(workers[name].processes for name, count in counts.items() if count) / sum(counts.values())
         for name, count in counts.items():
-            if not (count or workers[name].is_left_out):
-                workers[name].retry_at = now + RETRY_FACTOR * (self._lost_s + self._change_s)
-            workers[name].weight = count * scale if count else NO_SHARE
+            if not (count or workers[name].is_excluded):
+                workers[name].retry_at = now + RETRY_FACTOR * (self._lost_s + self._rebalance_cost_s)
+            workers[name].weight = count * scale if count else EXCLUDED_WEIGHT
         self._lost_s = 0.0
         self._leases.unbalanced = True
 
-    def overtake(self, version: int, effects: list[Effect], now: float) -> None:
+    def preempt_stragglers(self, version: int, effects: list[Effect], now: float) -> None:
         """Free the shards of workers that are far behind in the round after `version` (rule 3)."""
-        if version == self._overtaken_in or not self._balances_by_speed():
+        if version == self._last_preempted_version or not self._balances_by_speed():
             return
         workers = self._unrestricted_workers()
         idle = {
             name: worker
             for name, worker in workers.items()
-            if worker.is_waiting and worker.shards and worker.turn_s and worker.assigned
+            if worker.is_waiting and worker.shards and worker.turn_s and worker.assignment_count
         }
         late = {
             name: worker
@@ -195,20 +197,22 @@ class Balance:
         if not idle or not late:
             return
         # Judge the idle workers by their last turn, because this step may be slower than earlier ones everywhere.
-        speeds = {name: Speed(0.0, worker.turn_s / worker.assigned, worker.processes) for name, worker in idle.items()}
+        speeds = {
+            name: Speed(0.0, worker.turn_s / worker.assignment_count, worker.processes) for name, worker in idle.items()
+        }
         shards = sorted(shard for worker in late.values() for shard in worker.shards)
         others_s = round_s(self._tree, speeds, fastest_allocation(self._tree, speeds, shards))
-        limit_s = max(CHANGE_S, OVERTAKE_FACTOR * others_s) + (self._load_s or 0.0)
+        limit_s = max(REBALANCE_COST_S, STRAGGLER_FACTOR * others_s) + (self._load_s or 0.0)
         for name, worker in late.items():
             if (took_s := now - worker.assigned_at) > limit_s:
                 reason = f"worker {name} has taken {took_s:.1f} s for what the others can do in {others_s:.2g} s"
                 self._leases.mark_stuck(name, reason, effects, now)
                 # A slow start, before its first work, says nothing about its steps.
-                if worker.assigned:
-                    worker.overtaken += 1
-                worker.overtaken_after_s = took_s
-                self._overtaken_in = version
-                effects.append(ev.Dealt(reason))
+                if worker.assignment_count:
+                    worker.preemption_count += 1
+                worker.preempted_after_s = took_s
+                self._last_preempted_version = version
+                effects.append(ev.Rebalanced(reason))
 
     def reset(self) -> None:
         """Restore the initial weights, because the policy has changed."""
@@ -223,8 +227,8 @@ class Balance:
         self._leases.unbalanced = True
 
     @property
-    def _change_s(self) -> float:
-        return CHANGE_S + (self._load_s or 0.0)
+    def _rebalance_cost_s(self) -> float:
+        return REBALANCE_COST_S + (self._load_s or 0.0)
 
     def _balances_by_speed(self) -> bool:
         if not self._by_speed or len(self._leases.workers) < 2:
@@ -235,7 +239,9 @@ class Balance:
     def _unrestricted_workers(self) -> dict[str, WorkerState]:
         """Return the usable workers that can exchange any of their shards."""
         return {
-            name: worker for name, worker in self._leases.workers.items() if worker.usable and worker.accepts is None
+            name: worker
+            for name, worker in self._leases.workers.items()
+            if worker.usable and worker.allowed_shards is None
         }
 
 
@@ -243,13 +249,13 @@ def _speeds(workers: dict[str, WorkerState]) -> dict[str, Speed]:
     """Return each worker's best recent times. A worker without any is assumed to be like the others."""
     transfer_s = median(min(worker.transfers) for worker in workers.values() if worker.transfers)
     measured_s = {
-        name: min(worker.computations) for name, worker in workers.items() if len(worker.computations) == TURNS
+        name: min(worker.computations) for name, worker in workers.items() if len(worker.computations) == TIMING_WINDOW
     }
     if measured_s:
         compute_s = median(measured_s.values())
     else:
         # While all workers still load their shards, the fastest turn is an upper bound.
-        compute_s = min(worker.turn_s / worker.assigned for worker in workers.values() if worker.transfers)
+        compute_s = min(worker.turn_s / worker.assignment_count for worker in workers.values() if worker.transfers)
     return {
         name: Speed(min(worker.transfers, default=transfer_s), measured_s.get(name, compute_s), worker.processes)
         for name, worker in workers.items()

@@ -13,12 +13,12 @@ from paramserver.wire.job.program import ranks_may_leave
 from paramserver.wire.job.schema import Job
 
 #: Workers send a heartbeat at least this often. Silence ends no lease, but shows that a worker may be gone.
-HEARTBEAT_S = 1.0
+PROGRAM_HEARTBEAT_INTERVAL_S = 1.0
 
 #: A worker counts as silent after this many seconds without a message.
-SILENT_S = 1.5
+SILENCE_THRESHOLD_S = 1.5
 
-_MAX_NAMED = 8
+_MAX_NAMES_LISTED = 8
 
 
 def initialising_shard(job: Job, leases: Leases, worker: WorkerState) -> int | None:
@@ -60,6 +60,6 @@ def name_workers(job: Job, leases: Leases, shards: Sequence[int]) -> str:
         else:
             names.append(f"worker {holder} (computing)" if holder else "a worker to connect")
     names = list(dict.fromkeys(names))
-    if len(names) > _MAX_NAMED:
-        names[_MAX_NAMED:] = [f"and {len(names) - _MAX_NAMED} more"]
+    if len(names) > _MAX_NAMES_LISTED:
+        names[_MAX_NAMES_LISTED:] = [f"and {len(names) - _MAX_NAMES_LISTED} more"]
     return ", ".join(names)

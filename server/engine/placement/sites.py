@@ -17,11 +17,11 @@ from paramserver.server.engine.leases import Leases
 from paramserver.snapshots.engine_state import Site
 from paramserver.wire.job.schema import Job
 
-_MAX_NAMED = 8
+_MAX_NAMES_LISTED = 8
 
 
 class Sites:
-    """The sites of one job, which may have none. It sets `accepts` of their workers in `leases`.
+    """The sites of one job, which may have none. It sets `allowed_shards` of their workers in `leases`.
 
     Invariants:
         - No shard has a worker until all sites are present at the same time. From then on, `chosen` never changes.
@@ -77,7 +77,7 @@ class Sites:
         site = Site(announced.name, event.exact, event.unordered)
         if reason := self._why_barred(site):
             self._leases.workers[event.worker].failure = reason
-            effects.append(ev.Bar(event.worker, reason))
+            effects.append(ev.BarWorker(event.worker, reason))
             effects.append(ev.Warn(f"a worker of site {site.name} was refused: {reason}"))
             return
         self._site_of[event.worker] = site
@@ -161,7 +161,7 @@ class Sites:
                 f"its data has changed since site {site.name} began the job. Restore its files and restart this "
                 "worker, or stop the job and train a new one with the new rows"
             )
-        names = _listed([other.name for other in self.chosen])
+        names = _format_names([other.name for other in self.chosen])
         return (
             f"the job began with other sites ({names}). If this is one of them, "
             "restore its files and restart this worker. If it is a new site, train a new job with "
@@ -173,12 +173,12 @@ class Sites:
         first_shards = {site.exact: number * self._shards_per_site for number, site in enumerate(self.chosen)}
         for worker in workers:
             if (first := first_shards.get(self._site_of[worker].exact)) is not None:
-                self._leases.workers[worker].accepts = frozenset(range(first, first + self._shards_per_site))
+                self._leases.workers[worker].allowed_shards = frozenset(range(first, first + self._shards_per_site))
                 self._leases.unbalanced = True
 
     def _names(self, sites: Iterable[Sequence[str]]) -> str:
         """List the names of sites, given the workers of each."""
-        return _listed([min(self._site_of[worker].name for worker in workers) for workers in sites])
+        return _format_names([min(self._site_of[worker].name for worker in workers) for workers in sites])
 
 
 def how_to_continue(job: Job, gone: int, is_running: bool, has_full_rounds: bool) -> str:
@@ -206,6 +206,6 @@ def _with_unique_names(sites: Iterable[Site]) -> tuple[Site, ...]:
     return tuple(unique)
 
 
-def _listed(names: Sequence[str]) -> str:
-    listed = ", ".join(sorted(names)[:_MAX_NAMED])
-    return f"{listed}, …" if len(names) > _MAX_NAMED else listed
+def _format_names(names: Sequence[str]) -> str:
+    listed = ", ".join(sorted(names)[:_MAX_NAMES_LISTED])
+    return f"{listed}, …" if len(names) > _MAX_NAMES_LISTED else listed

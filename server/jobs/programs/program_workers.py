@@ -9,7 +9,7 @@ from typing import Protocol
 
 from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.placement.ranks import SILENT_S, is_blocked
+from paramserver.server.engine.placement.ranks import SILENCE_THRESHOLD_S, is_blocked
 from paramserver.server.jobs.job_list import JobList
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
@@ -106,7 +106,7 @@ class ProgramWorkers:
     def _is_silent(self, session: Session) -> bool:
         controller = self._manager.controller
         worker = None if controller is None else controller.engine.workers.get(session.name)
-        return worker is not None and time.monotonic() > worker.last_seen + SILENT_S
+        return worker is not None and time.monotonic() > worker.last_seen + SILENCE_THRESHOLD_S
 
     def patience_s(self, controller: RunningJob) -> float:
         """Return how long a job may have no worker while another job is waiting."""

@@ -59,7 +59,7 @@ class GrowingColumn:
         block = max(1, HUGE_BYTES // self._row_bytes)
         for start in range(0, places.size, block):
             chosen = places[start : start + block]
-            # Places increase, so this never overwrites a row that is still to be moved.
+            # RowIndices increase, so this never overwrites a row that is still to be moved.
             self.values[start : start + chosen.size] = self.values[chosen]
 
     def _map(self) -> None:

@@ -1,7 +1,7 @@
 """A hash index from keys to rows, with open addressing and triangular probing.
 
-The index holds only places (4 bytes a slot); the keys are in the table's own column. All keys of a batch are looked up
-at once in numpy. A compiled loop over the keys is no faster, since both wait for memory.
+The index holds only row indices (4 bytes per slot); the keys stay in `column`, the table's key array. A whole batch of
+keys is looked up at once in numpy. A compiled loop is no faster, since both are memory-bound.
 
 Source: Knuth, "The Art of Computer Programming", volume 3, section 6.4.
 """
@@ -19,19 +19,19 @@ from paramserver.wire.tensors.layout import Array
 #: Maximum load factor. Every round of probing costs numpy calls, however few keys are left. At this load a batch of
 #: thousands needs about a dozen rounds.
 MAX_LOAD = 0.5
-#: Places are int32.
+#: Row indices are int32.
 MAX_ROWS = 2**31 - 1
 
 _MIN_SLOTS = 1024
 #: Keys inserted at once when the index grows, which bounds the temporary memory.
-_BLOCK = 1 << 20
+_INSERT_BATCH_SIZE = 1 << 20
 _EMPTY = -1
 
-Places = NDArray[np.int64]
+RowIndices = NDArray[np.int64]
 
 
 class KeyIndex:
-    """Maps keys to places 0, 1, 2, … in a column of keys, which the owner keeps and passes to every call.
+    """Maps keys to row indices 0, 1, 2, … in a column of keys, which the owner keeps and passes to every call.
 
     The column has room for at least one key. Values beyond the added keys are ignored.
     """
@@ -41,59 +41,59 @@ class KeyIndex:
         # Secret, so that no client can choose keys that all collide.
         self._secret = np.frombuffer(os.urandom(8), np.uint64)
 
-    def find(self, column: Array, keys: Keys) -> Places:
-        """Return the place of every key, shape (n,), or −1 where it is absent."""
+    def find(self, column: Array, keys: Keys) -> RowIndices:
+        """Return the row index of every key, shape (n,), or −1 where it is absent."""
         slots = self._slots
         mask = self._slots.size - 1
         slot = self._first_slots(keys)
-        places = slots[slot].astype(np.int64)
+        row_indices = slots[slot].astype(np.int64)
         # Keys whose slot holds another key probe the next one. Fewer and fewer keys are left.
-        unresolved = np.flatnonzero((places >= 0) & (column.take(places, mode="clip") != keys))
+        unresolved = np.flatnonzero((row_indices >= 0) & (column.take(row_indices, mode="clip") != keys))
         slot = slot[unresolved]
         step = 0
         while unresolved.size:
             step += 1
             slot = (slot + step) & mask
-            place = slots[slot].astype(np.int64)
-            places[unresolved] = place
-            collisions = np.flatnonzero((place >= 0) & (column.take(place, mode="clip") != keys[unresolved]))
+            candidates = slots[slot].astype(np.int64)
+            row_indices[unresolved] = candidates
+            collisions = np.flatnonzero((candidates >= 0) & (column.take(candidates, mode="clip") != keys[unresolved]))
             unresolved = unresolved[collisions]
             slot = slot[collisions]
-        return places
+        return row_indices
 
     def add(self, column: Array, start: int, stop: int) -> None:
-        """Add the keys at the places start … stop − 1, which must be new."""
+        """Add the keys in rows start … stop − 1, which must be new."""
         if stop > MAX_ROWS:
             raise OverflowError(f"{stop} rows are more than the {MAX_ROWS} of a table")
-        slots = self._slots.size
-        while stop > MAX_LOAD * slots:
-            slots *= 2
-        if slots > self._slots.size:
-            self._slots = np.full(slots, _EMPTY, np.int32)
+        capacity = self._slots.size
+        while stop > MAX_LOAD * capacity:
+            capacity *= 2
+        if capacity > self._slots.size:
+            self._slots = np.full(capacity, _EMPTY, np.int32)
             start = 0
         self._put(column, start, stop)
 
     def rebuild(self, column: Array, rows: int) -> None:
-        """Index only the keys at the places 0 … rows − 1."""
+        """Index only the keys in rows 0 … rows − 1."""
         self._slots[:] = _EMPTY
         self._put(column, 0, rows)
 
     def _put(self, column: Array, start: int, stop: int) -> None:
         slots = self._slots
         mask = self._slots.size - 1
-        for first in range(start, stop, _BLOCK):
-            places = np.arange(first, min(first + _BLOCK, stop), dtype=np.int32)
-            slot = self._first_slots(column[places])
+        for first in range(start, stop, _INSERT_BATCH_SIZE):
+            row_indices = np.arange(first, min(first + _INSERT_BATCH_SIZE, stop), dtype=np.int32)
+            slot = self._first_slots(column[row_indices])
             step = 0
-            while places.size:
+            while row_indices.size:
                 step += 1
                 free = slots[slot] == _EMPTY
-                slots[slot[free]] = places[free]
+                slots[slot[free]] = row_indices[free]
                 # If several keys compete for a slot, the last one wins. The others probe the next slot.
-                lost = slots[slot] != places
-                places = places[lost]
+                lost = slots[slot] != row_indices
+                row_indices = row_indices[lost]
                 slot = (slot[lost] + step) & mask
 
-    def _first_slots(self, keys: Keys) -> Places:
+    def _first_slots(self, keys: Keys) -> NDArray[np.int64]:
         """Return the first slot of each key. The number of slots is a power of two."""
         return (mix(keys.view(np.uint64) ^ self._secret) & np.uint64(self._slots.size - 1)).view(np.int64)

@@ -105,7 +105,7 @@ class ParameterService(ParameterServiceServicer):
         response = messages.to_response(store.theta, store.layout, store.version, request.as_bytes)
         response.step = controller.engine.clocks[request.rank]
         rank.session.sent += store.theta.nbytes
-        self._jobs.totals.sent += store.theta.nbytes
+        self._jobs.totals.bytes_sent += store.theta.nbytes
         return response
 
     async def _result(self, job_id: str, request: api.PullRequest) -> api.PullResponse | None:

@@ -15,7 +15,7 @@ from paramserver.client.progress.advice import idle_workers, start_command
 from paramserver.client.progress.view import Row
 from paramserver.client.progress.words import counted, listed, rounded, time_span
 from paramserver.dashboard.overview import Overview
-from paramserver.server.engine.times import HOLDS_UP
+from paramserver.server.engine.times import STRAGGLER_WAIT_GAP
 
 #: A worker counts as slow only if a gradient takes it this many times as long as the others.
 SLOW_FACTOR = 2.0
@@ -208,7 +208,7 @@ def _slow_workers(view: Overview) -> Iterator[Finding]:
     def is_slow(row: Row) -> bool:
         takes_longer = row.gradient_s >= max(SLOW_FACTOR * usual.gradient_s, usual.gradient_s + SLOW_S)
         # A smaller machine with a smaller share of the work holds nobody up.
-        matters = is_async or _waiting([usual]) - _waiting([row]) >= HOLDS_UP
+        matters = is_async or _waiting([usual]) - _waiting([row]) >= STRAGGLER_WAIT_GAP
         return row is not usual and (row.worker.state == "slow" or (takes_longer and matters))
 
     def is_link(row: Row) -> bool:

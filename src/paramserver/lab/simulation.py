@@ -24,7 +24,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, evaluate
 from paramserver.server.engine import events as ev
-from paramserver.server.engine.deadlines import CHECK_EVERY_S
+from paramserver.server.engine.deadlines import HEALTH_CHECK_INTERVAL_S
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.tabular.shards.scoring import open_test
 from paramserver.tabular.training_data import encoding_of
@@ -307,7 +307,7 @@ class SimulatedClient(InProcessClient):
         """Let the server check its workers as often as a real one does, so that it can take shards from a late one."""
         for number in itertools.count(1):
             # A push that arrives at the same time comes first.
-            await self._time.until(math.nextafter(number * CHECK_EVERY_S, math.inf), is_background=True)
+            await self._time.until(math.nextafter(number * HEALTH_CHECK_INTERVAL_S, math.inf), is_background=True)
             training.tick()
             if training.controller.engine.ended:
                 return

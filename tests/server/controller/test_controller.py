@@ -48,11 +48,11 @@ def test_the_initial_theta_of_a_dead_worker_does_not_block_a_new_worker_of_the_s
     # θ has arrived at this server, but not at the other one.
     run.feed(ev.Initialised("w0", 0, run.engine.shards[0].term))
     run.feed(ev.Pulled("w0"))
-    assert not run.engine.workers["w0"].assigned
+    assert not run.engine.workers["w0"].assignment_count
     run.feed(ev.Left("w0", "it was killed"))
     run.feed(ev.Joined("w0"))
     run.feed(ev.Pulled("w0"))
-    assert run.engine.workers["w0"].assigned
+    assert run.engine.workers["w0"].assignment_count
 
 
 def test_events_wait_for_a_missing_answer_and_keep_their_order() -> None:

@@ -45,12 +45,12 @@ def test_many_validations_are_thinned_out_too_but_not_the_best() -> None:
     found, best = History(), 1235
     for version in range(1, 4 * MAX_VALIDATIONS):
         scored = Scored("w", 0, 1, version, version, float(version != best))
-        found.validated(Validated(scored, version / 2, 0.0), best if version >= best else 1)
+        found.record_validation(Validated(scored, version / 2, 0.0), best if version >= best else 1)
     versions = [each.version for each in found.validations]
     assert len(versions) <= MAX_VALIDATIONS
     assert versions == sorted(versions)
     assert {1, best, 4 * MAX_VALIDATIONS - 1} <= set(versions)
-    validation = found.validation_of(best)
+    validation = found.find_validation(best)
     assert validation is not None
     assert validation.loss == 0
-    assert found.validation_of(2) is None
+    assert found.find_validation(2) is None

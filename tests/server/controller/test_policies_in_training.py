@@ -36,7 +36,7 @@ def recorded(training: Training) -> list[ev.Apply]:
     apply = training.controller._apply
 
     def record(update: ev.Apply) -> None:
-        applied.append(update._replace(gradients=tuple(ev.addends(update.gradients))))
+        applied.append(update._replace(gradients=tuple(ev.shard_headers(update.gradients))))
         apply(update)
 
     training.controller._apply = record  # type: ignore[method-assign]

@@ -9,7 +9,7 @@ import pytest
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition import worker_session as session
-from paramserver.server.partition.worker_session import MAX_PARAMETERS_WAITING, Session
+from paramserver.server.partition.worker_session import MAX_QUEUED_THETA_ANSWERS, Session
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.methods import load_nothing
@@ -151,14 +151,14 @@ def test_a_failure_between_two_updates_ends_the_job_too(monkeypatch: pytest.Monk
 
 def test_parameters_do_not_pile_up_for_a_worker_that_reads_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     # θ is small here, and must not be mistaken for a refusal.
-    monkeypatch.setattr(session, "SMALL", 0)
+    monkeypatch.setattr(session, "SMALL_ANSWER_BYTES", 0)
     training = Training()
     cuts: list[int] = []
     training.session.cut = lambda: cuts.append(1)
     for number in range(20):
         training.take(pb.TrainRequest(pull=pb.PullWork()))
-        assert len(training.session._outbox) <= MAX_PARAMETERS_WAITING
-        assert bool(cuts) == (number >= MAX_PARAMETERS_WAITING)
+        assert len(training.session._outbox) <= MAX_QUEUED_THETA_ANSWERS
+        assert bool(cuts) == (number >= MAX_QUEUED_THETA_ANSWERS)
     assert training.session.closed
     assert training.read() == []
 

@@ -13,7 +13,7 @@ from paramserver.server.engine.deadlines import HEARTBEATS_PER_LEASE, SHORTEST_H
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.events import Assignment, GradientHeader, Kind
 from paramserver.server.engine.health.activities import why_they_wait
-from paramserver.server.engine.leases import MAX_LEFT, WorkerState
+from paramserver.server.engine.leases import MAX_DEPARTED_WORKERS, WorkerState
 from paramserver.wire.job.methods import BUILT_IN
 from paramserver.wire.job.schema import Job, ServerSection
 
@@ -97,7 +97,7 @@ def joins(*names: str) -> list[ev.Joined]:
 
 
 def worker(step_s: float = 0.0, heartbeat_s: float = 1.0, assigned: int = 1) -> WorkerState:
-    return WorkerState(None, 1, START, heartbeat_s, START, step_s=step_s, assigned=assigned)
+    return WorkerState(None, 1, START, heartbeat_s, START, step_s=step_s, assignment_count=assigned)
 
 
 @given(st.lists(st.floats(1e-6, 1e4), min_size=1, max_size=5), st.floats(0.1, 100))
@@ -109,7 +109,7 @@ def test_the_heartbeat_interval_follows_the_slowest_step_within_its_bounds(turns
     assert min(SHORTEST_HEARTBEAT_S, longest) <= deadlines.heartbeat_s <= longest
     assert deadlines.heartbeat_s >= min(max(turns), longest)
     assert deadlines.heartbeat_s <= max(SHORTEST_HEARTBEAT_S, 2 * max(turns))
-    silence = deadlines.silence_s(worker(heartbeat_s=deadlines.heartbeat_s))
+    silence = deadlines.silence_timeout_s(worker(heartbeat_s=deadlines.heartbeat_s))
     assert silence == pytest.approx(min(lease_s, HEARTBEATS_PER_LEASE * deadlines.heartbeat_s))
 
 
@@ -127,12 +127,12 @@ def test_the_step_time_ignores_dead_workers_and_is_kept_when_no_worker_is_left()
 
 def test_the_deadline_of_a_turn_grows_with_the_assignments_and_the_step_time_of_the_worker() -> None:
     deadlines = Deadlines(ServerSection(stuck_s=STUCK_S))
-    assert deadlines.compute_s(worker()) == STUCK_FACTOR * STUCK_S, "nothing is known yet"
+    assert deadlines.compute_timeout_s(worker()) == STUCK_FACTOR * STUCK_S, "nothing is known yet"
     deadlines.measure([worker(0.001)], START)
-    assert deadlines.compute_s(worker(0.001)) == STUCK_S
+    assert deadlines.compute_timeout_s(worker(0.001)) == STUCK_S
     deadlines.measure([worker(2.0)], START)
-    assert deadlines.compute_s(worker(2.0, assigned=3)) == STUCK_FACTOR * 2.0 * 3
-    assert deadlines.compute_s(worker(7.0)) == STUCK_FACTOR * 7.0, "a worker that is always slow is not stuck"
+    assert deadlines.compute_timeout_s(worker(2.0, assigned=3)) == STUCK_FACTOR * 2.0 * 3
+    assert deadlines.compute_timeout_s(worker(7.0)) == STUCK_FACTOR * 7.0, "a worker that is always slow is not stuck"
 
 
 def test_a_worker_gets_a_shorter_heartbeat_interval_once_its_step_time_is_known() -> None:
@@ -343,19 +343,19 @@ def test_a_job_continues_if_a_worker_joins_before_the_timeout() -> None:
 
 def test_counters_of_departed_workers_are_kept_up_to_a_limit() -> None:
     cluster = Cluster(*joins("a"))
-    for number in range(MAX_LEFT + 20):
+    for number in range(MAX_DEPARTED_WORKERS + 20):
         name = f"w{number}"
         cluster.feed(ev.Joined(name))
         cluster.feed(ev.Misbehaved(name, 0, 0, "a lie", "not_finite"))
         cluster.feed(ev.Left(name, "gone"))
-    assert len(cluster.engine.leases.left) == MAX_LEFT
-    assert cluster.engine.leases.rejected() == {"not_finite": MAX_LEFT + 20}
+    assert len(cluster.engine.leases.left) == MAX_DEPARTED_WORKERS
+    assert cluster.engine.leases.rejected() == {"not_finite": MAX_DEPARTED_WORKERS + 20}
     # A worker that returns keeps its counters, and its earlier failures are forgiven.
     cluster.feed(ev.Joined("w119"))
     assert cluster.engine.workers["w119"].rejected == {"not_finite": 1}
     assert cluster.engine.workers["w119"].faults == 0
     assert "w119" not in cluster.engine.leases.left
-    assert cluster.engine.leases.rejected() == {"not_finite": MAX_LEFT + 20}
+    assert cluster.engine.leases.rejected() == {"not_finite": MAX_DEPARTED_WORKERS + 20}
 
 
 def test_a_waiting_worker_says_why_it_waits() -> None:
@@ -382,10 +382,10 @@ def test_the_time_until_a_worker_is_stuck_begins_after_its_last_transfer() -> No
     deadlines, state = Deadlines(ServerSection(stuck_s=STUCK_S)), worker(step_s=0.1)
     deadlines.measure([state], START)
     state.transferred_at = START + 1000
-    assert deadlines.late_s(state, START + 1000) == -STUCK_S
+    assert deadlines.overdue_s(state, START + 1000) == -STUCK_S
 
 
 def test_a_slow_worker_does_not_get_the_heartbeat_of_the_fast_ones() -> None:
     deadlines = Deadlines(ServerSection(lease_s=LEASE_S))
     deadlines.measure([worker(step_s=0.1)], START)
-    assert deadlines.heartbeat_of(worker(step_s=30.0)) == deadlines.longest_heartbeat_s
+    assert deadlines.heartbeat_interval_s(worker(step_s=30.0)) == deadlines.longest_heartbeat_s

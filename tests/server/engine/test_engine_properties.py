@@ -72,7 +72,7 @@ def subtrees(shards: int) -> set[tuple[int, int]]:
 
 
 def as_sum(gradients: list[GradientHeader]) -> GradientHeader:
-    return gradients[0]._replace(rest=tuple(gradients[1:]))
+    return gradients[0]._replace(summed_with=tuple(gradients[1:]))
 
 
 class Naive:
@@ -147,8 +147,10 @@ class Naive:
 
     def must_count(self, c: GradientHeader) -> bool:
         """A sum counts if it is allowed, and each of its gradients would count."""
-        is_allowed = not c.rest or (self.allows_sums and (c.shard, 1 + len(c.rest)) in subtrees(self.shards))
-        return is_allowed and all(map(self.is_expected, (c, *c.rest)))
+        is_allowed = not c.summed_with or (
+            self.allows_sums and (c.shard, 1 + len(c.summed_with)) in subtrees(self.shards)
+        )
+        return is_allowed and all(map(self.is_expected, (c, *c.summed_with)))
 
     def is_expected(self, c: GradientHeader) -> bool:
         """A gradient counts if exactly this was assigned to exactly this worker and is still open."""
@@ -181,7 +183,7 @@ class Naive:
     def count(self, c: GradientHeader) -> list[tuple[int, tuple[GradientHeader, ...]]]:
         """Count a gradient; return the updates of θ that must follow, as (version, gradients)."""
         self.pushes[c.shard, c.step] = c
-        for each in (c, *c.rest):
+        for each in (c, *c.summed_with):
             self.counted[each.shard, each.step] = each
             del self.open[each.shard]
         if self.policy.mode == "sync":
@@ -271,7 +273,10 @@ class EngineMachine(RuleBasedStateMachine):
                 assert effects[start] == ev.Accept(c.shard, c.step)
                 expected = model.count(c)
                 model.applied += [
-                    (a.shard, a.step) for _, together in expected for first in together for a in (first, *first.rest)
+                    (a.shard, a.step)
+                    for _, together in expected
+                    for first in together
+                    for a in (first, *first.summed_with)
                 ]
             else:
                 refusal = effects[start]
@@ -287,13 +292,15 @@ class EngineMachine(RuleBasedStateMachine):
     def check_refusal(self, c: GradientHeader, refusal: ev.Refuse) -> None:
         model = self.model
         assert (refusal.worker, refusal.shard, refusal.step) == (c.worker, c.shard, c.step)
-        if c.rest and not model.over:
+        if c.summed_with and not model.over:
             # A worker ignores DUPLICATE, so that is the answer only if nothing in the sum is still needed.
-            is_settled = all(each.shard < model.shards and each.step < model.clock(each.shard) for each in (c, *c.rest))
+            is_settled = all(
+                each.shard < model.shards and each.step < model.clock(each.shard) for each in (c, *c.summed_with)
+            )
             assert is_settled or refusal.code is not Code.DUPLICATE
-            if all((each.shard, each.step) in model.counted for each in (c, *c.rest)):
+            if all((each.shard, each.step) in model.counted for each in (c, *c.summed_with)):
                 assert refusal.code is Code.DUPLICATE
-            if all(map(model.is_expected, (c, *c.rest))):
+            if all(map(model.is_expected, (c, *c.summed_with))):
                 assert refusal.code is Code.INVALID
         elif not 0 <= c.shard < model.shards:
             assert refusal.code is Code.INVALID
@@ -308,7 +315,7 @@ class EngineMachine(RuleBasedStateMachine):
             assert refusal.code is Code.FENCED
         else:
             assert refusal.code in (Code.FENCED, Code.GAP, Code.STALE, Code.INVALID)
-        if refusal.code is Code.STALE and not c.rest:
+        if refusal.code is Code.STALE and not c.summed_with:
             assert c.shard in model.recalled or model.version - c.version > model.policy.max_delay > 0
         # An invalid push uses up only the assignment of its sender.
         ticket = model.open.get(c.shard)
@@ -365,7 +372,7 @@ class EngineMachine(RuleBasedStateMachine):
                 ticket = model.open.get(shard)
                 if ticket is not None and ticket.worker == worker:
                     del model.open[shard]
-            case ev.Dealt():
+            case ev.Rebalanced():
                 assert model.allows_sums
                 self.is_dealt_by_speed = True
             case ev.CombineStats():

@@ -129,7 +129,7 @@ def test_an_update_is_replayed_with_its_recorded_norm() -> None:
     before = store()
     before.measure([header])
     assert before.incoming.held[0, 1].blocks[0].tolist() == [3.0, 4.0]
-    before.apply(1, 1, [header], squares=169.0)
+    before.apply(1, 1, [header], global_squared_norm=169.0)
     run = Controller(Snapshot("job", clipped), {}, lambda: 0.0, 0, load=load_nothing)
     run.engine.phase, run.engine.total_steps = "train", 8
     run.partition.store = again = Store(clipped, BUILT_IN, part, [np.zeros(2)], 8)

@@ -36,7 +36,7 @@ def gradients(shards: int) -> Array:
 
 def header(node: Node) -> GradientHeader:
     first, *rest = (GradientHeader("w", shard, 1, STEP, STEP, 1, 0.0) for shard in range(node[0], sum(node)))
-    return first._replace(rest=tuple(rest))
+    return first._replace(summed_with=tuple(rest))
 
 
 def hold(pending: PendingGradients, node: Node, values: Array) -> None:

@@ -96,7 +96,9 @@ class DirectSteps:
                 if (halves := partial.pair(header.node, (header, flat))) is None:
                     break
                 (left, flat), (right, addend) = halves
-                header = left._replace(rest=(*left.rest, right._replace(rest=()), *right.rest))
+                header = left._replace(
+                    summed_with=(*left.summed_with, right._replace(summed_with=()), *right.summed_with)
+                )
                 with np.errstate(over="ignore", invalid="ignore"):
                     flat += addend
                 del halves, addend

@@ -205,7 +205,7 @@ def test_the_same_rows_in_another_order_never_count_twice(first_is: str) -> None
     sites.wait(20 * (first_is == "silent"), silent="a")
     sites.join("b", rows="a", order="reversed")
     sites.wait(1)
-    (barred,) = sites.all(ev.Bar)
+    (barred,) = sites.all(ev.BarWorker)
     assert barred.worker == "b"
     assert "the same rows as site a, but in another order" in barred.reason
     assert "b" not in sites.holders
@@ -230,7 +230,7 @@ def test_too_many_sites_fail_the_job_whichever_reads_fastest(order: tuple[str, .
 def test_a_further_site_that_comes_late_is_refused_with_a_note_in_the_result() -> None:
     sites = Federation(make_job(2), "b", "c").to_step(1)
     sites.join("a")
-    assert "train a new job with sites=3" in sites.all(ev.Bar)[0].reason
+    assert "train a new job with sites=3" in sites.all(ev.BarWorker)[0].reason
     assert "site a" in sites.all(ev.Warn)[0].text
     assert (sites.run().engine.phase, sites.holders) == ("done", [*"bbcc"])
 
@@ -278,7 +278,7 @@ def test_a_restarted_server_recognises_each_site_without_waiting_for_the_others(
     sites.restart("c2")
     assert sites.holders == [None] * 4 + ["c2"] * 2
     sites.join("d")
-    assert [each.worker for each in sites.all(ev.Bar)] == ["d"]
+    assert [each.worker for each in sites.all(ev.BarWorker)] == ["d"]
     sites.join("x", rows="a")
     assert re.findall("site (.) to come back", sites.run().waits) == ["b"]
     sites.join("b")

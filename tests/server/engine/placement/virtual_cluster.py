@@ -162,6 +162,6 @@ class VirtualCluster:
                     ev.GradientHeader(m.name, shard, assigned[shard].term, step, grant.version, 1, 1.0)
                     for shard in range(first, first + size)
                 )
-                self._feed(ev.Pushed((c._replace(rest=tuple(rest)),), (first, size) == nodes[-1], timing))
+                self._feed(ev.Pushed((c._replace(summed_with=tuple(rest)),), (first, size) == nodes[-1], timing))
             return
         self._feed(ev.Pulled(m.name, timing))
