@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 
 from paramserver.client.gitignore import IgnoreRule, ignored_by_git, is_excluded, read_rules
-from paramserver.models.files.archive import can_travel, pack
+from paramserver.models.files.archive import is_sendable_path, pack
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
@@ -87,7 +87,7 @@ def _code_of(job: Job, folder: Path) -> set[str]:
     code = set()
     for file in {each.file for origin in origins if origin for each in sources_of(origin, folder).values()}:
         name = _name_in(folder, file)
-        if can_travel(name):
+        if is_sendable_path(name):
             code.add(name)
         else:
             log.warning("%s is hidden or outside %s, so workers need their own copy of it", file, folder)
@@ -106,7 +106,7 @@ def _name_in(folder: Path, path: Path) -> str:
 
 def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str, str]]:
     """Return the files that travel, and the reason for each file or folder that stays."""
-    named = [*filter(can_travel, (_name_in(folder, folder / name) for name in _data_of(job)))]
+    named = [*filter(is_sendable_path, (_name_in(folder, folder / name) for name in _data_of(job)))]
     if job.data.sites or job.privacy is not None:
         return code, dict.fromkeys(named, "a job with sites or privacy never sends data")
     is_home = Path(os.path.expanduser("~")).resolve().is_relative_to(folder)
@@ -166,7 +166,7 @@ def _walk(
     for part in sorted((each.name for each in (folder / prefix).iterdir()) if is_whole else parts):
         name = prefix + part
         path = folder / prefix / part
-        if not can_travel(name) or part == "__pycache__" or not os.path.exists(path):
+        if not is_sendable_path(name) or part == "__pycache__" or not os.path.exists(path):
             continue
         is_ignored = is_excluded(rules, name, path.is_dir()) if ignored is None else name in ignored
         why = ".gitignore lists it" if is_ignored else _why_stays(path, folder)

@@ -16,7 +16,7 @@ from paramserver.models.batches import Batch
 from paramserver.models.embeddings import declared_tables, keys_of
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import NO_CODE, Access
-from paramserver.models.loading.error_text import exit_call
+from paramserver.models.loading.error_text import format_exit
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.models.model import Model, curvature, evaluate, has_out_parameter, loss_and_gradient, loss_unit
@@ -269,7 +269,7 @@ class GradientComputation:
 def exit_as_model_error(error: Exception | SystemExit) -> Exception:
     """Convert a `SystemExit` from the user's code to a `ModelError`; return other errors unchanged."""
     if isinstance(error, SystemExit):
-        return ModelError(f"the model or the data function ended the program: {exit_call(error)}")
+        return ModelError(f"the model or the data function ended the program: {format_exit(error)}")
     return error
 
 

@@ -22,7 +22,15 @@ from typing import Any, BinaryIO, TypeVar
 
 import grpc
 
-from paramserver.models.files.archive import Archive, can_return, joined, pack, pieces, unpack, unpack_results
+from paramserver.models.files.archive import (
+    Archive,
+    archive_chunks,
+    can_return,
+    join_archive_chunks,
+    pack,
+    unpack,
+    unpack_results,
+)
 from paramserver.system import disk
 from paramserver.system.new_files import atomically, write_text
 from paramserver.system.owners import is_own_folder
@@ -60,7 +68,7 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
 
     def read(returned: bool) -> bytes:
         request = pb.ReadFilesRequest(job_id=job_id, returned=returned)
-        return _call(server, lambda service: joined(service.ReadFiles(request)))
+        return _call(server, lambda service: join_archive_chunks(service.ReadFiles(request)))
 
     if not (data := read(returned=False)):
         raise RequestError(f"the server does not have the files of job {job_id}: submit the job again")
@@ -130,7 +138,7 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
         try:
             # Even an empty archive is sent, because it replaces that of an earlier attempt.
             data = pack(folder, sent, project=_read_manifest(folder).get("project", ""))
-            _call(server, lambda service: service.WriteResults(pieces(pb.WriteResultsRequest, job_id, data)))
+            _call(server, lambda service: service.WriteResults(archive_chunks(pb.WriteResultsRequest, job_id, data)))
         except Unreachable:
             raise
         except (ParamserverError, OSError) as error:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 
 from paramserver.models.loading.access import NO_CODE, Access
-from paramserver.models.loading.error_text import describe_error, traced, withheld
+from paramserver.models.loading.error_text import describe_error, exception_to_log, redact_errors
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import (
@@ -128,7 +128,7 @@ class WorkerSession:
         self.servers = Servers(streams, self.on_message)
         await self.servers.join(self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s))
         self.runner.heartbeats = Heartbeats(streams[0], self.link.meter)
-        with self.runner.heartbeats.running(), withheld(self._access.is_restricted, self._access.shows_errors):
+        with self.runner.heartbeats.running(), redact_errors(self._access.is_restricted, self._access.shows_errors):
             await train(self._pull, self._on_error)
 
     async def _pull(self) -> Turn | None:
@@ -343,7 +343,7 @@ class WorkerSession:
         is_expected = isinstance(error, ParamserverError)
         reason = (str(error) if is_expected else describe_error(error))[:TEXT]
         if self.logs_failures or not is_expected:
-            log.error("%s", reason, exc_info=traced(error))
+            log.error("%s", reason, exc_info=exception_to_log(error))
         kind = to_enum(pb.FailureKind, failure_kind(error))
         await self.servers.send(pb.TrainRequest(failure=pb.Failure(reason=reason, kind=kind)))
         self._report_end(pb.JobEnded(job_id=self._job_id, status=pb.JOB_STATE_FAILED, reason=reason))

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paramserver.models.loading.error_text import is_withheld
+from paramserver.models.loading.error_text import is_redacting
 from paramserver.wire.security.printable import printable
 from paramserver.wire.statistics.notes import MAX_WARNING, MAX_WARNINGS, warning_pattern
 
@@ -73,6 +73,6 @@ def _show(
 
 def _described(text: str, category: str, place: str) -> str:
     """Return a warning as one line. A restricted worker withholds the text, which may hold data."""
-    if is_withheld():
+    if is_redacting():
         return f"{category} ({place}), which the worker's log explains"
     return f"{category} ({place}): {printable(' '.join(text.split()))}"[:MAX_WARNING]

@@ -19,7 +19,7 @@ from paramserver.client.connection.retry import ABSENT_S, RetryPolicy, meter_fro
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.connection.updates import Update, as_update
 from paramserver.client.project import with_project
-from paramserver.models.files.archive import joined, pieces
+from paramserver.models.files.archive import archive_chunks, join_archive_chunks
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.repartition import repartition
@@ -242,7 +242,7 @@ class ControlClient:
             try:
                 limit_unsent(port_of(self.address))
                 self._retry(absent_s).call(
-                    lambda _: self._files.WriteProject(pieces(pb.WriteProjectRequest, job_id, job.archive))
+                    lambda _: self._files.WriteProject(archive_chunks(pb.WriteProjectRequest, job_id, job.archive))
                 )
             except NotSaved as error:
                 if job.is_script:
@@ -261,7 +261,7 @@ class ControlClient:
                 self._check_owner(job, reply.key)
                 yield reply
 
-        return retry.call(lambda left_s: joined(read(left_s)))
+        return retry.call(lambda left_s: join_archive_chunks(read(left_s)))
 
     def read_snapshot(self, job_id: str) -> Any:
         """Return a gRPC call that streams a snapshot of a job, for `SnapshotCopier`. It is not retried."""

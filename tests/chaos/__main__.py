@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from paramserver.cli.output import print_json
-from paramserver.training.directory.files import RUNS, new_run
+from paramserver.training.directory.files import RUNS_FOLDER, new_run
 from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.wire.job.schema import Job
 from tests.chaos.faults import ChaosReport, run_chaos
@@ -54,7 +54,7 @@ def chaos(
         # It needs PyTorch.
         from tests.chaos.scripts import run_script_chaos
 
-        run = run or RUNS / f"{time.strftime('%Y%m%d-%H%M%S')}-{file.stem}"
+        run = run or RUNS_FOLDER / f"{time.strftime('%Y%m%d-%H%M%S')}-{file.stem}"
         found = run_script_chaos([str(file), *(arguments or ())], kills, seed, run, workers, _say)
     if as_json:
         print_json(found.summary())

@@ -15,8 +15,8 @@ from paramserver.server.storage.loop_states import LOOPS
 from paramserver.torch.loop.state.digest import digest
 from paramserver.torch.loop.state.state_file import loads
 from paramserver.training.client import Client
-from paramserver.training.directory.files import STATE
-from paramserver.training.runs.launch import ADDRESS
+from paramserver.training.directory.files import STATE_FOLDER
+from paramserver.training.runs.launch import ADDRESS_FILE
 from paramserver.wire.errors import JobFailed, ParamserverError
 from tests.chaos.faults import Chaos, ChaosReport, OnEvent
 
@@ -52,7 +52,7 @@ def _launch(options: Sequence[str], run: Path, on_step: Callable[[int, dict[str,
         try:
             while launcher.poll() is None:
                 # The server may not run yet, or not any more.
-                with suppress(ParamserverError, psutil.Error), Client(f"@{run / ADDRESS}", timeout_s=1) as client:
+                with suppress(ParamserverError, psutil.Error), Client(f"@{run / ADDRESS_FILE}", timeout_s=1) as client:
                     while launcher.poll() is None:
                         before, step = step, min(client.status().clock, default=step)
                         if step > before:
@@ -63,7 +63,7 @@ def _launch(options: Sequence[str], run: Path, on_step: Callable[[int, dict[str,
             launcher.terminate()
     if launcher.returncode:
         raise JobFailed(f"the run in {run} has ended with status {launcher.returncode}")
-    record = max((run / STATE / LOOPS).glob("*.json"))
+    record = max((run / STATE_FOLDER / LOOPS).glob("*.json"))
     state = loads(record.with_name(f"{record.name.partition('-')[0]}.safetensors").read_bytes())
     return json.loads(record.read_bytes())["round"], digest(state).hex()
 

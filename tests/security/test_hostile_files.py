@@ -24,7 +24,7 @@ from paramserver.client.progress.live import render
 from paramserver.client.progress.view import View
 from paramserver.client.project import why_protected, with_project
 from paramserver.client.script import fetch_results, run_script, script_job
-from paramserver.models.files.archive import pieces, unpack, unpack_results
+from paramserver.models.files.archive import archive_chunks, unpack, unpack_results
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub, KeyServiceStub
 from paramserver.wire.errors import ProtocolError
@@ -114,7 +114,7 @@ def test_a_job_with_a_hostile_archive_fails_and_the_worker_takes_the_next_one(
     with open_channel(control.address) as channel, Client(control.address) as client:
         for number, (fault, job) in enumerate([(faults[0], job_file), *((each, script) for each in faults)]):
             data, job_id = HOSTILE[fault](), f"../../{number}"
-            FileServiceStub(channel).WriteProject(pieces(pb.WriteProjectRequest, job_id, data))
+            FileServiceStub(channel).WriteProject(archive_chunks(pb.WriteProjectRequest, job_id, data))
             job_json = job.with_archive(hashlib.sha256(data).hexdigest(), b"").to_json()
             ControlServiceStub(channel).Submit(pb.SubmitRequest(job_id=job_id, job_json=job_json))
             until(lambda job_id=job_id: client.status(job_id).state == "failed", "the job to fail")
@@ -131,7 +131,7 @@ def test_returned_code_reaches_neither_a_client_nor_another_worker(cluster: Clus
     planted = archive_of("train.py", comment=json.dumps([{}, unpack(job.archive).version]))
     with Client(control.address) as client:
         client.submit(job, "job")
-        FileServiceStub(control.channel).WriteResults(pieces(pb.WriteResultsRequest, "job", planted))
+        FileServiceStub(control.channel).WriteResults(archive_chunks(pb.WriteResultsRequest, "job", planted))
         with pytest.raises(ProtocolError, match="could be code or a key"):
             fetch_results(client, "job", job.folder)
         folder = open_project(control.address, "job", job, cluster.folder / "none")

@@ -7,7 +7,7 @@ from contextvars import copy_context
 
 import pytest
 
-from paramserver.models.loading.error_text import withheld
+from paramserver.models.loading.error_text import redact_errors
 from paramserver.worker import user_warnings
 
 pytestmark = pytest.mark.filterwarnings("default")
@@ -42,7 +42,7 @@ def test_every_job_has_its_own_warnings_and_others_are_shown_as_before() -> None
 
 
 def test_a_restricted_worker_does_not_forward_the_text_of_a_warning() -> None:
-    with withheld():
+    with redact_errors():
         (note,) = forwarded("a secret")
     assert note.startswith("UserWarning (test_user_warnings.py, line ")
     assert note.endswith("which the worker's log explains")

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.models.loading.error_text import describe_error, traced, withheld
+from paramserver.models.loading.error_text import describe_error, exception_to_log, redact_errors
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
 from paramserver.system.processes import inherited_connection
@@ -49,7 +49,7 @@ class Callee:
                     self._setup = call.setup
                     self._is_prepared = False
                 assert self._setup is not None
-                stack.enter_context(withheld(self._setup.access.is_restricted, self._setup.access.shows_errors))
+                stack.enter_context(redact_errors(self._setup.access.is_restricted, self._setup.access.shows_errors))
                 return Reply(self._run(call, self._setup), None, user_warnings.pop_new())
             except (Exception, SystemExit) as error:
                 return Reply(None, _portable_error(exit_as_model_error(error)), user_warnings.pop_new())
@@ -87,7 +87,7 @@ def _packed_gradient(
 
 def _portable_error(error: Exception) -> Exception:
     """Return an error that the worker can load without the user's code."""
-    if cause := traced(error):
+    if cause := exception_to_log(error):
         log.error("the model has failed", exc_info=cause)
     if isinstance(error, ParamserverError):
         error_class: type[Exception] = next(each for each in type(error).__mro__ if each.__module__ == errors.__name__)

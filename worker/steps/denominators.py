@@ -9,7 +9,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.models.denominators import STATE_DENOMINATOR
+from paramserver.models.denominators import DENOMINATOR_ADVICE
 from paramserver.models.framework_model import FrameworkModel
 from paramserver.models.model import Params
 from paramserver.wire.errors import ModelError
@@ -58,9 +58,9 @@ def _ask_for_denominator(job: Job, reason: str, otherwise: str) -> None:
     if job.data.shards > 1 and _is_mean(job):
         raise ModelError(
             f"{reason}, so a step of {job.data.shards} shards would differ from the gradient of the whole batch: "
-            f"{STATE_DENOMINATOR}. {otherwise}"
+            f"{DENOMINATOR_ADVICE}. {otherwise}"
         )
-    warnings.warn(f"{reason}, so the loss may differ from that of all rows at once: {STATE_DENOMINATOR}", stacklevel=1)
+    warnings.warn(f"{reason}, so the loss may differ from that of all rows at once: {DENOMINATOR_ADVICE}", stacklevel=1)
 
 
 def check_additive(model: FrameworkModel, data: JobData, theta: Params, shard: int, step: int, rows: int) -> None:

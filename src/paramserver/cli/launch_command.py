@@ -194,17 +194,19 @@ def _refuse(options: Mapping[str, object], reason: str) -> None:
 
 
 def _print_how_to_join(plan: Launch) -> None:
-    from paramserver.training.runs.launch import ADDRESS, KEY
+    from paramserver.training.runs.launch import ADDRESS_FILE, KEY_FILE
 
-    _print_notice(f"to follow the run: paramserver watch --server @{plan.run / ADDRESS}")
+    _print_notice(f"to follow the run: paramserver watch --server @{plan.run / ADDRESS_FILE}")
     if not plan.is_open:
         return
-    command = f"paramserver work --accept-code --once --server {(plan.run / ADDRESS).read_text(encoding='utf-8')}"
+    command = f"paramserver work --accept-code --once --server {(plan.run / ADDRESS_FILE).read_text(encoding='utf-8')}"
     if own_key() is None:
         _print_notice(f"to add a machine, run there:\n  {command} --insecure")
     else:
         # The key itself would end up in logs that others may read.
-        _print_notice(f"to add a machine, run this there (KEY is in {plan.run / KEY}):\n  {RUN_VARIABLE}=KEY {command}")
+        _print_notice(
+            f"to add a machine, run this there (KEY is in {plan.run / KEY_FILE}):\n  {RUN_VARIABLE}=KEY {command}"
+        )
 
 
 def _print_notice(text: str) -> None:

@@ -110,7 +110,7 @@ def train(
     After an interruption, the same command continues.
     """
     from paramserver.api.train import train as train_job
-    from paramserver.training.directory.files import RESULT, new_run
+    from paramserver.training.directory.files import RESULT_FILE, new_run
     from paramserver.training.runs.same_job import unfinished_run
     from paramserver.training.train_call import submit
 
@@ -151,7 +151,7 @@ def train(
                     **settings,
                 )
         except JobFailed:
-            result_file = directory / RESULT
+            result_file = directory / RESULT_FILE
             # The file is missing if the disk is full.
             if as_json and result_file.exists():
                 print_json(json.loads(result_file.read_text(encoding="utf-8")))

@@ -13,7 +13,13 @@ import numpy as np
 from paramserver.client.progress.words import short_seconds
 from paramserver.training.results.loss_plot import GREY, colours_of, draw_losses
 from paramserver.training.results.result import Result, read_without_model
-from paramserver.training.results.timeline import begin, busy_shares, mean_seconds, readable_seconds, steps_by_worker
+from paramserver.training.results.timeline import (
+    busy_shares,
+    mean_seconds,
+    readable_seconds,
+    start_time,
+    steps_by_worker,
+)
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.timing import Span
 
@@ -172,7 +178,7 @@ def _figure(inches: tuple[float, float], file: str | Path | None) -> Iterator[Fi
 
 def _fits(timeline: Sequence[Span], seconds: float) -> bool:
     """Return whether the steps of each worker can be told apart on an axis of this length."""
-    first = begin(timeline)
+    first = start_time(timeline)
     paces = [(steps[-1].end - first) / len(steps) for steps in steps_by_worker(timeline).values()]
     return seconds <= _WHOLE_STEPS * min(paces)
 
@@ -243,7 +249,7 @@ def _draw_timelines(
 
     seconds = min(readable_seconds(result.timeline, _FIRST_STEPS) for result in named.values())
     for axes, (name, result) in zip(panels, named.items(), strict=True):
-        first = begin(result.timeline)
+        first = start_time(result.timeline)
         axes.set_xlim(window or ((0, seconds) if first < seconds else (first, first + seconds)))
         title = f"{name}: {sum(result.gradient_counts.values())} gradients in {short_seconds(_duration(result))}"
         title += f" ({result.optimizer})"

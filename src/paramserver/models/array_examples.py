@@ -106,11 +106,11 @@ def class_numbers_of(y: NDArray[Any], names: Sequence[str]) -> NDArray[np.int64]
         DataError: if a label is not among the names.
     """
     known = np.asarray(names)
-    places = np.minimum(np.searchsorted(known, y), len(known) - 1)
-    unseen = known[places] != y
+    indices = np.minimum(np.searchsorted(known, y), len(known) - 1)
+    unseen = known[indices] != y
     if unseen.any():
         raise DataError(
             f"training has the classes {', '.join(map(repr, names[:10]))}, but {unseen.sum()} rows have others, such "
             f"as {str(y[unseen][0])!r}: leave out these rows, or add such rows to the training data"
         )
-    return places.astype(np.int64)
+    return indices.astype(np.int64)

@@ -38,10 +38,10 @@ def loss_and_grad(model: Any, params: Mapping[str, Any], batch: Batch) -> tuple[
     make_vjp, vspace, is_box, multiply = _autograd()
     if not isinstance(batch.x, np.ndarray):
         kind: Any = type(batch.x)
-        batch = dataclasses.replace(batch, x=_sparse(kind, is_box, multiply)(batch.x))
+        batch = dataclasses.replace(batch, x=_differentiable_sparse_type(kind, is_box, multiply)(batch.x))
 
     def loss(values: Any) -> Any:
-        result = model.loss({name: values[place] for place, name in enumerate(params)}, batch)
+        result = model.loss({name: values[index] for index, name in enumerate(params)}, batch)
         if not is_box(result):
             raise _Independent
         return result
@@ -85,10 +85,10 @@ def _autograd() -> tuple[Callable[..., Any], Callable[..., Any], Callable[..., b
     def array_function(
         _: Any, function: Callable[..., Any], _types: Iterable[type], arguments: Any, named: Mapping[str, Any]
     ) -> Any:
-        same = getattr(namespaces.get(function.__module__), function.__name__, None)
-        return NotImplemented if same is None else same(*arguments, **named)
+        autograd_function = getattr(namespaces.get(function.__module__), function.__name__, None)
+        return NotImplemented if autograd_function is None else autograd_function(*arguments, **named)
 
-    universal = ArrayBox.__array_ufunc__
+    original_array_ufunc = ArrayBox.__array_ufunc__
 
     def log_sum_exp(values: Any, axis: Any = 0, keepdims: bool = False) -> Any:
         largest = wrapped.max(values, axis=axis, keepdims=True)
@@ -109,7 +109,7 @@ def _autograd() -> tuple[Callable[..., Any], Callable[..., Any], Callable[..., b
             import_module("autograd.scipy.special")
         if method == "reduce" and function in reductions:
             return reductions[function](*arguments, **{"axis": 0} | named)
-        return universal(self, function, method, *arguments, **named)
+        return original_array_ufunc(self, function, method, *arguments, **named)
 
     ArrayBox.__array_function__ = array_function
     ArrayBox.__array_ufunc__ = array_ufunc
@@ -123,7 +123,7 @@ def _autograd() -> tuple[Callable[..., Any], Callable[..., Any], Callable[..., b
 
 
 @cache
-def _sparse(kind: Any, is_box: Callable[..., bool], multiply: Callable[..., Any]) -> type:
+def _differentiable_sparse_type(kind: Any, is_box: Callable[..., bool], multiply: Callable[..., Any]) -> type:
     """Return a subclass of a sparse array type whose product with a box can be differentiated."""
 
     def matmul(self: Any, other: Any) -> Any:

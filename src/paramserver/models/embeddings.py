@@ -86,11 +86,11 @@ def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int)
         stored_keys, rows = (params.pop(tensor) for tensor in tensor_names(name))
         params.pop(versions_name(name), None)
         flat = keys.ravel()
-        places = np.searchsorted(stored_keys, flat)
-        places[places == stored_keys.size] = 0
-        known = stored_keys[places] == flat if stored_keys.size else np.zeros(flat.size, bool)
+        row_indices = np.searchsorted(stored_keys, flat)
+        row_indices[row_indices == stored_keys.size] = 0
+        known = stored_keys[row_indices] == flat if stored_keys.size else np.zeros(flat.size, bool)
         values = initial_rows(seed, name, tables[name], flat, rows.dtype)
         # Leave out the `memory` columns, if any.
-        values[known] = rows[places[known], : tables[name].dim]
+        values[known] = rows[row_indices[known], : tables[name].dim]
         params[name] = values.reshape(*keys.shape, tables[name].dim)
     return params

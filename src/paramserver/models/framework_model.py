@@ -15,7 +15,7 @@ from paramserver.models.scores import Scores, accuracy, probabilistic, regressio
 from paramserver.wire.tensors.embeddings import Keys
 
 #: Number of examples that are evaluated or predicted at once.
-BLOCK = 256
+EVALUATION_BLOCK_ROWS = 256
 
 
 class Sample(NamedTuple):
@@ -97,8 +97,10 @@ def reads_examples(model: object) -> TypeGuard[FrameworkModel]:
 
 
 def blocks_of(batch: Batch) -> list[Batch]:
-    """Return the examples of a batch in parts of at most `BLOCK`."""
-    return [batch.part(slice(start, start + BLOCK)) for start in range(0, batch.n, BLOCK)]
+    """Return the examples of a batch in parts of at most `EVALUATION_BLOCK_ROWS`."""
+    return [
+        batch.part(slice(start, start + EVALUATION_BLOCK_ROWS)) for start in range(0, batch.n, EVALUATION_BLOCK_ROWS)
+    ]
 
 
 def scores_of(target: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[Any] | None) -> Scores:

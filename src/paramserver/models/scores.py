@@ -54,9 +54,12 @@ def accuracy(predicted: NDArray[Any], batch: Batch) -> Scores:
     numbers = batch.whole_labels.ravel()
     # An example may have several labels.
     weights = np.repeat(_weights(batch), numbers.size // batch.n)
-    classes, (sizes, correct) = _by_key(numbers, weights, weights * (predicted.ravel() == numbers))
+    classes, (sizes, correct) = _sum_by_key(numbers, weights, weights * (predicted.ravel() == numbers))
     scores = {"accuracy": float(correct.sum() / sizes.sum()), "balanced_accuracy": float(np.mean(correct / sizes))}
-    return Scores(scores, lambda: pb.ScoreSums(class_weights=_map(classes, sizes), correct=_map(classes, correct)))
+    return Scores(
+        scores,
+        lambda: pb.ScoreSums(class_weights=_nonzero_dict(classes, sizes), correct=_nonzero_dict(classes, correct)),
+    )
 
 
 def probabilistic(probabilities: NDArray[Any], batch: Batch) -> Scores:
@@ -75,12 +78,14 @@ def probabilistic(probabilities: NDArray[Any], batch: Batch) -> Scores:
     by_class = weights * is_one, weights * ~is_one
 
     has_both = 0 < is_one.sum() < len(is_one)
-    auc = {"auc": area_under_curve(*_by_key(probabilities[:, 1], *by_class)[1])} if has_both else {}
+    auc = {"auc": area_under_curve(*_sum_by_key(probabilities[:, 1], *by_class)[1])} if has_both else {}
 
     def histograms() -> pb.ScoreSums:
-        bins, (positives, negatives) = _by_key(bins_of(probabilities[:, 1].astype(np.float64)), *by_class)
+        bins, (positives, negatives) = _sum_by_key(bins_of(probabilities[:, 1].astype(np.float64)), *by_class)
         error = abs(area_under_curve(positives, negatives) - auc["auc"]) if auc else 0.0
-        return pb.ScoreSums(positives=_map(bins, positives), negatives=_map(bins, negatives), auc_error=error)
+        return pb.ScoreSums(
+            positives=_nonzero_dict(bins, positives), negatives=_nonzero_dict(bins, negatives), auc_error=error
+        )
 
     return scores | Scores(auc, histograms)
 
@@ -116,13 +121,13 @@ def _mean(name: str, values: NDArray[np.float64], weights: NDArray[np.float64]) 
     return Scores({name: total / float(weights.sum())}, lambda: pb.ScoreSums(totals={name: total}))
 
 
-def _by_key(keys: NDArray[Any], *weights: NDArray[np.float64]) -> tuple[NDArray[Any], list[NDArray[Any]]]:
+def _sum_by_key(keys: NDArray[Any], *weights: NDArray[np.float64]) -> tuple[NDArray[Any], list[NDArray[Any]]]:
     """Return the distinct keys in ascending order, and the sums of each array of weights by key."""
-    different, places = np.unique(keys, return_inverse=True)
-    return different, [np.bincount(places, each) for each in weights]
+    unique_keys, key_indices = np.unique(keys, return_inverse=True)
+    return unique_keys, [np.bincount(key_indices, each) for each in weights]
 
 
-def _map(keys: NDArray[np.int64], values: NDArray[np.float64]) -> dict[int, float]:
+def _nonzero_dict(keys: NDArray[np.int64], values: NDArray[np.float64]) -> dict[int, float]:
     return {key: value for key, value in zip(keys.tolist(), values.tolist(), strict=True) if value}
 
 

@@ -22,7 +22,7 @@ from types import MappingProxyType
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.models.loading.error_text import quote
+from paramserver.models.loading.error_text import safe_repr
 from paramserver.tabular.sparse import Features, mapped_csr
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import DataSection
@@ -243,7 +243,7 @@ def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
             "predicts them without this column",
             name,
             sum(counts.values()),
-            quote(next(iter(counts))),
+            safe_repr(next(iter(counts))),
         )
 
 

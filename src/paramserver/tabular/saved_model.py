@@ -21,7 +21,7 @@ import numpy as np
 from google.protobuf.json_format import ParseDict, ParseError
 from numpy.typing import NDArray
 
-from paramserver.models.loading.error_text import detail
+from paramserver.models.loading.error_text import safe_error_text
 from paramserver.system.new_files import atomically
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
@@ -91,7 +91,7 @@ def _reading(folder: Path) -> Iterator[None]:
             "of a finished run, or a directory that result.save has written"
         ) from None
     except (OSError, ValueError, KeyError, TypeError, RecursionError, ParseError) as error:
-        raise RequestError(f"{folder} has no readable model: {detail(error)}") from None
+        raise RequestError(f"{folder} has no readable model: {safe_error_text(error)}") from None
 
 
 def read_tensors(path: Path) -> dict[str, Array]:
@@ -112,7 +112,7 @@ def read_tensors(path: Path) -> dict[str, Array]:
             raise RequestError(f"{path}: a .npz or .safetensors file with named tensors is expected")
         return dict(archive)
     except (SafetensorError, ValueError) as error:
-        raise RequestError(f"{path}: no readable tensors: {detail(error)}") from None
+        raise RequestError(f"{path}: no readable tensors: {safe_error_text(error)}") from None
 
 
 def publishable(saved: SavedModel) -> SavedModel:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.models.loading.error_text import quote
+from paramserver.models.loading.error_text import safe_repr
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import TrainingColumns
 from paramserver.tabular.selection import Selection
@@ -159,7 +159,7 @@ class Source:
         """Replace the weights of the rows."""
         _check_array(self._name, "the weights", weights, f"({self.rows},)", weights.shape == (self.rows,))
         if wrong := np.flatnonzero(~(np.isfinite(weights) & (weights >= 0))).tolist():
-            value = quote(weights[wrong[0]].item())
+            value = safe_repr(weights[wrong[0]].item())
             raise DataError(f"{self.place(wrong[0])}: the weight is {value}; 0 or a positive number is expected")
         self._weights = weights
 

@@ -42,7 +42,7 @@ from paramserver.wire.transport.address import Server
 log = logging.getLogger(__name__)
 
 #: Larger files are read only by worker processes.
-LARGE_BYTES = 100_000_000
+MAX_IN_PROCESS_DATA_BYTES = 100_000_000
 
 
 def train_on_server(
@@ -55,11 +55,11 @@ def train_on_server(
 ) -> Result:
     """Train with the workers of a running server."""
     with (
-        _server_run(arguments, directory, server, job_name) as on_server,
+        _new_server_attempt(arguments, directory, server, job_name) as attempt,
         Client(server) as client,
         dashboard_of(server) if dashboard else nullcontext(),
     ):
-        return on_server.train(client, progress)
+        return attempt.train(client, progress)
 
 
 def train_locally(
@@ -85,7 +85,7 @@ def train_locally(
         # Worker processes give the same result.
         workers = default_workers(job)
     warn_of_idle_workers(job, workers)
-    with _in_files(arguments, directory, workers) as job, TrainingAttempt(job, directory, access) as training:
+    with _write_job_objects(arguments, directory, workers) as job, TrainingAttempt(job, directory, access) as training:
         return training.run_locally(workers, progress, restarts, transport, on_start, dashboard)
 
 
@@ -96,7 +96,9 @@ def _train_in_process(
     job = with_versions(job, arguments.access)
     with (
         # `load` reads the model from the run directory.
-        _in_files(arguments, directory, 0) if directory and arguments.can_be_sent else nullcontext(job) as stored,
+        _write_job_objects(arguments, directory, 0)
+        if directory and arguments.can_be_sent
+        else nullcontext(job) as stored,
         TrainingAttempt(job, directory, arguments.access) as training,
         training.in_this_process(stored) as client,
     ):
@@ -110,7 +112,7 @@ def _train_in_process(
 
 
 @contextmanager
-def _in_files(arguments: Arguments, directory: RunDirectory | None, workers: int) -> Iterator[Job]:
+def _write_job_objects(arguments: Arguments, directory: RunDirectory | None, workers: int) -> Iterator[Job]:
     """Write the objects of this program to the directory or a temporary one. Yield the job that names the files.
 
     Without worker processes, only the model is written.
@@ -144,11 +146,13 @@ def submit(
     with open_run(run, arguments, job_name) as directory:
         if (result := finished_result(directory, arguments)) is not None:
             return result
-        with _server_run(arguments, directory, server, job_name) as on_server, Client(server) as client:
-            return on_server.detach(client)
+        with _new_server_attempt(arguments, directory, server, job_name) as attempt, Client(server) as client:
+            return attempt.detach(client)
 
 
-def _server_run(arguments: Arguments, directory: RunDirectory | None, server: Server, name: str) -> ServerAttempt:
+def _new_server_attempt(
+    arguments: Arguments, directory: RunDirectory | None, server: Server, name: str
+) -> ServerAttempt:
     check_job_name(name)
     job = arguments.for_remote_workers()
     if isinstance(server, RayCluster) and server.servers > 1:
@@ -186,4 +190,7 @@ def needs_workers(job: Job, base: Path) -> bool:
     """Return whether a job needs worker processes from the start, because of several servers or large data."""
     path = base / os.path.expanduser(job.data.source)
     files = path.iterdir() if path.is_dir() else [path]
-    return job.server.partitions > 1 or sum(file.stat().st_size for file in files if file.is_file()) > LARGE_BYTES
+    return (
+        job.server.partitions > 1
+        or sum(file.stat().st_size for file in files if file.is_file()) > MAX_IN_PROCESS_DATA_BYTES
+    )

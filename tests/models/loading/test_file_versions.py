@@ -12,7 +12,13 @@ from pathlib import Path
 import pytest
 
 from paramserver.models.loading.access import Access
-from paramserver.models.loading.file_versions import WHOLE_BYTES, check_code, check_data, check_source, with_versions
+from paramserver.models.loading.file_versions import (
+    MAX_FULL_HASH_BYTES,
+    check_code,
+    check_data,
+    check_source,
+    with_versions,
+)
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.models.loading.user_code import load_object
 from paramserver.wire.errors import DataError, ModelError
@@ -210,7 +216,7 @@ def test_a_large_file_is_compared_by_its_size_and_samples(tmp_path: Path) -> Non
             "large.npy"
         ]
 
-    content = bytearray(4 * WHOLE_BYTES)
+    content = bytearray(4 * MAX_FULL_HASH_BYTES)
     (tmp_path / "large.npy").write_bytes(content)
     found = {version()}
     for place in (0, -1):

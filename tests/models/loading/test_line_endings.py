@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from paramserver.models.loading.access import Access
-from paramserver.models.loading.file_versions import WHOLE_BYTES, check_code, check_source, with_versions
+from paramserver.models.loading.file_versions import MAX_FULL_HASH_BYTES, check_code, check_source, with_versions
 from paramserver.tabular.readers.formats import open_source
 from paramserver.wire.errors import DataError, ModelError
 from paramserver.wire.job.schema import Job
@@ -47,7 +47,9 @@ def test_a_small_table_with_crlf_is_the_same_data(tmp_path: Path, name: str, lab
         )
 
 
-@pytest.mark.parametrize("content", [b'y,note\n1,"two\nlines"\n', b"1,2\n" * (WHOLE_BYTES // 4)], ids=["cell", "large"])
+@pytest.mark.parametrize(
+    "content", [b'y,note\n1,"two\nlines"\n', b"1,2\n" * (MAX_FULL_HASH_BYTES // 4)], ids=["cell", "large"]
+)
 def test_other_tables_with_crlf_are_refused_for_their_line_endings(tmp_path: Path, content: bytes) -> None:
     job, _, windows = checkouts(tmp_path, "a.csv", {"a.csv": content})
     with pytest.raises(DataError, match=r"not the data that was submitted.*line endings"):

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from paramserver.models.files.cache import ENTRIES_OF_FILE, entry
+from paramserver.models.files.cache import MAX_ENTRIES_PER_FILE, entry
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers import npy_folder
 from paramserver.tabular.readers.formats import open_source
@@ -62,7 +62,7 @@ def test_a_changed_file_or_other_columns_are_parsed_again(tmp_path, parsed):
     (tmp_path / "data.csv").write_text(TEXT + "9,u,5\n")
     assert open_source("data.csv", access=Access.unrestricted(tmp_path)).read(ROWS, ROWS + 1)[1].tolist() == [5]
     assert len(parsed) == 3
-    assert len(entries(tmp_path)) == ENTRIES_OF_FILE, "the oldest entry is removed"
+    assert len(entries(tmp_path)) == MAX_ENTRIES_PER_FILE, "the oldest entry is removed"
 
 
 def test_many_small_parts_are_cached_like_a_large_table(tmp_path, parsed, monkeypatch):

@@ -15,7 +15,7 @@ import copy, torch, paramserver as ps
 from paramserver.training.progress import callbacks
 
 # A fast machine would finish before the progress is shown.
-callbacks._DELAY_S = 0
+callbacks._DISPLAY_DELAY_S = 0
 
 class Net(torch.nn.Module):
     def __init__(self):

@@ -31,7 +31,7 @@ def test_a_notebook_shows_progress_unless_it_is_false(monkeypatch: pytest.Monkey
     display = SimpleNamespace(HTML=str, display=lambda content, **_: shown.append(content) or handle)
     shell = SimpleNamespace(get_ipython=lambda: SimpleNamespace(kernel=1), display=display)
     monkeypatch.setitem(sys.modules, "IPython", shell)
-    monkeypatch.setattr("paramserver.training.progress.callbacks._DELAY_S", 0)
+    monkeypatch.setattr("paramserver.training.progress.callbacks._DISPLAY_DELAY_S", 0)
     ps.train("linear_regression", DATA, progress=False, **GIVEN)
     assert not shown
     for progress in (None, True):

@@ -219,7 +219,7 @@ def test_a_continued_run_names_the_step_of_its_snapshot(tmp_path: Path, caplog: 
 
 
 def test_a_run_is_trained_by_one_process_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.training.directory.run_directory.LOCK_WAIT_S", 0.0)
+    monkeypatch.setattr("paramserver.training.directory.run_directory.LOCK_TIMEOUT_S", 0.0)
     with RunDirectory(tmp_path), pytest.raises(RunInUse, match="another process is training the run"):
         ps.train("mlp", (X, Y), run=tmp_path)
 

@@ -67,7 +67,7 @@ def test_an_interrupted_client_does_not_wait_for_a_call_that_cannot_be_cancelled
             is_released.wait(40)
             has_cancelled.set()
 
-    monkeypatch.setattr(snapshot_copy, "CANCEL_WAIT_S", 0.01)
+    monkeypatch.setattr(snapshot_copy, "CANCEL_TIMEOUT_S", 0.01)
     client: Any = SimpleNamespace(address="127.0.0.1:1", read_snapshot=lambda _job_id: StuckCall())
     job = Job.from_dict({"task": {"use": "linear_regression"}, "data": {"source": "builtin:linear"}})
     try:

@@ -21,11 +21,11 @@ def make_loader(base: Path, is_unrestricted: bool) -> Loader:
     def load(job: Job, name: str) -> Any:
         # Imported late, because most jobs need none of this.
         from paramserver.models.loading.access import Access, Trust
-        from paramserver.models.loading.error_text import withheld
+        from paramserver.models.loading.error_text import redact_errors
         from paramserver.models.loading.model_names import method_loader
 
         access = Access(base, Trust.ALL if is_unrestricted else Trust.BASE, process="server")
-        with withheld(access.is_restricted):
+        with redact_errors(access.is_restricted):
             return method_loader(access)(job, name)
 
     return load

@@ -13,20 +13,20 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from paramserver.models.loading.path_rules import folded, is_user_code
+from paramserver.models.loading.path_rules import casefolded_parts, is_user_code
 from paramserver.system.new_files import atomically
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
 
 #: Endings of files that the user or their tools may run. A worker can never return such a file.
-_CODE = (
+_CODE_SUFFIXES = (
     *(".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml"),
     *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
     *(".slurm", ".r", ".jl", ".c", ".cpp", ".cu", ".h", ".pyx", ".whl"),
 )
 #: Keys are looked for in FILE.key beside an address file, and in FILE.old beside a key file.
-_KEYS = (".key", ".old")
+_KEY_SUFFIXES = (".key", ".old")
 #: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file. The last
 #: two names would make a folder a run or a state directory.
 _CODE_NAMES = re.compile(
@@ -41,7 +41,7 @@ _MAX_PART_BYTES = 237
 _MAX_PARTS = 32
 
 #: The output of the command that submits a job is often written to such a file in the project.
-_LOGS = (".log", ".out")
+_LOG_SUFFIXES = (".log", ".out")
 
 _CHUNK_BYTES = 1 << 20
 
@@ -59,7 +59,7 @@ class Archive(NamedTuple):
     @property
     def digests(self) -> dict[str, str]:
         """The SHA-256 of each file, except logs."""
-        files = sorted(each for each in self.files.items() if not each[0].endswith(_LOGS))
+        files = sorted(each for each in self.files.items() if not each[0].endswith(_LOG_SUFFIXES))
         return {name: hashlib.sha256(content).hexdigest() for name, (content, _) in files}
 
     @property
@@ -90,7 +90,7 @@ class Archive(NamedTuple):
         return paths
 
 
-def can_travel(name: str) -> bool:
+def is_sendable_path(name: str) -> bool:
     """Return whether a name is a plain relative path that is not hidden and not among installed packages."""
     if not name.isprintable() or "\\" in name or re.match("[A-Za-z]:", name) or len(name.encode()) > _MAX_PATH_BYTES:
         return False
@@ -102,8 +102,8 @@ def can_travel(name: str) -> bool:
 def can_return(name: str) -> bool:
     """Return whether a worker may write a file of this name into the user's folder."""
     parts = name.casefold().split("/")
-    is_code = parts[-1].endswith(_CODE) or _CODE_NAMES.fullmatch(parts[-1])
-    return can_travel(name) and not is_code and not any(part.endswith(_KEYS) for part in parts)
+    is_code = parts[-1].endswith(_CODE_SUFFIXES) or _CODE_NAMES.fullmatch(parts[-1])
+    return is_sendable_path(name) and not is_code and not any(part.endswith(_KEY_SUFFIXES) for part in parts)
 
 
 def _check_names(names: Iterable[str]) -> None:
@@ -111,9 +111,9 @@ def _check_names(names: Iterable[str]) -> None:
     files = dict[tuple[str, ...], str]()
     folders = set[tuple[str, ...]]()
     for name in names:
-        if not can_travel(name):
+        if not is_sendable_path(name):
             raise RequestError(f"{name!r:.200} is not a plain file below the folder")
-        if (parts := folded(PurePosixPath(name))) in files:
+        if (parts := casefolded_parts(PurePosixPath(name))) in files:
             raise RequestError(f"{files[parts]!r} and {name!r} are the same file on some systems: rename one of them")
         files[parts] = name
         folders.update(parts[:end] for end in range(1, len(parts)))
@@ -198,7 +198,7 @@ def unpack_results(data: bytes) -> Archive:
     return archive._replace(files={name: (content, False) for name, (content, _) in archive.files.items()})
 
 
-def pieces(
+def archive_chunks(
     kind: type[pb.WriteProjectRequest | pb.WriteResultsRequest], job_id: str, data: bytes
 ) -> Iterator[pb.WriteProjectRequest | pb.WriteResultsRequest]:
     """Yield the messages that send an archive."""
@@ -207,7 +207,7 @@ def pieces(
         yield kind(job_id=job_id, last=end >= len(data), payload=data[start:end])
 
 
-def joined(replies: Iterable[pb.ReadFilesResponse]) -> bytes:
+def join_archive_chunks(replies: Iterable[pb.ReadFilesResponse]) -> bytes:
     """Return the archive in the answer of a server; empty if it has none.
 
     Raises:

@@ -19,7 +19,7 @@ VERSION = 8
 MAX_AGE_S = 7 * 86400
 #: Maximum number of entries for one file. Another choice of columns creates a new entry, and so does a change of the
 #: file.
-ENTRIES_OF_FILE = 2
+MAX_ENTRIES_PER_FILE = 2
 
 
 def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
@@ -65,7 +65,7 @@ def _remove_old(file: str, folder: Path) -> None:
             (path for path in last_used if path.name.startswith(file)), key=last_used.__getitem__, reverse=True
         )
         for path in last_used:
-            if time.time() - last_used[path] > MAX_AGE_S or path in file_entries[ENTRIES_OF_FILE - 1 :]:
+            if time.time() - last_used[path] > MAX_AGE_S or path in file_entries[MAX_ENTRIES_PER_FILE - 1 :]:
                 shutil.rmtree(path, ignore_errors=True)
 
 

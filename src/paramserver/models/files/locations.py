@@ -31,7 +31,7 @@ def list_files(path: Path) -> list[Path]:
         DataError: if there is no file, or the files of a folder have names that do not belong together.
     """
     if path.is_dir():
-        inside = {each: each.relative_to(path).as_posix() for each in _inside(path)}
+        inside = {each: each.relative_to(path).as_posix() for each in _walk_files(path)}
         # Spark also writes files that contain no data. Their names start with "_" or ".".
         files = sorted_paths(each for each, name in inside.items() if not re.search("/[_.]", f"/{name}"))
         if not files:
@@ -56,7 +56,7 @@ def sorted_paths(paths: Iterable[P]) -> list[P]:
     return sorted(paths, key=lambda path: path.parts)
 
 
-def _inside(folder: Path) -> Iterator[Path]:
+def _walk_files(folder: Path) -> Iterator[Path]:
     """Yield what is in a folder and its subfolders. Links to folders are not followed, but yielded like files."""
 
     def refuse(error: OSError) -> None:
@@ -68,7 +68,7 @@ def _inside(folder: Path) -> Iterator[Path]:
         yield from (inside / each for each in folders if (inside / each).is_symlink())
 
 
-def downloaded(url: str, access: Access) -> Path:
+def fetch_local_copy(url: str, access: Access) -> Path:
     """Return the path of the local copy: a file, or a folder if the URL is a folder or a pattern.
 
     Raises:
@@ -87,7 +87,7 @@ def downloaded(url: str, access: Access) -> Path:
             fs.copy_files(file.path, str(folder / file.base_name), source_filesystem=system)
 
     try:
-        files = _files(system, path)
+        files = _list_remote_files(system, path)
         if not files:
             raise DataError(f"{url}: no such data file")
         folder = entry(url, [(each.path, each.size, each.mtime_ns) for each in files], copy)
@@ -109,7 +109,7 @@ def file_system(url: str) -> tuple[Any, str]:
     return system, path
 
 
-def _files(system: Any, path: str) -> list[Any]:
+def _list_remote_files(system: Any, path: str) -> list[Any]:
     """Return the file at a path, or the files of a folder or pattern."""
     folder, _, pattern = path.rpartition("/") if has_magic(path) else (path, "", "*")
     [info] = system.get_file_info([folder])

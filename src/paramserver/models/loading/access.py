@@ -31,7 +31,7 @@ from paramserver.wire.limits import MODULE_DEPTH
 log = logging.getLogger(__name__)
 
 #: The modules of the built-in models. A job may use them even if a file only imports them.
-_MODELS = ("paramserver.tabular.models.", "paramserver.torch.model.", "paramserver.jax.function.")
+_BUILT_IN_MODEL_PREFIXES = ("paramserver.tabular.models.", "paramserver.torch.model.", "paramserver.jax.function.")
 
 
 class Trust(Enum):
@@ -127,7 +127,7 @@ class Access:
         if not self._is_below(path, *self.folders):
             raise DataError(
                 f"this worker may not read {path}, because it is outside {self.base.resolve()}. To allow it, start the "
-                f"worker with --allow-path {_folder_of(path)}"
+                f"worker with --allow-path {_folder_to_allow(path)}"
             )
 
     def check_data_url(self, url: str) -> None:
@@ -165,14 +165,14 @@ class Access:
                 f"this {self.process} may not run {path}, because {reason}. Name a file in {self.base.resolve()}"
             )
         if not self._is_user_code(path):
-            way = (
-                f"Move the file{self._or_allow('and the name of the package')}"
+            advice = (
+                f"Move the file{self._allow_hint('and the name of the package')}"
                 if self._is_below(path)
-                else f"To allow it, start the {self.process} with --base {_folder_of(path)}"
+                else f"To allow it, start the {self.process} with --base {_folder_to_allow(path)}"
             )
             raise error(
                 f"this {self.process} may not run {path}: it runs only files in {self.base.resolve()}, and no "
-                f"installed packages or hidden folders there. {way}"
+                f"installed packages or hidden folders there. {advice}"
             )
 
     def check_import(self, module: str, error: type[RequestError]) -> None:
@@ -184,7 +184,7 @@ class Access:
         if not self._allows(module, is_on_path):
             raise error(
                 f"this {self.process} may not import {module!r}: it runs only what is built in and files in "
-                f"{self.base.resolve()}. Copy the module there{self._or_allow(module)}"
+                f"{self.base.resolve()}. Copy the module there{self._allow_hint(module)}"
             )
 
     def check_source(self, name: str, spec: ModuleSpec, attribute: str, error: type[RequestError]) -> None:
@@ -199,23 +199,23 @@ class Access:
             raise error(
                 f"{name!r}: {spec.origin} has no {attribute!r}{did_you_mean(attribute, names)}, so it was not run"
             )
-        if home := names[attribute]:
-            self._check_home(name, home, error)
+        if defining_module := names[attribute]:
+            self._check_defining_module(name, defining_module, error)
 
-    def _or_allow(self, module: str) -> str:
+    def _allow_hint(self, module: str) -> str:
         """Return a hint about `--allow` to append to other advice; empty for a server, which has no such option."""
         return f", or start the worker with --allow {module}" if self.process == "worker" else ""
 
     def check_object(self, name: str, value: Any, error: type[RequestError]) -> None:
         """Raise an error of the given type if a function or class is imported from a module that is not allowed."""
         if self.is_restricted and (inspect.isclass(value) or inspect.isroutine(value)):
-            self._check_home(name, getattr(value, "__module__", None) or "builtins", error)
+            self._check_defining_module(name, getattr(value, "__module__", None) or "builtins", error)
 
-    def _check_home(self, name: str, home: str, error: type[RequestError]) -> None:
-        if not (f"{home}.".startswith(_MODELS) or self._allows(home)):
+    def _check_defining_module(self, name: str, defining_module: str, error: type[RequestError]) -> None:
+        if not (f"{defining_module}.".startswith(_BUILT_IN_MODEL_PREFIXES) or self._allows(defining_module)):
             raise error(
                 f"this {self.process} may not run {name!r}, because it is not defined there but imported from "
-                f"{home!r}. Define it there{self._or_allow(home)}"
+                f"{defining_module!r}. Define it there{self._allow_hint(defining_module)}"
             )
 
     def _is_listed(self, module: str) -> bool:
@@ -245,10 +245,10 @@ class Access:
             os.path.exists(f"{each.parent}.py") and not os.path.exists(each) for each in parents
         ):
             return False
-        places = [*parents, *(Path(folder, *inner) for folder in folders)]
+        paths = [*parents, *(Path(folder, *inner) for folder in folders)]
         if spec.has_location and spec.origin is not None:
-            places.append(Path(spec.origin))
-        return bool(places) and all(map(self._is_user_code, places))
+            paths.append(Path(spec.origin))
+        return bool(paths) and all(map(self._is_user_code, paths))
 
     def _is_user_code(self, path: str | Path | None) -> bool:
         """Say whether a path is below the base, but not in a folder of Python or of installed packages there."""
@@ -275,11 +275,11 @@ class Access:
         return path_rules.path_hazard(Path(path).absolute(), folders)
 
 
-def _folder_of(path: Path) -> str:
+def _folder_to_allow(path: Path) -> str:
     """Return the folder that the worker's owner must allow. A link's target is named only in the worker's log."""
-    plain = Path(os.path.abspath(path))
+    absolute_path = Path(os.path.abspath(path))
     real = path.resolve()
-    if plain == real:
+    if absolute_path == real:
         return str(real.parent)
     log.warning("the next message is about %r, which is in the folder %r", str(path), str(real.parent))
     return "DIR. A link points to this folder, so only the worker's log names it"

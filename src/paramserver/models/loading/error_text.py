@@ -1,6 +1,6 @@
 """Describes errors without revealing the files of this machine.
 
-A worker sends its errors to everyone who has the key. Inside `withheld`, values from the data and the texts of other
+A worker sends its errors to everyone who has the key. Inside `redact_errors`, values from the data and the texts of other
 libraries' errors go only to the log of this process. The errors of the job's own code may be exempt.
 """
 
@@ -19,48 +19,48 @@ from paramserver.wire.errors import ParamserverError
 log = logging.getLogger(__name__)
 
 #: The file name in tracebacks of code that cloudpickle has loaded.
-_SENT_CODE = "<dynamic-code>"
+_UNPICKLED_CODE_FILENAME = "<dynamic-code>"
 
-_is_withheld = ContextVar("is_withheld", default=False)
+_is_redacting = ContextVar("is_redacting", default=False)
 _shows_code_errors = ContextVar("shows_code_errors", default=False)
 
 
 @contextmanager
-def withheld(is_on: bool = True, shows_code_errors: bool = False) -> Iterator[None]:
+def redact_errors(is_on: bool = True, shows_code_errors: bool = False) -> Iterator[None]:
     """Keep the content of files out of the messages that are made in this block, and in tasks that it starts."""
-    token = _is_withheld.set(is_on)
+    token = _is_redacting.set(is_on)
     code_token = _shows_code_errors.set(shows_code_errors)
     try:
         yield
     finally:
         # The coroutine of an abandoned task is closed in another context, where there is nothing to reset.
         with suppress(ValueError):
-            _is_withheld.reset(token)
+            _is_redacting.reset(token)
             _shows_code_errors.reset(code_token)
 
 
-def is_withheld() -> bool:
+def is_redacting() -> bool:
     """Return whether messages must leave out the content of files."""
-    return _is_withheld.get()
+    return _is_redacting.get()
 
 
-def quote(value: object) -> str:
+def safe_repr(value: object) -> str:
     """Return a value from the data for an error message."""
-    if not is_withheld():
+    if not is_redacting():
         return repr(value)
     log.warning("the next message is about the value %r", value)
     return "a value that is shown only in the worker's log"
 
 
-def detail(error: BaseException) -> str:
+def safe_error_text(error: BaseException) -> str:
     """Return the text of an error that may quote a file."""
-    if not is_withheld():
+    if not is_redacting():
         return str(error)
     log.warning("the next message is about this error: %s", error)
     return "the worker's log says why"
 
 
-def line_of(error: BaseException) -> str:
+def user_code_location(error: BaseException) -> str:
     """Return the line of the user's code that raised an error, such as " (model.py, line 7)", to append to a message.
 
     This is the innermost line outside installed libraries; empty if there is none. For a class that was sent from a
@@ -68,7 +68,7 @@ def line_of(error: BaseException) -> str:
     """
     frames = traceback.extract_tb(error.__traceback__)[1:]
     for frame in reversed(frames):
-        if frame.filename == _SENT_CODE:
+        if frame.filename == _UNPICKLED_CODE_FILENAME:
             return f" ({frame.name}, line {frame.lineno})"
         file = Path(frame.filename)
         # Compiled libraries name their sources by relative paths, such as pyarrow/_csv.pyx.
@@ -80,8 +80,8 @@ def line_of(error: BaseException) -> str:
 def describe_error(error: BaseException) -> str:
     """Return type, text and line of an error in user code."""
     name = type(error).__name__
-    line = line_of(error)
-    if not is_withheld() or _shows_code_errors.get():
+    line = user_code_location(error)
+    if not is_redacting() or _shows_code_errors.get():
         return f"{name}: {error}{line}"
     log.warning("the next message is about this error: %s: %s%s", name, error, line)
     if isinstance(error, FileNotFoundError) and error.filename is not None:
@@ -89,16 +89,16 @@ def describe_error(error: BaseException) -> str:
     return f"{name}{line}, which the worker's log explains"
 
 
-def traced(error: BaseException) -> BaseException | None:
+def exception_to_log(error: BaseException) -> BaseException | None:
     """Return the error whose traceback belongs in the log; None if the message of paramserver says it all."""
     if not isinstance(error, ParamserverError):
         return error
     cause: BaseException | None = error
     while isinstance(cause, ParamserverError):
         cause = cause.__cause__ or cause.__context__
-    return cause if cause is not None and line_of(cause) else None
+    return cause if cause is not None and user_code_location(cause) else None
 
 
-def exit_call(end: SystemExit) -> str:
+def format_exit(error: SystemExit) -> str:
     """Return the call that has ended the user's code, such as `exit(1)`."""
-    return f"exit({end.code if end.code is None or isinstance(end.code, int) else quote(end.code)})"
+    return f"exit({error.code if error.code is None or isinstance(error.code, int) else safe_repr(error.code)})"

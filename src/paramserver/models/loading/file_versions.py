@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.models.files.locations import downloaded, list_files
+from paramserver.models.files.locations import fetch_local_copy, list_files
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.imported_files import CodeFile, sources_of
@@ -22,24 +22,24 @@ from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.source_version import OTHER_ROWS, OWN_DATA, is_sketch, versions_differ
 
-#: Files up to this size are compared in full. Larger files are compared by `_SAMPLES` blocks, including the first and
+#: Files up to this size are compared in full. Larger files are compared by `_SAMPLED_BLOCKS` blocks, including the first and
 #: the last.
-WHOLE_BYTES = 1 << 22
-_SAMPLES = 64
-_BLOCK_BYTES = WHOLE_BYTES // _SAMPLES
+MAX_FULL_HASH_BYTES = 1 << 22
+_SAMPLED_BLOCKS = 64
+_BLOCK_BYTES = MAX_FULL_HASH_BYTES // _SAMPLED_BLOCKS
 
-_LINE_ENDINGS = (
+_LINE_ENDINGS_HINT = (
     ". In a large file, or one with line breaks inside cells, line endings count too. To keep Git from changing them "
     "on Windows, add a line such as `*.csv -text` to .gitattributes"
 )
 
 #: The keys of `data` that can name files.
-_DATA = ("source", "label", "validation", "test")
+_DATA_FILE_KEYS = ("source", "label", "validation", "test")
 
 
 def with_versions(job: Job, access: Access) -> Job:
     """Return the job with the versions of the files that it names, as they are now on this machine."""
-    names = [job.data.file_of(key) for key in _DATA]
+    names = [job.data.file_of(key) for key in _DATA_FILE_KEYS]
     versions: dict[str, str] = {}
     for name in (job.task.use, *custom_methods(job).values(), *names):
         versions |= {key: source.digest for key, source in _sources(name, access).items()}
@@ -84,7 +84,7 @@ def check_source(job: Job, access: Access, known: str) -> str:
     version = check_data(job, job.data.source, access)
     if is_url(job.data.source):
         # The client does not download the data, so only the workers know its version.
-        version = _files_version(lambda: downloaded(job.data.source, access))
+        version = _files_version(lambda: fetch_local_copy(job.data.source, access))
     if versions_differ(version, known):
         check_same_version(job, version, known, _line_endings_hint(job.data.source, access))
     return version
@@ -163,7 +163,7 @@ def _files_version(find: Callable[[], Path]) -> str:
     # Whatever is wrong with the data is reported when it is opened.
     with suppress(RequestError, OSError, ValueError):
         if files := _files_at(find()):
-            return _sampled(files)
+            return _sampled_digest(files)
     return ""
 
 
@@ -171,10 +171,10 @@ def _files_at(path: Path) -> list[Path]:
     return [path] if path.is_file() else list_files(path)
 
 
-def _sampled(files: list[Path]) -> str:
+def _sampled_digest(files: list[Path]) -> str:
     """Return a digest of the names, the sizes and the samples of files."""
     hasher = hashlib.sha256()
-    blocks = max(_SAMPLES // len(files), 2)
+    blocks = max(_SAMPLED_BLOCKS // len(files), 2)
     for file in files:
         size = file.stat().st_size
         if len(files) > 1:
@@ -210,5 +210,5 @@ def _line_endings_hint(name: str, access: Access) -> str:
         _files_at(access.data_path(name))[0].open("rb") as file,
     ):
         if _is_text(file.read(_BLOCK_BYTES)):
-            return _LINE_ENDINGS
+            return _LINE_ENDINGS_HINT
     return ""

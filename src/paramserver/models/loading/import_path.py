@@ -18,26 +18,26 @@ from itertools import takewhile
 from pathlib import Path
 from types import CodeType, ModuleType
 
-from paramserver.models.loading.path_rules import PACKAGE_FOLDERS, folded
+from paramserver.models.loading.path_rules import PACKAGE_FOLDERS, casefolded_parts
 from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
 #: The attribute of a module's spec with the `digest_of` its file when it was imported.
-DIGEST = "__paramserver_digest__"
+DIGEST_ATTRIBUTE = "__paramserver_digest__"
 
-_PACKAGE = Path(sys.modules["paramserver"].__path__[0]).resolve()
+_PACKAGE_FOLDER = Path(sys.modules["paramserver"].__path__[0]).resolve()
 
 #: In an editable install, three subpackages are top-level folders of the clone.
-_IN_CLONE = ("server", "worker", "client") if _PACKAGE.parent.name == "src" else ()
+_TOP_LEVEL_SUBPACKAGES = ("server", "worker", "client") if _PACKAGE_FOLDER.parent.name == "src" else ()
 
 #: Folders of installed code: the standard library, third-party packages and paramserver itself.
-_INSTALLED = frozenset(
-    folded(path.resolve())
+_INSTALLED_FOLDERS = frozenset(
+    casefolded_parts(path.resolve())
     for path in (
         *(Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
-        _PACKAGE,
-        *(_PACKAGE.parents[1] / name for name in _IN_CLONE),
+        _PACKAGE_FOLDER,
+        *(_PACKAGE_FOLDER.parents[1] / name for name in _TOP_LEVEL_SUBPACKAGES),
     )
 )
 
@@ -122,7 +122,7 @@ class AsWritten(SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         """Record the version of the file, and run it."""
-        setattr(module.__spec__, DIGEST, digest_of(self.get_data(self.path)))
+        setattr(module.__spec__, DIGEST_ATTRIBUTE, digest_of(self.get_data(self.path)))
         super().exec_module(module)
 
 
@@ -165,6 +165,6 @@ def _spec_of(name: str, file: Path) -> ModuleSpec | None:
 
 def is_installed(path: Path) -> bool:
     """Return whether a file belongs to Python or an installed package."""
-    parts = folded(path.resolve())
+    parts = casefolded_parts(path.resolve())
     # The packages of an environment can lie outside of it, as with `venv --system-site-packages`.
-    return not PACKAGE_FOLDERS.isdisjoint(parts) or any(parts[: len(folder)] == folder for folder in _INSTALLED)
+    return not PACKAGE_FOLDERS.isdisjoint(parts) or any(parts[: len(folder)] == folder for folder in _INSTALLED_FOLDERS)

@@ -29,10 +29,10 @@ class CodeFile(NamedTuple):
 
 
 #: Cache of each file's import statements, by digest: a large library takes seconds to parse.
-_parsed: dict[str, list[tuple[int, str]]] = {}
+_imports_by_digest: dict[str, list[tuple[int, str]]] = {}
 
 #: `importlib.invalidate_caches` may raise a `KeyError` if two threads call it at once.
-_invalidating = threading.Lock()
+_invalidation_lock = threading.Lock()
 
 
 def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
@@ -54,15 +54,15 @@ def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
 def scan_imports(origin: str, folder: Path) -> ImportScan:
     """Follow the imports of a module or a file. The arguments and errors are those of `sources_of`."""
     # New files would not be found otherwise.
-    with _invalidating:
+    with _invalidation_lock:
         importlib.invalidate_caches()
     if origin.endswith(".py"):
         file = folder / origin
-        scan = ImportScan(lambda name: _top_level(name, file.parent))
+        scan = ImportScan(lambda name: _locate_top_level(name, file.parent))
         if file.is_file():
             scan.add_file(origin, file, "")
     else:
-        scan = ImportScan(lambda name: _top_level(name, folder))
+        scan = ImportScan(lambda name: _locate_top_level(name, folder))
         scan.add_module(origin)
     return scan
 
@@ -91,9 +91,9 @@ class ImportScan:
         if b"sys.path" in content:
             self.mentions_sys_path = True
         source = self.sources[key] = CodeFile(file, digest_of(content))
-        if source.digest not in _parsed:
-            _parsed[source.digest] = [*_imports(content)]
-        for level, module in _parsed[source.digest]:
+        if source.digest not in _imports_by_digest:
+            _imports_by_digest[source.digest] = [*_imports(content)]
+        for level, module in _imports_by_digest[source.digest]:
             parents = package.split(".")[: package.count(".") + 2 - level] if level else []
             if name := ".".join(filter(None, [*parents, module])):
                 self.add_module(name)
@@ -103,12 +103,12 @@ class ImportScan:
         parts = name.split(".")
         if parts[0] in sys.stdlib_module_names or not all(map(str.isidentifier, parts)):
             return
-        file, places = self._locate(parts[0])
-        if file is None and not places:
+        file, folders = self._locate(parts[0])
+        if file is None and not folders:
             self.missing.add(parts[0])
         for count, part in enumerate(parts, start=1):
             if count > 1:
-                file, places = locate_in(part, places)
+                file, folders = locate_in(part, folders)
             if file is None:
                 continue
             if file.suffix != ".py" or is_installed(file):
@@ -118,11 +118,11 @@ class ImportScan:
             self.add_file(key, file, ".".join(parts[: count if is_package else count - 1]))
 
 
-def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
+def _locate_top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
     """Return the file of a module that the code in a folder imports, and the folders of its submodules."""
-    file, places = locate_in(name, [folder])
+    file, folders = locate_in(name, [folder])
     if file is not None and (spec := PathFinder.find_spec(name, search_order(folder))) and spec.origin == str(file):
-        return file, places
+        return file, folders
     spec = getattr(sys.modules.get(name), "__spec__", None)
     # Another project may have imported the module from its own folder.
     if spec is None or spec.origin is None or isinstance(spec.loader, AsWritten):
@@ -131,26 +131,26 @@ def _top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]:
         return Path(spec.origin), [*map(Path, spec.submodule_search_locations or ())]
     if file is None and spec is not None:
         # A folder without `__init__.py` counts only if there is no module of this name anywhere.
-        places = [*map(Path, spec.submodule_search_locations or ()), *places]
-    return file, places
+        folders = [*map(Path, spec.submodule_search_locations or ()), *folders]
+    return file, folders
 
 
-def locate_in(name: str, places: Sequence[Path]) -> tuple[Path | None, list[Path]]:
-    """Search `places` for a module. Return its file, if it has one, and the folders of its submodules."""
-    for place in places:
-        package = place / name / "__init__.py"
+def locate_in(name: str, folders: Sequence[Path]) -> tuple[Path | None, list[Path]]:
+    """Search `folders` for a module. Return its file, if it has one, and the folders of its submodules."""
+    for search_folder in folders:
+        package = search_folder / name / "__init__.py"
         if package.is_file():
             return package, [package.parent]
-        file = place / f"{name}.py"
+        file = search_folder / f"{name}.py"
         if file.is_file():
             return file, []
-    return None, [place / name for place in places if (place / name).is_dir()]
+    return None, [search_folder / name for search_folder in folders if (search_folder / name).is_dir()]
 
 
 def _imports(content: bytes) -> Iterator[tuple[int, str]]:
     """Yield (number of leading dots, module name) for each import in a file."""
     try:
-        tree = tree_of(content)
+        tree = parse_source(content)
     except (SyntaxError, ValueError, RecursionError):
         # The import will report it.
         return
@@ -176,7 +176,7 @@ def imported_by(code: CodeType) -> Iterator[str]:
             yield from imported_by(instruction.argval)
 
 
-def tree_of(source: bytes) -> ast.Module:
+def parse_source(source: bytes) -> ast.Module:
     """Return the syntax tree of a module.
 
     Raises:
@@ -195,7 +195,7 @@ def defined_names(source: bytes) -> dict[str, str] | None:
     Returns None if only running the module can tell: it imports `*`, has a `__getattr__`, or is not valid Python.
     """
     try:
-        waiting: list[ast.AST] = [tree_of(source)]
+        waiting: list[ast.AST] = [parse_source(source)]
     except (SyntaxError, ValueError):
         return None
     defined: dict[str, str] = {}

@@ -18,10 +18,10 @@ PACKAGE_FOLDERS = frozenset({"site-packages", "dist-packages"})
 
 #: Folders that belong to another Python or to a package manager, or that are hidden, such as .venv.
 #: Names starting with two dots do not count as hidden, because Kubernetes mounts the owner's files through ..data.
-_FOREIGN = re.compile(r"/(lib(64)?/(python|pypy)\d[^/]*|node_modules|\.[^./][^/]*)/")
+_FOREIGN_FOLDER = re.compile(r"/(lib(64)?/(python|pypy)\d[^/]*|node_modules|\.[^./][^/]*)/")
 
 #: Windows opens a device for these names, in every folder and with every suffix.
-_DEVICE = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|(com|lpt)[1-9¹²³]) *([.:].*)?", re.IGNORECASE | re.DOTALL)
+_DEVICE_NAME = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|(com|lpt)[1-9¹²³]) *([.:].*)?", re.IGNORECASE | re.DOTALL)
 #: The second name that Windows gives to a long one, such as SITE-P~1 for site-packages.
 _SHORT_NAME = re.compile(r"[^.]{0,6}~\d+(\.[^.]{1,3})?")
 
@@ -32,7 +32,7 @@ def path_in_job(base: P, name: str) -> P:
     return base / (f"./{name}" if path.drive and not path.root else name)
 
 
-def folded(path: PurePath) -> tuple[str, ...]:
+def casefolded_parts(path: PurePath) -> tuple[str, ...]:
     """Return the parts of a path as Windows and macOS compare them: without case and without invisible characters."""
     text = path.as_posix()
     if not text.isascii():
@@ -57,7 +57,7 @@ def path_hazard(path: PurePath, folders: Iterable[PurePath]) -> str:
         # The last part may be `data.py:load`. Readers look for a file of this name before they load the function.
         file, _, function = part.rpartition(":")
         name = file if file and function.isidentifier() and number == len(path.parts) else part
-        if part == "??" or _DEVICE.fullmatch(name):
+        if part == "??" or _DEVICE_NAME.fullmatch(name):
             return f"{part!r} is a device on Windows"
         if ":" in name:
             return f"{part!r} names a stream on Windows"
@@ -77,4 +77,6 @@ def is_user_code(path: PurePath, base: PurePath) -> bool:
     inside = path.relative_to(base)
     if isinstance(path, PureWindowsPath) and any(":" in part or _SHORT_NAME.fullmatch(part) for part in inside.parts):
         return False
-    return PACKAGE_FOLDERS.isdisjoint(folded(path)) and not _FOREIGN.search(f"/{'/'.join(folded(inside))}/")
+    return PACKAGE_FOLDERS.isdisjoint(casefolded_parts(path)) and not _FOREIGN_FOLDER.search(
+        f"/{'/'.join(casefolded_parts(inside))}/"
+    )

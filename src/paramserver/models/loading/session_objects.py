@@ -40,10 +40,10 @@ SUFFIX = ".pickle"
 PREFIX = "session:"
 
 #: Larger arrays are stored apart, so that several processes share their memory.
-_LARGE_BYTES = 1 << 16
+_LARGE_ARRAY_BYTES = 1 << 16
 #: The first bytes of a file with separately stored arrays. The length of the pickle follows.
-_WITH_ARRAYS = b"\x93ARRAYS\0"
-_HEADER_BYTES = len(_WITH_ARRAYS) + 8
+_ARRAYS_MAGIC = b"\x93ARRAYS\0"
+_HEADER_BYTES = len(_ARRAYS_MAGIC) + 8
 _ALIGNMENT = 64
 #: `on_disk` compares this many bytes at a time.
 _BLOCK_BYTES = 1 << 20
@@ -70,10 +70,10 @@ def write(folder: Path, title: str, value: Any, with_user_modules: bool = False)
     path = folder / f"{title}-{_digest(code)}{SUFFIX}"
     with path.open("wb") as file:
         if arrays:
-            file.write(_WITH_ARRAYS + len(code).to_bytes(8, "little"))
+            file.write(_ARRAYS_MAGIC + len(code).to_bytes(8, "little"))
         file.write(code)
         for array in arrays:
-            file.seek(_aligned(file.tell()))
+            file.seek(_align_offset(file.tell()))
             file.write(array)
     return path
 
@@ -116,16 +116,16 @@ def pickled(value: Any, with_user_modules: bool = False) -> tuple[bytes, list[me
         for module in user_modules:
             cloudpickle.unregister_pickle_by_value(module)
     folders = _module_folders(code_files)
-    described = [(array.nbytes, _digest(array)) for array in arrays]
-    return cloudpickle.dumps((folders, described) if arrays else folders) + code, arrays
+    array_headers = [(array.nbytes, _digest(array)) for array in arrays]
+    return cloudpickle.dumps((folders, array_headers) if arrays else folders) + code, arrays
 
 
 def _module_folders(code_files: set[str]) -> list[str]:
     """Return the folders in which another process must look for the modules that these files import, in order."""
     parents = {str(parent) for file in code_files for parent in Path(file).parents}
     project_folders = sorted(parents.intersection(added_folders), reverse=True)
-    searched = search_order(*project_folders) if project_folders else program_path()
-    return [*dict.fromkeys(str(Path(folder).resolve()) for folder in searched)]
+    search_path = search_order(*project_folders) if project_folders else program_path()
+    return [*dict.fromkeys(str(Path(folder).resolve()) for folder in search_path)]
 
 
 def _dumps(value: Any, arrays: list[memoryview], code_files: set[str]) -> bytes:
@@ -137,7 +137,7 @@ def _dumps(value: Any, arrays: list[memoryview], code_files: set[str]) -> bytes:
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, part: Any) -> Any:
-            if torch is not None and type(part) is torch.Tensor and _is_plain(part):
+            if torch is not None and type(part) is torch.Tensor and _is_large_dense_tensor(part):
                 return torch.from_numpy, (part.numpy(),)
             if part is os.environ:
                 # After `from os import environ`, all variables would be written, with the user's keys among them.
@@ -156,7 +156,7 @@ def _dumps(value: Any, arrays: list[memoryview], code_files: set[str]) -> bytes:
     def stays_in_pickle(buffer: pickle.PickleBuffer) -> bool:
         """Append a large buffer to `arrays`; return True for a small one, which stays in the pickle."""
         raw = buffer.raw()
-        if raw.nbytes < _LARGE_BYTES:
+        if raw.nbytes < _LARGE_ARRAY_BYTES:
             return True
         arrays.append(raw)
         return False
@@ -166,9 +166,9 @@ def _dumps(value: Any, arrays: list[memoryview], code_files: set[str]) -> bytes:
     return file.getvalue()
 
 
-def _is_plain(tensor: Any) -> bool:
+def _is_large_dense_tensor(tensor: Any) -> bool:
     """Return whether a tensor is large and is laid out in memory like a numpy array."""
-    if tensor.device.type != "cpu" or tensor.requires_grad or tensor.is_sparse or tensor.nbytes < _LARGE_BYTES:
+    if tensor.device.type != "cpu" or tensor.requires_grad or tensor.is_sparse or tensor.nbytes < _LARGE_ARRAY_BYTES:
         return False
     is_whole = tensor.is_contiguous() and tensor.untyped_storage().nbytes() == tensor.nbytes
     return is_whole and not str(tensor.dtype).endswith(("bfloat16", "float8_e4m3fn", "float8_e5m2"))
@@ -197,19 +197,19 @@ def read(source: Path) -> Any:
     # Read only once, because the file could be changed between the check and the use.
     with source.open("rb") as opened:
         start = opened.read(_HEADER_BYTES)
-        has_arrays = start.startswith(_WITH_ARRAYS)
+        has_arrays = start.startswith(_ARRAYS_MAGIC)
         code = opened.read(int.from_bytes(start[-8:], "little")) if has_arrays else start + opened.read()
         offset = opened.tell()
-        mapped = _mapped(opened.fileno()) if has_arrays else b""
+        mapped = _map_file(opened.fileno()) if has_arrays else b""
     if not source.stem.endswith(f"-{_digest(code)}"):
         raise ValueError("somebody has changed the file: its content does not match the hash in its name")
     file = io.BytesIO(code)
     folders = cloudpickle.load(file)
     arrays = []
     if has_arrays:
-        folders, described = folders
-        for size, _ in described:
-            offset = _aligned(offset)
+        folders, array_headers = folders
+        for size, _ in array_headers:
+            offset = _align_offset(offset)
             arrays.append(memoryview(mapped)[offset : offset + size])
             offset += size
     for folder in folders:
@@ -224,12 +224,12 @@ def _unpickle(file: io.BytesIO, arrays: list[memoryview], folders: list[Path]) -
         if name == "paramserver":
             # The writer may have used another clone.
             return None, []
-        module_file, places = locate_in(name, folders)
+        module_file, submodule_folders = locate_in(name, folders)
         loaded_file = getattr(sys.modules.get(name), "__file__", None)
         if loaded_file and (module_file is None or Path(loaded_file).resolve() != module_file.resolve()):
             # A package that is already imported must not get the submodules of another copy.
             return module_file, []
-        return module_file, places
+        return module_file, submodule_folders
 
     @cache
     def claim(module: str) -> None:
@@ -264,7 +264,7 @@ def _unpickle(file: io.BytesIO, arrays: list[memoryview], folders: list[Path]) -
     return Unpickler(file, buffers=arrays).load()
 
 
-def _mapped(descriptor: int) -> _Mapping:
+def _map_file(descriptor: int) -> _Mapping:
     mapping = _Mapping(descriptor, 0, access=mmap.ACCESS_COPY)
     mapping.unchanged = mmap.mmap(descriptor, len(mapping), access=mmap.ACCESS_READ)
     _mappings.add(mapping)
@@ -289,7 +289,7 @@ def on_disk(array: NDArray[Any]) -> NDArray[Any] | None:
     return None
 
 
-def _aligned(offset: int) -> int:
+def _align_offset(offset: int) -> int:
     """Return the next offset in a file at which an array may begin."""
     return (offset + _ALIGNMENT - 1) // _ALIGNMENT * _ALIGNMENT
 

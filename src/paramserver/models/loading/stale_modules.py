@@ -15,7 +15,7 @@ from pathlib import Path
 from types import ModuleType
 
 from paramserver.models.loading.import_path import (
-    DIGEST,
+    DIGEST_ATTRIBUTE,
     AsWritten,
     added_folders,
     claimed,
@@ -30,7 +30,7 @@ from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
-_RESTART = "restart Python (in a notebook, the kernel)"
+_RESTART_ADVICE = "restart Python (in a notebook, the kernel)"
 
 
 def check_modules(sources: Mapping[str, CodeFile], error: type[RequestError]) -> None:
@@ -43,10 +43,10 @@ def check_modules(sources: Mapping[str, CodeFile], error: type[RequestError]) ->
         if other != file:
             raise error(
                 f"{file} cannot be imported, because this program already uses {other} as {name!r}: rename one of "
-                f"them, or {_RESTART} and use only one"
+                f"them, or {_RESTART_ADVICE} and use only one"
             )
         if module is not None and _is_edited(module, source):
-            raise error(f"{file} was edited after this program had imported it: {_RESTART}")
+            raise error(f"{file} was edited after this program had imported it: {_RESTART_ADVICE}")
     for name, source in wanted.items():
         _claim(name, source.file)
 
@@ -61,7 +61,7 @@ def check_missing(names: Iterable[str], own_folders: Iterable[Path], error: type
             place = spec.origin or f"a folder named {name}"
             raise error(
                 f"`import {name}` would give {place}, which belongs to another project: put a module of this name "
-                f"beside the file that imports it, and {_RESTART}"
+                f"beside the file that imports it, and {_RESTART_ADVICE}"
             )
 
 
@@ -119,13 +119,15 @@ def _claim(name: str, file: Path) -> None:
 def _is_edited(module: ModuleType, source: CodeFile) -> bool:
     if (spec := module.__spec__) is None:
         return False
-    if not hasattr(spec, DIGEST):
+    if not hasattr(spec, DIGEST_ATTRIBUTE):
         # The program has imported the module itself, at some time since it started.
         if (changed := source.file.stat().st_mtime) >= started_at():
             with suppress(OSError):
                 # An import after the edit would have replaced the bytecode.
                 if spec.cached and Path(spec.cached).stat().st_mtime < changed:
                     return True
-            log.warning("%s was edited while this program ran; if that was after its import, %s", spec.origin, _RESTART)
-        setattr(spec, DIGEST, source.digest)
-    return bool(getattr(spec, DIGEST) != source.digest)
+            log.warning(
+                "%s was edited while this program ran; if that was after its import, %s", spec.origin, _RESTART_ADVICE
+            )
+        setattr(spec, DIGEST_ATTRIBUTE, source.digest)
+    return bool(getattr(spec, DIGEST_ATTRIBUTE) != source.digest)

@@ -30,10 +30,10 @@ from paramserver.wire.errors import DataError, RequestError, did_you_mean
 from paramserver.wire.job.schema_errors import NAME_A_CLASS, NAME_ARRAYS
 from paramserver.wire.job.section import is_custom
 
-_GUARD = 'put code that starts something under `if __name__ == "__main__":`'
+_MAIN_GUARD_ADVICE = 'put code that starts something under `if __name__ == "__main__":`'
 
 #: While one of the user's files is being loaded: the calls that were refused since then.
-_refused: ContextVar[list[str]] = ContextVar("refused")
+_refused_calls: ContextVar[list[str]] = ContextVar("refused")
 #: Number of open `only_the_main_thread_starts` blocks.
 _main_thread_blocks = 0
 
@@ -52,11 +52,11 @@ def check_may_start(call: str) -> None:
     Raises:
         RequestError: if a thread started by such a file makes the call.
     """
-    if (refused := _refused.get(None)) is not None:
+    if (refused := _refused_calls.get(None)) is not None:
         refused.append(call)
         raise _OnlyLoaded(call)
     if _main_thread_blocks and threading.current_thread() is not threading.main_thread():
-        raise _StrayCall(f"{call} was called by a file that was loaded for its model or data: {_GUARD}")
+        raise _StrayCall(f"{call} was called by a file that was loaded for its model or data: {_MAIN_GUARD_ADVICE}")
 
 
 @contextmanager
@@ -73,11 +73,11 @@ def only_the_main_thread_starts() -> Iterator[None]:
 @contextmanager
 def _loading() -> Iterator[list[str]]:
     """Mark a block that loads a file, which must not start anything. Yield the list of refused calls."""
-    token = _refused.set([])
+    token = _refused_calls.set([])
     try:
-        yield _refused.get()
+        yield _refused_calls.get()
     finally:
-        _refused.reset(token)
+        _refused_calls.reset(token)
 
 
 def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
@@ -127,7 +127,7 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
     except AttributeError:
         hint = did_you_mean(attribute, (known for known in vars(module) if not known.startswith("_")))
         raise error(
-            f"{name!r}: {origin} has no {attribute!r}{hint}{_hidden(origin, attribute, folder, module)}"
+            f"{name!r}: {origin} has no {attribute!r}{hint}{_shadowing_hint(origin, attribute, folder, module)}"
         ) from None
     access.check_object(name, loaded, error)
     return loaded
@@ -162,7 +162,7 @@ def load_written(name: str, path: Path, error: type[RequestError]) -> Any:
             raise error(f"{name!r}: no such file: {path}") from None
         except (Exception, SystemExit) as cause:
             if refused:
-                raise error(f"{name!r}: one of its modules calls {refused[0]}: {_GUARD}") from None
+                raise error(f"{name!r}: one of its modules calls {refused[0]}: {_MAIN_GUARD_ADVICE}") from None
             reason = describe_error(cause) if isinstance(cause, Exception) else "one of its modules ends the program"
             raise error(f"{name!r} cannot be loaded: {reason}") from cause
 
@@ -200,12 +200,14 @@ def _execute(name: str, origin: str, spec: ModuleSpec, attribute: str, error: ty
                 raise error(f"{name!r}: {cause}") from None
             if is_stopped:
                 action = f"calls {refused[0]}" if refused else "ends the program"
-                raise error(f"{name!r}: {origin} {action} before it defines {attribute!r}: {_GUARD}") from None
+                raise error(
+                    f"{name!r}: {origin} {action} before it defines {attribute!r}: {_MAIN_GUARD_ADVICE}"
+                ) from None
             raise error(f"{name!r}: importing {origin} failed: {describe_error(cause)}") from cause
     return module
 
 
-def _hidden(origin: str, attribute: str, folder: Path, module: ModuleType) -> str:
+def _shadowing_hint(origin: str, attribute: str, folder: Path, module: ModuleType) -> str:
     """Return a hint if an installed module hides a file of the same name in `folder`."""
     path = Path(*origin.split(".")).with_suffix(".py")
     location = getattr(module, "__file__", None) or "a built-in module"

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from paramserver.models.loading.error_text import quote
+from paramserver.models.loading.error_text import safe_repr
 from paramserver.tabular.columns.cells import (
     Kind,
     as_text,
@@ -159,6 +159,6 @@ class ColumnConverter:
             start, stop = (middle, stop) if is_fit else (start, middle)
         others = "dates such as 2024-12-31" if self.kind == "date" else "numbers"
         return DataError(
-            f"{place(start)}: column {self.name!r} holds {others}, but also {quote(strings[start].as_py())}: correct "
+            f"{place(start)}: column {self.name!r} holds {others}, but also {safe_repr(strings[start].as_py())}: correct "
             "the cell, convert the column first, for example with pandas, or name it in `categories` or `ignore`"
         )

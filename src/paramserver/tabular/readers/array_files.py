@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.loading.access import Access
-from paramserver.models.loading.error_text import detail
+from paramserver.models.loading.error_text import safe_error_text
 from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.readers.memory import as_source
 from paramserver.tabular.source import Source
@@ -51,7 +51,7 @@ def open_npz(path: Path, choice: ColumnChoice) -> Source:
                 raise DataError(f"{path}: no array {missing[0]!r}{hint} Arrays: {', '.join(archive.files)}")
             arrays = [archive[name] for name in wanted]
     except (zipfile.BadZipFile, ValueError, OSError, EOFError) as error:
-        raise DataError(f"{path}: not a readable .npz file: {detail(error)}") from None
+        raise DataError(f"{path}: not a readable .npz file: {safe_error_text(error)}") from None
     source = as_source(str(path), tuple(arrays) if choice.has_label else arrays[0], choice)
     source.label = label
     return source
@@ -62,5 +62,5 @@ def _load(path: Path) -> NDArray[Any]:
         array: NDArray[Any] = np.load(path, mmap_mode="r", allow_pickle=False)
     except (ValueError, OSError, EOFError) as error:
         hint = "; save numbers with array.astype(float)" if "allow_pickle" in str(error) else ""
-        raise DataError(f"{path}: not a readable .npy file: {detail(error)}{hint}") from None
+        raise DataError(f"{path}: not a readable .npy file: {safe_error_text(error)}{hint}") from None
     return array

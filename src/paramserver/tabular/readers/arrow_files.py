@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import ipc, parquet
 
-from paramserver.models.loading.error_text import detail
+from paramserver.models.loading.error_text import safe_error_text
 from paramserver.tabular.columns.column_roles import ColumnChoice, cleaned
 from paramserver.tabular.readers.parts import TableFile, open_parts
 from paramserver.tabular.source import Source, place_in
@@ -81,4 +81,4 @@ def _opened(path: Path) -> Iterator[Any]:
         with pa.OSFile(str(path)) as file:
             yield file
     except (pa.ArrowException, OSError) as error:
-        raise DataError(f"{path}: not a readable Parquet or Feather file: {detail(error)}") from None
+        raise DataError(f"{path}: not a readable Parquet or Feather file: {safe_error_text(error)}") from None

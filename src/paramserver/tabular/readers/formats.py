@@ -10,10 +10,10 @@ from typing import Any
 from numpy.typing import NDArray
 
 from paramserver.models.examples import call_source
-from paramserver.models.files.locations import downloaded, list_files
+from paramserver.models.files.locations import fetch_local_copy, list_files
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
-from paramserver.models.loading.error_text import detail, is_withheld
+from paramserver.models.loading.error_text import is_redacting, safe_error_text
 from paramserver.models.loading.user_code import load_object
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import ColumnChoice, TrainingColumns
@@ -66,7 +66,7 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
         return as_source(source.removeprefix(session_objects.PREFIX), access.objects[source], wanted)
     if source.startswith("builtin:"):
         return open_builtin(source, wanted)
-    path = downloaded(source, access) if is_url(source) else access.data_path(source)
+    path = fetch_local_copy(source, access) if is_url(source) else access.data_path(source)
     try:
         if path.is_file():
             return _open_files(path, [path], access, wanted)
@@ -108,10 +108,10 @@ def _open_files(path: Path, parts: Sequence[Path], access: Access, choice: Colum
     try:
         return _open_as(kind, path, parts, access, choice)
     except DataError as error:
-        if not is_withheld() or kind != "csv" or all(_kinds_by_suffix(part) for part in parts):
+        if not is_redacting() or kind != "csv" or all(_kinds_by_suffix(part) for part in parts):
             raise
         # Any text can be taken for the header of a table, so the message might quote a password.
-        raise unsupported(path, detail(error)) from None
+        raise unsupported(path, safe_error_text(error)) from None
 
 
 def _open_as(kind: str, path: Path, parts: Sequence[Path], access: Access, choice: ColumnChoice) -> Source:

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from paramserver.models.loading.error_text import detail
+from paramserver.models.loading.error_text import safe_error_text
 from paramserver.tabular.columns.cells import from_numpy, kind_of, numbers
 from paramserver.tabular.columns.column_roles import UNNAMED_LABEL, ColumnChoice, Columns, TrainingColumns, cleaned
 from paramserver.tabular.columns.column_types import ColumnConverter
@@ -161,7 +161,7 @@ def arrow_array(origin: str, values: Any) -> Any:
         return pa.array(values, pa.string())
     except (pa.ArrowInvalid, pa.ArrowTypeError, pa.ArrowNotImplementedError) as error:
         if as_array(origin, values).dtype.kind not in "OUST":
-            raise DataError(f"{origin}: cannot be read: {detail(error)}") from None
+            raise DataError(f"{origin}: cannot be read: {safe_error_text(error)}") from None
         return pa.array([None if _is_missing(value) else str(value) for value in values], pa.string())
 
 
@@ -175,7 +175,7 @@ def as_array(origin: str, values: Any) -> NDArray[Any]:
         array = np.asarray(values)
         return array.astype(np.float64) if array.dtype == np.longdouble else array
     except ValueError as error:
-        raise DataError(f"{origin}: the data cannot be converted to an array: {detail(error)}") from None
+        raise DataError(f"{origin}: the data cannot be converted to an array: {safe_error_text(error)}") from None
 
 
 def columns_of(data: Any) -> tuple[list[str], list[Any]]:

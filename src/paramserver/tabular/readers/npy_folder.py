@@ -14,7 +14,7 @@ from numpy.lib import format as npy_format
 from numpy.typing import NDArray
 
 from paramserver.models.files.cache import entry
-from paramserver.models.loading.error_text import detail
+from paramserver.models.loading.error_text import safe_error_text
 from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.source import COLUMN_ATTRIBUTES, Rows, Source
 from paramserver.tabular.sparse import mapped_csr
@@ -93,7 +93,7 @@ def open_saved(name: str, folder: Path, choice: ColumnChoice) -> Source:
             setattr(source, attribute, tuple(value) if isinstance(value, list) else value)
         source.categories = {int(column): categories for column, categories in source.categories.items()}
     except (OSError, LookupError, ValueError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
-        raise DataError(f"{name}: {DESCRIPTION} or an array is damaged: {detail(error)}") from None
+        raise DataError(f"{name}: {DESCRIPTION} or an array is damaged: {safe_error_text(error)}") from None
     return source
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.models.loading.error_text import quote
+from paramserver.models.loading.error_text import safe_repr
 from paramserver.tabular.source import WITHOUT_LABEL, SelectedRows, Source
 from paramserver.tabular.sparse import Features
 from paramserver.v1 import paramserver_pb2 as pb
@@ -125,7 +125,7 @@ def in_dtype(values: Features, dtype: np.dtype[Any]) -> Features:
     except FloatingPointError:
         largest = float(np.nanmax(np.abs(values if is_dense else values.data)))
         raise DataError(
-            f'the data have the value {quote(largest)}, which is too large for {dtype}: set dtype="float64", '
+            f'the data have the value {safe_repr(largest)}, which is too large for {dtype}: set dtype="float64", '
             "or scale it"
         ) from None
 

@@ -16,7 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
-from paramserver.models.denominators import STATE_DENOMINATOR
+from paramserver.models.denominators import DENOMINATOR_ADVICE
 from paramserver.models.examples import tree_map
 from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of
 from paramserver.models.loading.session_objects import on_disk
@@ -188,7 +188,7 @@ class TorchModule(FrameworkModel):
                 placed.embeddings.check(lambda: self._backward(placed, batch))
         self._step = None
         if math.isnan(loss) and self._denominator[0] is None and not self._objective.is_built_in:
-            raise NotFinite(f"the loss is nan. If it is 0/0, a mean over no targets, {STATE_DENOMINATOR}")
+            raise NotFinite(f"the loss is nan. If it is 0/0, a mean over no targets, {DENOMINATOR_ADVICE}")
         grad = Params()
         out = out or {}
         for name, like in params.items():

@@ -16,29 +16,29 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 
 #: The summary of the run, written when an attempt ends.
-RESULT = "result.json"
+RESULT_FILE = "result.json"
 
 #: Folder for data of the user's program.
 DATA_FOLDER = "data"
 
 #: The state directory of the run's own server, or the copy of a running server's snapshot.
-STATE = "state"
+STATE_FOLDER = "state"
 
-HISTORY = "history.jsonl"
+HISTORY_FILE = "history.jsonl"
 
 #: Which worker computed which step, for trace viewers.
-TRACE = "trace.json"
+TRACE_FILE = "trace.json"
 
-LOGS = "logs"
+LOGS_FOLDER = "logs"
 
 #: Locked by the process that trains the run. NFS locks files, but not directories.
-LOCK = "lock"
+LOCK_FILE = "lock"
 
 #: With less free space than this, a disk counts as full: a process may not even start.
-_FULL_BYTES = 1 << 16
+_MIN_FREE_BYTES = 1 << 16
 
 #: Where the command line puts runs that are not given a directory.
-RUNS = Path("runs")
+RUNS_FOLDER = Path("runs")
 
 
 def job_text(job: Job) -> str:
@@ -49,13 +49,13 @@ def job_text(job: Job) -> str:
 def is_full(folder: Path) -> bool:
     """Return whether the disk of a directory is full."""
     try:
-        return shutil.disk_usage(folder).free < _FULL_BYTES
+        return shutil.disk_usage(folder).free < _MIN_FREE_BYTES
     except OSError:
         return False
 
 
 @contextmanager
-def writing(run: Path) -> Iterator[None]:
+def wrap_disk_errors(run: Path) -> Iterator[None]:
     """Turn a disk error into one that names the directory."""
     try:
         yield
@@ -79,7 +79,7 @@ def runs_of(job: Job) -> list[Path]:
     """Return this user's directories that `new_run` created for the job's model, newest first."""
     name = re.compile(rf"\d{{8}}-\d{{6}}-{re.escape(_model_name(job))}(-\d+)?")
     with suppress(OSError):
-        runs = [path for path in RUNS.iterdir() if name.fullmatch(path.name) and is_own_folder(path.lstat())]
+        runs = [path for path in RUNS_FOLDER.iterdir() if name.fullmatch(path.name) and is_own_folder(path.lstat())]
         return sorted(runs, reverse=True)
     return []
 
@@ -93,14 +93,14 @@ def new_run(job: Job) -> Iterator[Path]:
     """Create a directory `runs/<timestamp>-<model>` that no other run uses. At the end, remove it if it is empty."""
     name = f"{time.strftime('%Y%m%d-%H%M%S')}-{_model_name(job)}"
     for suffix in ("", *(f"-{n}" for n in range(2, 1000))):
-        path = RUNS / f"{name}{suffix}"
+        path = RUNS_FOLDER / f"{name}{suffix}"
         created_folders = missing_folders(path)
         # Another process may have started in the same second.
-        with writing(path), suppress(FileExistsError):
+        with wrap_disk_errors(path), suppress(FileExistsError):
             path.mkdir(mode=0o700, parents=True)
             break
     else:
-        raise RequestError(f"{RUNS / name} and 998 similar directories exist; choose another one")
+        raise RequestError(f"{RUNS_FOLDER / name} and 998 similar directories exist; choose another one")
     try:
         yield path
     finally:
@@ -117,5 +117,5 @@ def read_text(file: Path) -> str:
 def result_entry(run: Path, key: str) -> Any:
     """Return an entry of `result.json`, such as `status`; None if the last attempt of the run has not ended."""
     with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
-        return json.loads((run / RESULT).read_text(encoding="utf-8"))[key]
+        return json.loads((run / RESULT_FILE).read_text(encoding="utf-8"))[key]
     return None

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.client.connection.updates import Point, Validation
-from paramserver.training.directory.files import HISTORY
+from paramserver.training.directory.files import HISTORY_FILE
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ def read_history(run: Path) -> tuple[list[Point], list[Validation]]:
     """
     points = []
     validations = []
-    for entry in map(json.loads, (run / HISTORY).read_text(encoding="utf-8").splitlines()):
+    for entry in map(json.loads, (run / HISTORY_FILE).read_text(encoding="utf-8").splitlines()):
         if "validation" in entry:
             validations.append(as_validation(entry))
         else:

@@ -26,21 +26,21 @@ from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, write_the
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import (
     DATA_FOLDER,
-    HISTORY,
-    LOCK,
-    LOGS,
-    RESULT,
-    STATE,
-    TRACE,
+    HISTORY_FILE,
+    LOCK_FILE,
+    LOGS_FOLDER,
+    RESULT_FILE,
+    STATE_FOLDER,
+    TRACE_FILE,
     job_text,
     missing_folders,
     read_text,
     remove_empty,
     result_entry,
-    writing,
+    wrap_disk_errors,
 )
 from paramserver.training.directory.history import HistoryFile
-from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, read_origin, write_origin
+from paramserver.training.directory.run_origin import ORIGIN_FILE, RunOrigin, read_origin, write_origin
 from paramserver.training.results.timeline import chrome_trace
 from paramserver.wire.errors import RequestError, RunInUse
 from paramserver.wire.job.schema import Job
@@ -49,14 +49,14 @@ from paramserver.wire.job.timing import Death, Span
 log = logging.getLogger(__name__)
 
 #: How long to wait for the lock. The children of a killed program hold it until they notice that it has died.
-LOCK_WAIT_S = 8.0
+LOCK_TIMEOUT_S = 8.0
 
 #: The files that a run writes. Everything else in its directory belongs to the user.
-_FILES = frozenset((JOB, ORIGIN, DATA, SCALING, THETA, "theta.npz", HISTORY, TRACE, RESULT))
+_RUN_FILES = frozenset((JOB, ORIGIN_FILE, DATA, SCALING, THETA, "theta.npz", HISTORY_FILE, TRACE_FILE, RESULT_FILE))
 _CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
 _LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|failure\.txt")
 #: A file that a killed process was writing, see `new_files.atomically`.
-_PARTIAL_FILES = re.compile(rf"\.({'|'.join(map(re.escape, _FILES))})\.[0-9a-f]{{16}}")
+_PARTIAL_FILES = re.compile(rf"\.({'|'.join(map(re.escape, _RUN_FILES))})\.[0-9a-f]{{16}}")
 
 
 class RunDirectory(AbstractContextManager["RunDirectory"]):
@@ -79,18 +79,18 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     def __init__(self, path: str | Path) -> None:
         self.path = Path(path)
-        self.logs = self.path / LOGS
-        self.state = self.path / STATE
-        self.history = HistoryFile(self.path / HISTORY)
-        with writing(self.path):
+        self.logs = self.path / LOGS_FOLDER
+        self.state = self.path / STATE_FOLDER
+        self.history = HistoryFile(self.path / HISTORY_FILE)
+        with wrap_disk_errors(self.path):
             check_usable(self.path)
             _refuse_links(self.path)
             self._created_folders = missing_folders(self.logs)
             self._earlier_logs = frozenset(self.logs.iterdir()) if self.logs.exists() else frozenset()
             make_private(self.path)
-            self._lock = _lock(self.path, LOCK_WAIT_S)
+            self._lock = _lock(self.path, LOCK_TIMEOUT_S)
         try:
-            with writing(self.path):
+            with wrap_disk_errors(self.path):
                 #: How the run was started; None before its first attempt.
                 self.origin = _origin(self.path)
                 self.logs.mkdir(mode=0o700, exist_ok=True)
@@ -110,13 +110,13 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     def __exit__(self, *_: object) -> None:
         """Release the directory. If no run was left in it, remove what was created for it."""
-        if (self.path / ORIGIN).exists():
+        if (self.path / ORIGIN_FILE).exists():
             self._lock.close()
         else:
             if self._was_discarded:
                 # The server was still running during `discard`, and may have written to `state/` since.
                 self.delete_state()
-            disk.delete_locked(self.path / LOCK, self._lock)
+            disk.delete_locked(self.path / LOCK_FILE, self._lock)
             remove_empty(self._created_folders)
 
     @staticmethod
@@ -136,12 +136,12 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     @property
     def was_submitted(self) -> bool:
         """Whether a server has accepted the job of this run."""
-        return (self.path / HISTORY).exists()
+        return (self.path / HISTORY_FILE).exists()
 
     @property
     def has_trained(self) -> bool:
         """Whether an attempt has finished a step."""
-        has_history = self.was_submitted and (self.path / HISTORY).stat().st_size > 0
+        has_history = self.was_submitted and (self.path / HISTORY_FILE).stat().st_size > 0
         return has_history or any(steps for _, steps in stored_jobs(self.state))
 
     @property
@@ -175,7 +175,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     def claim(self, base: Path, workers: int | None) -> None:
         """Mark a new directory as a run, before anything else is written to it."""
         if self.is_new:
-            with writing(self.path):
+            with wrap_disk_errors(self.path):
                 write_origin(self.path, RunOrigin(self.job_id, base.as_posix(), workers, self.identity))
 
     def begin(self, job: Job, base: Path, workers: int | None) -> None:
@@ -183,9 +183,9 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         self.claim(base, workers)
         self.origin = RunOrigin(self.job_id, base.as_posix(), workers, self.identity)
         text = self._job_text = job_text(job)
-        with writing(self.path):
+        with wrap_disk_errors(self.path):
             # Do this first, so that the result of a shorter job is never mistaken for this job's.
-            (self.path / RESULT).unlink(missing_ok=True)
+            (self.path / RESULT_FILE).unlink(missing_ok=True)
             write_text(self.path / JOB, text)
             write_origin(self.path, self.origin, text)
             self._remove_files(_CODE_FILES, but_named_in=text)
@@ -193,10 +193,10 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     def restore(self, job: Job) -> None:
         """Create the directory again after its files were deleted during an attempt."""
         assert self.origin is not None
-        with writing(self.path):
+        with wrap_disk_errors(self.path):
             for folder in (self.path, self.logs, self.state):
                 make_private(folder)
-            if not (self.path / LOCK).exists():
+            if not (self.path / LOCK_FILE).exists():
                 self._lock.close()
                 self._lock = _lock(self.path, 0.0)
         self.begin(job, Path(self.origin.base), self.origin.workers)
@@ -205,7 +205,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         """Record the digests of the objects after training, so that the same objects can continue the run."""
         known = self.identity.objects
         changed = {key: [*known[key][:1], digest] for key, digest in digests.items() if digest not in known[key]}
-        if changed and self._job_text and self.origin is not None and (self.path / ORIGIN).exists():
+        if changed and self._job_text and self.origin is not None and (self.path / ORIGIN_FILE).exists():
             identity = self.origin.identity._replace(objects={**known, **changed})
             with suppress(OSError):
                 write_origin(self.path, self.origin._replace(identity=identity), self._job_text)
@@ -220,7 +220,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         Raises:
             RequestError: if the disk is full.
         """
-        with writing(self.path):
+        with wrap_disk_errors(self.path):
             write_text(self.path / DATA, json.dumps(data.summary(), indent=2) + "\n")
             scaling = {"mean": data.mean, "deviation": data.deviation}
             if arrays := {name: values for name, values in scaling.items() if values is not None}:
@@ -238,19 +238,19 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         Raises:
             RequestError: if the disk is full.
         """
-        with writing(self.path):
+        with wrap_disk_errors(self.path):
             if theta:
                 write_theta(self.path / "theta.npz", theta)
                 write_theta(self.path / THETA, theta)
             self.history.append([])
             if self.history.unwritten:
-                raise RequestError(f"{self.path / HISTORY}: the last part of the history could not be written")
+                raise RequestError(f"{self.path / HISTORY_FILE}: the last part of the history could not be written")
             if timeline:
-                write_text(self.path / TRACE, chrome_trace(timeline, deaths))
+                write_text(self.path / TRACE_FILE, chrome_trace(timeline, deaths))
             else:
                 # The trace of an earlier attempt does not belong to this result.
-                (self.path / TRACE).unlink(missing_ok=True)
-            write_text(self.path / RESULT, json.dumps(result, indent=2) + "\n")
+                (self.path / TRACE_FILE).unlink(missing_ok=True)
+            write_text(self.path / RESULT_FILE, json.dumps(result, indent=2) + "\n")
 
     def delete_data(self) -> None:
         """Delete the copy of the training data that was written for worker processes. Each attempt writes its own."""
@@ -263,12 +263,12 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     def discard(self) -> None:
         """Delete the files of the run."""
         self._was_discarded = True
-        for name in (DATA_FOLDER, STATE):
+        for name in (DATA_FOLDER, STATE_FOLDER):
             shutil.rmtree(self.path / name, ignore_errors=True)
         logs = self.logs.iterdir() if self.logs.exists() else ()
         run_logs = [file for file in logs if file not in self._earlier_logs and _LOG_FILES.fullmatch(file.name)]
         self._remove_files(_CODE_FILES)
-        for file in (*run_logs, *(self.path / name for name in _FILES - {ORIGIN}), self.path / ORIGIN):
+        for file in (*run_logs, *(self.path / name for name in _RUN_FILES - {ORIGIN_FILE}), self.path / ORIGIN_FILE):
             # A network disk may refuse to delete a log that another process is still writing.
             with suppress(OSError):
                 file.unlink(missing_ok=True)
@@ -287,7 +287,7 @@ def check_usable(path: Path) -> None:
         OSError: if it cannot be read.
     """
     names = {entry.name for entry in path.iterdir()} if path.exists() else set()
-    others = sorted(name for name in names - {LOGS, LOCK, SERVERS} if not _PARTIAL_FILES.fullmatch(name))
+    others = sorted(name for name in names - {LOGS_FOLDER, LOCK_FILE, SERVERS} if not _PARTIAL_FILES.fullmatch(name))
     if others and _origin(path) is None:
         raise RequestError(
             f"run directory {path} is not empty: it has {others[0]!r}, and no run. Choose an empty or a new one"
@@ -296,8 +296,8 @@ def check_usable(path: Path) -> None:
 
 def _refuse_links(run: Path) -> None:
     """Refuse a link or a pipe among a run's own files. It could lead anywhere, or show each process other content."""
-    run_files = (run / name for name in (*_FILES, LOCK, LOGS, STATE, DATA_FOLDER))
-    for path in chain(run_files, (run / LOGS).rglob("*"), (run / STATE).rglob("*")):
+    run_files = (run / name for name in (*_RUN_FILES, LOCK_FILE, LOGS_FOLDER, STATE_FOLDER, DATA_FOLDER))
+    for path in chain(run_files, (run / LOGS_FOLDER).rglob("*"), (run / STATE_FOLDER).rglob("*")):
         if path.is_symlink() or path.is_fifo():
             raise RequestError(
                 f"{path} is a link or a pipe, which a run never has: remove it. To keep a run on another disk, move "
@@ -313,7 +313,7 @@ def _origin(path: Path) -> RunOrigin | None:
         return None
     except ValueError as error:
         raise RequestError(
-            f"{path / ORIGIN} is damaged, so the job of the run is not known: {error}. paramserver.load still reads "
+            f"{path / ORIGIN_FILE} is damaged, so the job of the run is not known: {error}. paramserver.load still reads "
             "its model"
         ) from None
     return origin if origin.job_id else None
@@ -321,7 +321,7 @@ def _origin(path: Path) -> RunOrigin | None:
 
 def _lock(path: Path, wait_s: float) -> BinaryIO:
     """Lock a run directory until the returned file is closed, or this process ends."""
-    file = (path / LOCK).open("ab")
+    file = (path / LOCK_FILE).open("ab")
     deadline = time.monotonic() + wait_s
     while True:
         try:

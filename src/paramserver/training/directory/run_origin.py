@@ -14,7 +14,7 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import LENGTH_KEYS, Job
 from paramserver.wire.security.keys import ensure_signing_key, is_signed, sign
 
-ORIGIN = "origin.json"
+ORIGIN_FILE = "origin.json"
 
 
 class RunIdentity(NamedTuple):
@@ -64,7 +64,7 @@ def write_origin(run: Path, origin: RunOrigin, job: str = "") -> None:
         ensure_signing_key()
         signature = sign(_signed_text(job, origin))
     fields = origin._asdict() | {"identity": origin.identity._asdict(), "signature": signature}
-    write_text(run / ORIGIN, json.dumps(fields, indent=2) + "\n")
+    write_text(run / ORIGIN_FILE, json.dumps(fields, indent=2) + "\n")
 
 
 def read_origin(run: Path) -> RunOrigin:
@@ -75,7 +75,7 @@ def read_origin(run: Path) -> RunOrigin:
         ValueError: if it is damaged.
     """
     try:
-        fields = json.loads((run / ORIGIN).read_text(encoding="utf-8"))
+        fields = json.loads((run / ORIGIN_FILE).read_text(encoding="utf-8"))
         job, objects, length, name = RunIdentity(**fields["identity"])
         identity = RunIdentity(dict(job), dict(objects), dict(length), str(name))
         # The length becomes part of the job even without a valid signature, and other keys could name code.
@@ -93,11 +93,11 @@ def signed_record(run: Path) -> SignedRecord | None:
         job = (run / JOB).read_text(encoding="utf-8")
         origin = read_origin(run)
         if is_signed(_signed_text(job, origin), str(origin.signature)):
-            return SignedRecord(_moved(job, origin.folder, run.resolve()), origin)
+            return SignedRecord(_relocate_job(job, origin.folder, run.resolve()), origin)
     return None
 
 
-def _moved(job: str, before: str, now: Path) -> Job:
+def _relocate_job(job: str, before: str, now: Path) -> Job:
     """Return the job of a run that may have been moved or copied. Its former place may hold another run by now."""
     old, new = (json.dumps(f"{folder}/")[:-1] for folder in (before, now.as_posix()))
     return Job.from_json(job.replace(old, new))

@@ -12,7 +12,7 @@ from paramserver.snapshots.snapshot import Snapshot, whole_theta
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.tabular.linear_units import to_data_units
 from paramserver.tabular.saved_model import JOB, THETA, SavedModel, read_saved
-from paramserver.training.directory.files import LOGS, STATE, result_entry
+from paramserver.training.directory.files import LOGS_FOLDER, STATE_FOLDER, result_entry
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
@@ -32,9 +32,9 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
     # A stopped attempt writes its parameters too.
     if not (folder / JOB).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):
         return read_saved(folder), None
-    snapshots = newest_snapshots(folder / STATE)
+    snapshots = newest_snapshots(folder / STATE_FOLDER)
     if not snapshots:
-        if (folder / THETA).exists() or not (folder / LOGS).exists():
+        if (folder / THETA).exists() or not (folder / LOGS_FOLDER).exists():
             return read_saved(folder), None
         raise RequestError(f"the run in {folder} is not finished, and has no snapshot with parameters yet")
     first = snapshots[0]

@@ -54,13 +54,13 @@ from paramserver.worker.runner import Compute, Runner
 from paramserver.worker.session import WorkerSession
 
 #: Time between the updates of a job in this process.
-UPDATE_EVERY_S = 0.1
+UPDATE_INTERVAL_S = 0.1
 
 #: How long `forecast` trains. L-BFGS gets the longer time, within which many of its searches finish.
-TRIAL_S, SEARCH_TRIAL_S = 0.5, 1.0
+TRIAL_DURATION_S, LBFGS_TRIAL_DURATION_S = 0.5, 1.0
 
 #: L-BFGS usually takes one step for each parameter, within these limits.
-USUAL_STEPS = 15, 150
+LBFGS_STEP_RANGE = 15, 150
 
 
 class Training:
@@ -182,7 +182,7 @@ class Training:
 
 def likely_steps(job: Job, total: int, parameters: int) -> int:
     """Return how many steps a job will probably take, at most `total`."""
-    min_steps, max_steps = USUAL_STEPS
+    min_steps, max_steps = LBFGS_STEP_RANGE
     return min(total, max(min_steps, min(max_steps, parameters))) if job.optimizer.uses_line_search else total
 
 
@@ -222,7 +222,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         training.is_awaited = self._update_due.is_set
         self._next_update = 0.0
         self._is_trial = False
-        self._created = time.monotonic()
+        self._created_at = time.monotonic()
         #: The number of steps that were finished before this process started.
         self._start_step = min(training.controller.engine.clocks)
         #: When this process began to train.
@@ -274,15 +274,15 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         # The first step may have compiled something.
         first_step, since = self._first_step if self._first_step[0] < steps else (self._start_step, self._started_at)
         step_s = (now - since) / (steps - first_step)
-        left = max(0, last - steps)
+        remaining_steps = max(0, last - steps)
         # Worker processes would have to read the data again.
-        startup_s = self._started_at - self._created
-        return seconds_saved(left, step_s, controller.job.data.shards, workers) - startup_s
+        startup_s = self._started_at - self._created_at
+        return seconds_saved(remaining_steps, step_s, controller.job.data.shards, workers) - startup_s
 
     def watch(self, **_: object) -> Iterator[Update]:
-        """Train, and yield an update every `UPDATE_EVERY_S` seconds."""
+        """Train, and yield an update every `UPDATE_INTERVAL_S` seconds."""
         step = 0
-        validated = 0
+        validated_version = 0
         is_over = False
         history = self._training.controller.history
         while not is_over:
@@ -291,12 +291,12 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
             is_over = self._task.done()
             while True:
                 points = history.after(step)
-                validations = history.validations_after(validated)
+                validations = history.validations_after(validated_version)
                 if not points and not validations:
                     break
                 update = as_update(self._status(), points, validations)
                 step = points[-1].step if points else step
-                validated = validations[-1].version if validations else validated
+                validated_version = validations[-1].version if validations else validated_version
                 yield update
         self._task.result()
         yield Update(self._status(), [])
@@ -349,12 +349,12 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         # Other deadlines do not apply: a debugger may stop the only worker for hours.
         if limit_s and training.controller.clock() >= engine.train_started + limit_s:
             training.tick()
-        trial_s = SEARCH_TRIAL_S if training.controller.job.optimizer.uses_line_search else TRIAL_S
+        trial_s = LBFGS_TRIAL_DURATION_S if training.controller.job.optimizer.uses_line_search else TRIAL_DURATION_S
         # The trial of a continued job must not end while the worker reads its data.
         if self._is_trial and self._start_step and not self._first_step[0]:
             return
         if now >= (self._started_at + trial_s if self._is_trial else self._next_update):
-            self._next_update = now + UPDATE_EVERY_S
+            self._next_update = now + UPDATE_INTERVAL_S
             self._update_due.set()
 
     def _status(self) -> Status:

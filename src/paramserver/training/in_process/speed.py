@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 
 #: Assumed times in seconds: to start a worker process, and to exchange tensors in each step.
-START_S, EXCHANGE_S = 1.5, 0.003
+WORKER_STARTUP_S, EXCHANGE_COST_S = 1.5, 0.003
 #: The speed of a core while other cores compute too, relative to its speed alone.
-SPEED_UP = 0.85
+PARALLEL_EFFICIENCY = 0.85
 
 
 def seconds_saved(steps: int, step_s: float, shards: int, workers: int) -> float:
@@ -19,5 +19,5 @@ def seconds_saved(steps: int, step_s: float, shards: int, workers: int) -> float
     There are at least two workers, and each has a core and at least one shard.
     """
     # The worker with the most shards finishes last.
-    gradients_s = step_s * math.ceil(shards / workers) / shards / SPEED_UP
-    return steps * (step_s - gradients_s - EXCHANGE_S) - workers * START_S
+    gradients_s = step_s * math.ceil(shards / workers) / shards / PARALLEL_EFFICIENCY
+    return steps * (step_s - gradients_s - EXCHANGE_COST_S) - workers * WORKER_STARTUP_S

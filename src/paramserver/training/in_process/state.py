@@ -31,7 +31,7 @@ class InProcessState:
     def __init__(self, path: Path) -> None:
         self._directory = StateDirectory(path)
         #: Version and phase of the newest snapshot.
-        self._saved = -1, ""
+        self._last_saved_state = -1, ""
         self._due_at = 0.0
         self._error = ""
 
@@ -44,7 +44,7 @@ class InProcessState:
         directory = self._directory
         if (snapshot := directory.pop_newest()) is None:
             return None
-        self._saved = snapshot.version, "" if snapshot.engine is None else snapshot.engine.phase
+        self._last_saved_state = snapshot.version, "" if snapshot.engine is None else snapshot.engine.phase
         snapshot = replay_log(directory, snapshot, load)
         if segments(directory.path, directory.tag):
             # This process writes no log, so a server's log would have a gap after it.
@@ -60,11 +60,11 @@ class InProcessState:
     def save(self, controller: Controller) -> None:
         """Take a snapshot unless nothing has changed. A failure is logged, and training continues."""
         engine = controller.engine
-        if engine.phase not in ("train", "done", "stopped") or self._saved == (engine.version, engine.phase):
+        if engine.phase not in ("train", "done", "stopped") or self._last_saved_state == (engine.version, engine.phase):
             return
         try:
             self._directory.save(controller.snapshot(is_brief=True))
-            self._saved = (engine.version, engine.phase)
+            self._last_saved_state = (engine.version, engine.phase)
             self._error = ""
         except (StateError, MemoryError) as error:
             if (reason := why_no_snapshot(error)) != self._error:

@@ -20,7 +20,7 @@ from paramserver.wire.errors import RequestError
 ProgressArgument: TypeAlias = Progress | Sequence[Progress] | bool | None
 
 #: A notebook shows the progress only after this time.
-_DELAY_S = 0.5
+_DISPLAY_DELAY_S = 0.5
 
 
 def progress_function(progress: ProgressArgument) -> Progress | None:
@@ -66,7 +66,7 @@ def notebook_progress() -> Callable[[Update], None] | None:
     def show(update: Update) -> None:
         nonlocal view
         view = view.after(update.status)
-        if update.seconds < _DELAY_S:
+        if update.seconds < _DISPLAY_DELAY_S:
             return
         bar = "" if update.state in ENDED else f'<progress value="{view.share_done or 0:.3f}"></progress> '
         text = " · ".join([update.state, short_seconds(update.seconds), f"epoch {update.epoch:.3g}", *phrases(view)])

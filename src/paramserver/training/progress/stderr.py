@@ -35,17 +35,17 @@ class WithNotes:
     def __init__(self, show: Progress) -> None:
         self._show = show
         #: Number of notes in the dataset statistics, and the lines that were printed.
-        self._notes = -1
-        self._printed: set[str] = set()
+        self._note_count = -1
+        self._printed_lines: set[str] = set()
 
     def __call__(self, update: Update) -> None:
         """Show an update."""
         stats = update.status.stats
-        if update.status.HasField("stats") and len(stats.notes) > self._notes:
-            self._notes = len(stats.notes)
+        if update.status.HasField("stats") and len(stats.notes) > self._note_count:
+            self._note_count = len(stats.notes)
             data = TrainingData.of(update.status)
             for line in (str(data), *(f"warning: {note}" for note in data.notes)):
-                if line not in self._printed:
-                    self._printed.add(line)
+                if line not in self._printed_lines:
+                    self._printed_lines.add(line)
                     print(line, file=sys.stderr, flush=True)
         self._show(update)

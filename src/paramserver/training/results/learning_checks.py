@@ -30,24 +30,24 @@ from paramserver.wire.errors import ParamserverError, how_to_set
 from paramserver.wire.job.schema import NEEDED_BY_SEARCH, Job
 
 #: Number of final losses that must all exceed the first to count as a rise. One alone may be due to an unusual batch.
-LAST = 10
+FINAL_LOSS_COUNT = 10
 #: Rows of the training data whose predictions are compared.
-SAMPLE = 1000
+SAMPLE_ROWS = 1000
 #: Training data with more values are not read again.
-SMALL_VALUES = 1 << 21
+MAX_REREAD_VALUES = 1 << 21
 
 #: The topic of the warning of `still_falling`, by which a log filter can recognise it.
 STILL_FALLING = "still_falling"
 #: A loss below this share of an untrained model's loss leaves little to gain.
-LOW_LOSS = 0.05
+LOW_LOSS_FRACTION = 0.05
 #: Minimum fall in the last quarter of a run, as a share of an untrained model's loss.
-CLEAR_FALL = {"linear": 0.005, "other": 0.01}
+MIN_LOSS_DROP = {"linear": 0.005, "other": 0.01}
 #: With fewer steps than this, a network's loss is compared between the two halves of the run.
-FEW_STEPS = 50
-#: A model also lowers its loss by memorising noise. That explains a fall of features / rows every `MEMORY_EPOCHS`,
-#: at most `MEMORY` times. The numbers were chosen on public tables of many sizes.
-MEMORY_EPOCHS = 30
-MEMORY = {"linear": 0.25, "other": 3.0}
+SHORT_RUN_STEPS = 50
+#: A model also lowers its loss by memorising noise. That explains a fall of features / rows every `MEMORISATION_EPOCHS`,
+#: at most `MAX_MEMORISATION` times. The numbers were chosen on public tables of many sizes.
+MEMORISATION_EPOCHS = 30
+MAX_MEMORISATION = {"linear": 0.25, "other": 3.0}
 
 
 def not_converged(job: Job, status: Status) -> str:
@@ -56,7 +56,7 @@ def not_converged(job: Job, status: Status) -> str:
     if not job.optimizer.uses_line_search or status.cause != "steps":
         return ""
     return (
-        f"lbfgs has not found the minimum after {steps} steps: set {_longer(job, steps)}, or a higher penalty l2 "
+        f"lbfgs has not found the minimum after {steps} steps: set {_longer_run_setting(job, steps)}, or a higher penalty l2 "
         "in the options of the model"
     )
 
@@ -70,14 +70,14 @@ def still_falling(job: Job, status: Status, history: Sequence[Point], best: Vali
     if best is not None and best.step < 0.75 * end.step:
         # More training has not improved the validation score.
         return ""
-    untrained = _untrained_loss(job, status.stats) or abs(history[0].loss)
+    untrained_loss = _untrained_loss(job, status.stats) or abs(history[0].loss)
     before, last, noise = _last_losses(history, is_linear)
     kind = "linear" if is_linear else "other"
-    memorised = features / status.stats.rows * min(end.epoch / MEMORY_EPOCHS, MEMORY[kind])
-    clear = max(2 * noise, (CLEAR_FALL[kind] + memorised) * untrained)
-    if not (before - last > clear and abs(last) > LOW_LOSS * untrained):
+    memorised = features / status.stats.rows * min(end.epoch / MEMORISATION_EPOCHS, MAX_MEMORISATION[kind])
+    min_drop = max(2 * noise, (MIN_LOSS_DROP[kind] + memorised) * untrained_loss)
+    if not (before - last > min_drop and abs(last) > LOW_LOSS_FRACTION * untrained_loss):
         return ""
-    advice = f"set {_longer(job, end.epoch)}"
+    advice = f"set {_longer_run_setting(job, end.epoch)}"
     allows_lbfgs = all(attrgetter(key)(job) == value for key, value in NEEDED_BY_SEARCH.items() if "batch" not in key)
     if is_linear and allows_lbfgs and not job.task.start:
         advice += ', or use the optimizer "lbfgs", without batch_size, epochs, steps and other optimizer settings'
@@ -92,7 +92,7 @@ def _last_losses(history: Sequence[Point], is_linear: bool) -> tuple[float, floa
         # All whole epochs have the same rows, so their mean losses are free of the noise of batches.
         whole = losses[: round(len(losses) * epochs / history[-1].epoch)]
         losses = np.array([part.mean() for part in np.array_split(whole, min(len(whole), epochs))])
-    elif len(losses) < FEW_STEPS and not is_linear:
+    elif len(losses) < SHORT_RUN_STEPS and not is_linear:
         # Noise would hide the fall within a quarter, and a network hardly converges so soon.
         before, last = np.array_split(losses, 2)
         return before.mean(), last.mean(), 0.0
@@ -108,7 +108,7 @@ def _untrained_loss(job: Job, stats: pb.DatasetStats) -> float:
     return stats.label_deviation**2
 
 
-def _longer(job: Job, epochs: float) -> str:
+def _longer_run_setting(job: Job, epochs: float) -> str:
     """Return the setting that trains ten times as long as a run of this many epochs."""
     if job.train.steps is not None:
         return f"steps={10 * job.train.steps}"
@@ -119,14 +119,14 @@ def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -
     """Warn if the loss is higher at the end than at the start."""
     if len(history) < 2 or job.privacy is not None:
         return ""
-    count = min(LAST, len(history) // 2)
+    count = min(FINAL_LOSS_COUNT, len(history) // 2)
     # A model begins at the mean label of its first batch, so the loss of a tiny first batch is too low.
-    is_tiny = 0 < job.data.batch_size < LAST
+    is_tiny = 0 < job.data.batch_size < FINAL_LOSS_COUNT
     first = max(point.loss for point in history[: count if is_tiny else 1])
     last = history[-count:]
     # After a warm start, the first loss is already low, and other batches may have slightly higher losses. After only
     # a few steps, a small difference is noise.
-    margin = abs(first) if job.task.start or len(history) < 2 * LAST else 0.0
+    margin = abs(first) if job.task.start or len(history) < 2 * FINAL_LOSS_COUNT else 0.0
     if min(point.loss for point in last) <= first + margin:
         return ""
     scaling = "" if job.data.standardize or not stats.features else f", or set {how_to_set('data.standardize', True)}"
@@ -178,24 +178,24 @@ def after_training(
     if not any(warnings.values()):
         # The data may exist only on other machines, or be read differently there.
         with suppress(ParamserverError, OSError):
-            warnings["same_prediction"] = same_prediction(*_sample(job, status, model, theta, access))
+            warnings["same_prediction"] = same_prediction(*_sample_predictions(job, status, model, theta, access))
     warnings["rows_removed"] = rows_removed(job, status)
     return {topic: text for topic, text in warnings.items() if text}
 
 
-def _sample(
+def _sample_predictions(
     job: Job, status: Status, model: Model, theta: Mapping[str, NDArray[Any]], access: Access
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return predictions for evenly spaced training rows, and all labels; both empty if reading would be slow."""
     name = job.data.source
     stats = status.stats
     is_here = name.startswith((PREFIX, "builtin:")) or (access.base / name).expanduser().exists()
-    is_small = 0 < stats.rows * stats.features <= SMALL_VALUES
+    is_small = 0 < stats.rows * stats.features <= MAX_REREAD_VALUES
     if job.task.use not in BUILT_IN or job.data.sites or not is_here or not is_small:
         return np.empty(0), np.empty(0)
     source = open_data(job, access, stats)
     x, y = source.read(0, source.rows)
-    rows = np.unique(np.linspace(0, source.rows - 1, SAMPLE, dtype=np.int64))
+    rows = np.unique(np.linspace(0, source.rows - 1, SAMPLE_ROWS, dtype=np.int64))
     if job.data.missing == "drop":
         rows = rows[~have_missing_values(x)[rows]]
     batch = batch_without_labels(copy_rows(x, rows), source, encoding_of(job, status), job, name)

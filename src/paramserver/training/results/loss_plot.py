@@ -21,16 +21,16 @@ COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#0
 DASHES = ("-", "--", ":", "-.")
 GREY = "#777777"
 #: Validation curves have a marker at each point.
-_MARKED: dict[str, Any] = {"marker": "o", "markersize": 3.5}
+_MARKER_STYLE: dict[str, Any] = {"marker": "o", "markersize": 3.5}
 
 #: The axis is logarithmic if the largest loss is more than this many times the smallest.
-_LOGARITHMIC_FROM = 5.0
+_LOG_SCALE_RATIO = 5.0
 #: Losses are clipped here, because the ends of the axis must be finite.
 _MAX_LOSS = 1e100
 #: Curves with fewer points are not smoothed.
 _MIN_SMOOTHED_POINTS = 30
 #: Width of the moving average, as a share of all points.
-_SMOOTHED_OVER = 0.04
+_SMOOTHING_FRACTION = 0.04
 #: Maximum number of points drawn for a curve.
 _MAX_POINTS = 2000
 
@@ -53,7 +53,7 @@ def colours_of(names: Iterable[str]) -> dict[str, str]:
     return {name: COLOURS[number % len(COLOURS)] for number, name in enumerate(names)}
 
 
-def losses_png(named: Mapping[str, Losses]) -> bytes | None:
+def losses_png(results: Mapping[str, Losses]) -> bytes | None:
     """Return a picture of the losses of results; None if matplotlib is not installed."""
     try:
         from matplotlib.figure import Figure
@@ -61,33 +61,33 @@ def losses_png(named: Mapping[str, Losses]) -> bytes | None:
         return None
     figure = Figure(figsize=(7, 3), layout="constrained")
     file = io.BytesIO()
-    draw_losses(figure.subplots(), named)
+    draw_losses(figure.subplots(), results)
     figure.savefig(file, format="png", dpi=100)
     return file.getvalue()
 
 
-def draw_losses(axes: Axes, named: Mapping[str, Losses], columns: int = 5) -> None:
+def draw_losses(axes: Axes, results: Mapping[str, Losses], columns: int = 5) -> None:
     """Draw the training and validation losses of all results against time, with a legend of several `columns`."""
-    curves = [(_curve(result.history), _curve(result.validations)) for result in named.values()]
+    curves = [(_curve(result.history), _curve(result.validations)) for result in results.values()]
     losses = [loss for pair in curves for _, values in pair for loss in values if math.isfinite(loss)]
-    if not losses and any(result.job.privacy for result in named.values()):
+    if not losses and any(result.job.privacy for result in results.values()):
         text = "Private training reports no loss. Add validation data to see one."
         axes.text(0.5, 0.5, text, ha="center", transform=axes.transAxes)
     is_log = use_log_scale_if_wide(axes, losses)
-    colours = colours_of(named)
-    have_same_optimizer = len({result.optimizer for result in named.values()}) == 1
-    for number, (name, (training, validation)) in enumerate(zip(named, curves, strict=True)):
+    colours = colours_of(results)
+    have_same_optimizer = len({result.optimizer for result in results.values()}) == 1
+    for number, (name, (training, validation)) in enumerate(zip(results, curves, strict=True)):
         style: dict[str, Any] = {"color": colours[name], "linestyle": DASHES[number % len(DASHES)], "linewidth": 1.5}
         seconds, line = training
         if len(line) >= _MIN_SMOOTHED_POINTS:
-            axes.plot(_thinned(seconds), _thinned(line), color=colours[name], linewidth=0.8, alpha=0.25)
-            line = np.exp(smoothed(np.log(line))) if is_log else smoothed(line)
-        label = name if have_same_optimizer else f"{name} ({named[name].optimizer})"
-        axes.plot(_thinned(seconds), _thinned(line), label=label, **style)
-        axes.plot(*validation, alpha=0.7, **_MARKED, **style)
-    if any(result.validations for result in named.values()):
+            axes.plot(_subsample(seconds), _subsample(line), color=colours[name], linewidth=0.8, alpha=0.25)
+            line = np.exp(moving_average(np.log(line))) if is_log else moving_average(line)
+        label = name if have_same_optimizer else f"{name} ({results[name].optimizer})"
+        axes.plot(_subsample(seconds), _subsample(line), label=label, **style)
+        axes.plot(*validation, alpha=0.7, **_MARKER_STYLE, **style)
+    if any(result.validations for result in results.values()):
         axes.plot([], color=GREY, label="training")
-        axes.plot([], color=GREY, label="validation", **_MARKED)
+        axes.plot([], color=GREY, label="validation", **_MARKER_STYLE)
     axes.margins(x=0)
     axes.set_xlim(left=0)
     axes.set_xlabel("seconds")
@@ -99,7 +99,7 @@ def draw_losses(axes: Axes, named: Mapping[str, Losses], columns: int = 5) -> No
 
 def use_log_scale_if_wide(axes: Axes, losses: Sequence[float]) -> bool:
     """Make the vertical axis logarithmic if these losses span a wide range; return whether they do."""
-    is_log = bool(losses) and 0 < _LOGARITHMIC_FROM * min(losses) < max(losses)
+    is_log = bool(losses) and 0 < _LOG_SCALE_RATIO * min(losses) < max(losses)
     if is_log:
         axes.set_yscale("log")
         axes.set_yticks(_log_ticks(min(losses), max(losses)))
@@ -123,15 +123,15 @@ def _log_ticks(low: float, high: float) -> list[float]:
     return [tick for tick in ticks if low <= tick <= high * (1 + 1e-9)]
 
 
-def _thinned(values: NDArray[Any]) -> NDArray[Any]:
+def _subsample(values: NDArray[Any]) -> NDArray[Any]:
     """Subsample the values to as many as a picture can show. The last value is always kept."""
     every = max(1, math.ceil(len(values) / _MAX_POINTS))
     return values[::-every][::-1]
 
 
-def smoothed(values: NDArray[Any]) -> NDArray[Any]:
+def moving_average(values: NDArray[Any]) -> NDArray[Any]:
     """Return the moving average of the values."""
-    reach = max(1, round(len(values) * _SMOOTHED_OVER / 2))
-    window = np.ones(2 * reach + 1)
+    radius = max(1, round(len(values) * _SMOOTHING_FRACTION / 2))
+    window = np.ones(2 * radius + 1)
     # At the ends, the average has fewer values.
     return np.convolve(values, window, "same") / np.convolve(np.ones(len(values)), window, "same")

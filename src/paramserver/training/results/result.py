@@ -19,7 +19,7 @@ from paramserver.models.model import Model
 from paramserver.tabular.linear_units import is_converted
 from paramserver.tabular.saved_model import DATA, JOB, SCALING, read_saved
 from paramserver.tabular.training_data import TrainingData
-from paramserver.training.directory.files import RESULT, TRACE
+from paramserver.training.directory.files import RESULT_FILE, TRACE_FILE
 from paramserver.training.directory.history import as_validation, read_history
 from paramserver.training.results.loss_plot import losses_png
 from paramserver.training.results.timeline import busy_shares, read_trace
@@ -122,34 +122,34 @@ class Result:
     @property
     def coefficients(self) -> Any:
         """The weights of a linear model by the name of the feature, see `TrainedModel.coefficients`."""
-        return self._trained().coefficients
+        return self._require_model().coefficients
 
     @property
     def classes(self) -> NDArray[Any]:
         """The labels of the classes, in the order of `predict_proba`; empty if predictions are not classes."""
-        return self._trained().classes
+        return self._require_model().classes
 
     def evaluate(self, data: Any) -> dict[str, float]:
         """Return the scores on data with labels, see `TrainedModel.evaluate`."""
-        return self._trained().evaluate(data)
+        return self._require_model().evaluate(data)
 
     def predict(self, x: Any) -> NDArray[Any]:
         """Return the predicted label of each row of new data, see `TrainedModel.predict`."""
-        return self._trained().predict(x)
+        return self._require_model().predict(x)
 
     def predict_proba(self, x: Any) -> NDArray[Any]:
         """Return the probability of each class for each row, in the order of `model.classes`."""
-        return self._trained().predict_proba(x)
+        return self._require_model().predict_proba(x)
 
     def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
         """Return the best items for a user, see `TrainedModel.recommend`."""
-        return self._trained().recommend(user, n, exclude)
+        return self._require_model().recommend(user, n, exclude)
 
     def save(self, folder: str | Path) -> None:
         """Write the trained model to a directory, from which `load` reads it. An earlier model there is replaced."""
-        self._trained().save(folder)
+        self._require_model().save(folder)
 
-    def _trained(self) -> TrainedModel:
+    def _require_model(self) -> TrainedModel:
         if self.model is None:
             raise NotReady(
                 f"the run has no trained model: it {self.status} before the first parameters ({self.reason})"
@@ -207,14 +207,14 @@ def read_result(run: Path, job: Job, model: Model) -> Result:
     try:
         notes = tuple(json.loads((run / DATA).read_text(encoding="utf-8"))["notes"])
         return replace(
-            _recorded(run, job),
+            _read_summary(run, job),
             theta=theta,
             data=replace(TrainingData.from_encoding(job, encoding), notes=notes),
             model=TrainedModel(model, job, encoding, theta),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise RequestError(
-            f"the run in {run} is finished, but its files cannot be read: {error}. Delete its {RESULT} to write them "
+            f"the run in {run} is finished, but its files cannot be read: {error}. Delete its {RESULT_FILE} to write them "
             "again from the last snapshot"
         ) from None
 
@@ -228,26 +228,28 @@ def read_without_model(run: Path) -> Result:
     if not (run / JOB).is_file():
         why = f"has no {JOB}" if run.is_dir() else "is not a directory"
         raise RequestError(f"{run} {why}; the run directory of `paramserver train` or ps.train is expected")
-    if not (run / RESULT).exists():
+    if not (run / RESULT_FILE).exists():
         raise RequestError(
-            f"{run} has no {RESULT}: its training has not ended, or it holds only a saved model. Wait until the "
+            f"{run} has no {RESULT_FILE}: its training has not ended, or it holds only a saved model. Wait until the "
             "training ends, or name the run directory"
         )
     try:
-        return _recorded(run, Job.from_json((run / JOB).read_text(encoding="utf-8")))
+        return _read_summary(run, Job.from_json((run / JOB).read_text(encoding="utf-8")))
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError, JobError) as error:
         raise RequestError(f"the files of the run in {run} cannot be read: {error}") from None
 
 
-def _recorded(run: Path, job: Job) -> Result:
+def _read_summary(run: Path, job: Job) -> Result:
     """Return the result in a run directory, without the parameters, the data and the model."""
-    summary = json.loads((run / RESULT).read_text(encoding="utf-8"))
+    summary = json.loads((run / RESULT_FILE).read_text(encoding="utf-8"))
     history, validations = read_history(run)
-    timeline, deaths = read_trace((run / TRACE).read_text(encoding="utf-8")) if (run / TRACE).exists() else ([], [])
-    plain = "status", "cause", "reason", "metrics", "steps", "seconds", "theta_sha256"
+    timeline, deaths = (
+        read_trace((run / TRACE_FILE).read_text(encoding="utf-8")) if (run / TRACE_FILE).exists() else ([], [])
+    )
+    summary_fields = "status", "cause", "reason", "metrics", "steps", "seconds", "theta_sha256"
     worker_fields = "gradient_counts", "bytes_exchanged", "platforms", "unrepeatable"
     return Result(
-        **{name: summary[name] for name in (*plain, *worker_fields)},
+        **{name: summary[name] for name in (*summary_fields, *worker_fields)},
         job=job,
         run=run,
         history=history,

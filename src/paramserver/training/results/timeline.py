@@ -20,7 +20,7 @@ def steps_by_worker(timeline: Sequence[Span], deaths: Sequence[Death] = ()) -> d
     return {name: steps[name] for name in sorted(steps, key=natural_order)}
 
 
-def begin(timeline: Sequence[Span]) -> float:
+def start_time(timeline: Sequence[Span]) -> float:
     """Return when the first recorded step began. The server forgets the oldest steps of a long run."""
     return min(span.start for span in timeline)
 
@@ -29,7 +29,7 @@ def busy_shares(timeline: Sequence[Span], window: tuple[float, float] = (0.0, ma
     """Return the share of time that each worker spent computing, from 0 to 1. Only time within `window` counts."""
     if not timeline:
         return {}
-    start = max(window[0], begin(timeline))
+    start = max(window[0], start_time(timeline))
     end = min(window[1], max(span.end for span in timeline))
     if end <= start:
         return dict.fromkeys(steps_by_worker(timeline), 0.0)
@@ -43,7 +43,7 @@ def readable_seconds(timeline: Sequence[Span], max_steps: int) -> float:
     """Return how many seconds from the start of a timeline pass until a worker has computed `max_steps`."""
     ends = [span.end for span in timeline]
     crowded = [spans[max_steps - 1].end for spans in steps_by_worker(timeline).values() if len(spans) >= max_steps]
-    return min([max(ends), *crowded]) - begin(timeline)
+    return min([max(ends), *crowded]) - start_time(timeline)
 
 
 def mean_seconds(steps: Sequence[Span]) -> float:

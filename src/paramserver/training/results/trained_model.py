@@ -43,7 +43,7 @@ from paramserver.tabular.sparse import hashed
 from paramserver.tabular.training_data import encoding_of, predicts_classes
 from paramserver.training.client import Client
 from paramserver.training.directory.files import job_text
-from paramserver.training.directory.run_origin import ORIGIN, RunOrigin, signed_record, write_origin
+from paramserver.training.directory.run_origin import ORIGIN_FILE, RunOrigin, signed_record, write_origin
 from paramserver.training.directory.saved_run import latest_model
 from paramserver.training.results.evaluate import score
 from paramserver.wire.errors import DataError, ModelError, RequestError
@@ -60,26 +60,26 @@ log = logging.getLogger(__name__)
 #: Number of rows that are predicted at once. This limits the memory for their features.
 BLOCK_ROWS = 1 << 14
 #: `recommend` ranks an item as if it had this many more ratings at the mean.
-USUAL_RATINGS = 20
+PRIOR_RATING_COUNT = 20
 #: The guarantee of a private model, for readers without paramserver.
-PRIVACY = "privacy.json"
+PRIVACY_FILE = "privacy.json"
 #: The files of a saved model. Its own code is in `model-HASH.pickle`.
-_FILE = re.compile(
-    "|".join([*map(re.escape, (JOB, DATA, SCALING, THETA, ORIGIN, PRIVACY)), r"model-[0-9a-f]{32}\.pickle"])
+_MODEL_FILE_PATTERN = re.compile(
+    "|".join([*map(re.escape, (JOB, DATA, SCALING, THETA, ORIGIN_FILE, PRIVACY_FILE)), r"model-[0-9a-f]{32}\.pickle"])
 )
 
 #: In JSON: the user and the password of a URL, and the query of a URL of a cloud storage, which may hold a token.
-_PASSWORD = re.compile(
+_URL_CREDENTIALS = re.compile(
     r'(?<=://)(?!(?<=hdfs://)[\w.-]+:\d+/)[^"/:]*:[^"?\s]*@|(?:(?<=\+http://)|(?<=\+https://))[^"/?]*@'
 )
-_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|az|hdfs|hf|fsspec\+\w+)://[^"]*?)\?[\w&.-]+=[^"]*')
+_URL_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|az|hdfs|hf|fsspec\+\w+)://[^"]*?)\?[\w&.-]+=[^"]*')
 #: Anywhere in a file: the password of a URL, which is not a port, and a part of a query that looks like a token.
-_SECRETS = (
+_SECRET_PATTERNS = (
     re.compile(rb"://[\w.%@-]*:(?!\d{2,5}/)[!-9;-~]+@"),
     re.compile(rb"[?&]([\w-]{1,30}[_-])?(?i:sig|signature|token|key|password)=[\w%]{4}"),
 )
 #: Number of bytes of a model's file that are searched for secrets. Its large arrays come last.
-_SEARCHED_BYTES = 1 << 26
+_SECRET_SCAN_BYTES = 1 << 26
 
 
 class TrainedModel:
@@ -188,7 +188,7 @@ class TrainedModel:
         """Return the items that a matrix factorization rates highest for a user, the best first.
 
         The first of the two columns of the training data names the users, and the second one the items. An item with
-        few ratings may score well by chance, so it is ranked as if it had `USUAL_RATINGS` more ratings at the mean.
+        few ratings may score well by chance, so it is ranked as if it had `PRIOR_RATING_COUNT` more ratings at the mean.
 
         Args:
             user: a user of the training data.
@@ -211,19 +211,19 @@ class TrainedModel:
                 f"{columns[1]!r} has more than {self.job.data.max_categories:,} different items, which are not "
                 "listed in the model: predict the values of those that are of interest"
             )
-        if not users.many and _name(user) not in users.values:
+        if not users.many and _id_text(user) not in users.values:
             raise DataError(f"{columns[0]!r} has no {user!r} in the training data, so the model knows nothing about it")
-        left_out = {*map(_name, [exclude] if isinstance(exclude, str) else exclude)}
+        left_out = {*map(_id_text, [exclude] if isinstance(exclude, str) else exclude)}
         candidates = np.array([item for item in items.values if item not in left_out])
         values = self.predict(
-            dict(zip(columns, ([_name(user)] * len(candidates), candidates.tolist()), strict=True))
+            dict(zip(columns, ([_id_text(user)] * len(candidates), candidates.tolist()), strict=True))
         ).ravel()
         keys = hashed(columns[1], candidates.tolist(), np.arange(len(candidates)))
         known = self.theta["factors.keys"]
-        places = np.minimum(np.searchsorted(known, keys), len(known) - 1)
-        learnt = self.model.evidence(self.theta["factors.rows"][places])  # type: ignore[attr-defined]
-        ratings = stats.rows * learnt / learnt.sum()
-        values = (values - self.theta["mean"]) * ratings / (ratings + USUAL_RATINGS)
+        row_indices = np.minimum(np.searchsorted(known, keys), len(known) - 1)
+        evidence = self.model.evidence(self.theta["factors.rows"][row_indices])  # type: ignore[attr-defined]
+        ratings = stats.rows * evidence / evidence.sum()
+        values = (values - self.theta["mean"]) * ratings / (ratings + PRIOR_RATING_COUNT)
         best = candidates[np.argsort(-values, kind="stable")[:n]]
         return best.astype(np.int64) if items.whole else best
 
@@ -295,7 +295,7 @@ class TrainedModel:
         target = Path(folder)
         folder, old = (target.with_name(f".{target.name}.{os.getpid()}.{part}") for part in ("new", "old"))
         names = sorted(file.name for file in target.iterdir()) if target.is_dir() else []
-        others = [name for name in names if not _FILE.fullmatch(name)]
+        others = [name for name in names if not _MODEL_FILE_PATTERN.fullmatch(name)]
         if others:
             raise RequestError(f"{target} has other files, such as {others[0]}; choose an empty or a new directory")
         try:
@@ -323,9 +323,9 @@ class TrainedModel:
             saved = saved._replace(job=Job.from_dict(json.loads(self.job.to_json()) | {"task": task}))
         write_saved(folder, saved)
         if self.privacy is not None:
-            write_text(folder / PRIVACY, json.dumps(asdict(self.privacy), indent=2) + "\n")
+            write_text(folder / PRIVACY_FILE, json.dumps(asdict(self.privacy), indent=2) + "\n")
         if self.job.task.use not in BUILT_IN:
-            write_origin(folder, RunOrigin(), _without_secrets(saved.job))
+            write_origin(folder, RunOrigin(), _redacted_job_text(saved.job))
 
     def _call(self, method: str, x: Any) -> Iterator[NDArray[Any]]:
         """Yield what a method of the model returns for the rows, block by block."""
@@ -376,7 +376,7 @@ class TrainedModel:
         return open_table("the data", data, **known)
 
 
-def _name(item: Any) -> str:
+def _id_text(item: Any) -> str:
     """Return a user or an item as text. pandas turns integers into floats if their column has an empty cell."""
     return str(int(item)) if isinstance(item, float | np.floating) and item.is_integer() else str(item)
 
@@ -388,7 +388,7 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
         OSError, RequestError: if it cannot be written.
     """
     # A saved model is passed on to others.
-    write_text(folder / JOB, _without_secrets(saved.job))
+    write_text(folder / JOB, _redacted_job_text(saved.job))
     write_text(folder / DATA, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
     if arrays := saved.encoding.scaling_tensors:
         write_theta(folder / SCALING, arrays)
@@ -400,8 +400,8 @@ def _warn_of_secrets(folder: Path) -> None:
     content = b""
     for file in (folder / JOB, *folder.glob(f"*{session_objects.SUFFIX}")):
         with file.open("rb") as opened:
-            content += opened.read(_SEARCHED_BYTES)
-    if key_search()(content) or any(form.search(content) for form in _SECRETS):
+            content += opened.read(_SECRET_SCAN_BYTES)
+    if key_search()(content) or any(pattern.search(content) for pattern in _SECRET_PATTERNS):
         with suppress(OSError):
             folder.chmod(0o700)
         log.warning(
@@ -410,8 +410,8 @@ def _warn_of_secrets(folder: Path) -> None:
         )
 
 
-def _without_secrets(job: Job) -> str:
-    return _QUERY.sub(r"\1", _PASSWORD.sub("", job_text(job)))
+def _redacted_job_text(job: Job) -> str:
+    return _URL_QUERY.sub(r"\1", _URL_CREDENTIALS.sub("", job_text(job)))
 
 
 def load(

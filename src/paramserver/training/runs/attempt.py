@@ -35,7 +35,7 @@ from paramserver.system.temporary import TemporaryFolder
 from paramserver.tabular.linear_units import to_training_units
 from paramserver.tabular.training_data import TrainingData, encoding_of
 from paramserver.training.client import Client
-from paramserver.training.directory.files import STATE, is_full
+from paramserver.training.directory.files import STATE_FOLDER, is_full
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.progress.callbacks import asks_to_stop
@@ -61,7 +61,7 @@ from paramserver.wire.logs import warn_once
 from paramserver.wire.tensors.layout import theta_sha256
 
 #: The advice in error messages on how to continue a run.
-CONTINUE = "run the same command again"
+CONTINUE_ADVICE = "run the same command again"
 
 log = logging.getLogger(__name__)
 
@@ -97,10 +97,10 @@ class TrainingAttempt:
         self._is_over = False
         self._has_failed = False
         #: The step at which this attempt continued the job.
-        self._continued_at: int | None = None
+        self._resumed_step: int | None = None
         self._test: Batch | None = None
         #: Workers whose refusal of the job has been logged.
-        self._refusing: set[str] = set()
+        self._refusing_workers: set[str] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -108,18 +108,18 @@ class TrainingAttempt:
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, KeyboardInterrupt | SystemExit):
             by = "the user" if type(error) is KeyboardInterrupt else str(error) or "the program"
-            self._record("interrupted", f"interrupted by {by}")
+            self._record_early_end("interrupted", f"interrupted by {by}")
             if self._directory and self._is_submitted:
-                error.add_note(f"to continue the run in {self._directory.path}, {CONTINUE}")
+                error.add_note(f"to continue the run in {self._directory.path}, {CONTINUE_ADVICE}")
         elif isinstance(error, ParamserverError):
             if self._is_over or (self._is_submitted and isinstance(error, Unreachable | Busy | JobLost | NotAllowed)):
-                self._record("interrupted", str(error))
+                self._record_early_end("interrupted", str(error))
             elif self.begun or isinstance(error, JobFailed):
-                self._record("failed", str(error))
+                self._record_early_end("failed", str(error))
             elif self._directory and self._directory.is_new:
                 self._directory.discard()
         elif error is not None:
-            self._record("failed", f"{type(error).__name__}: {error}")
+            self._record_early_end("failed", f"{type(error).__name__}: {error}")
 
     @property
     def begun(self) -> bool:
@@ -201,7 +201,7 @@ class TrainingAttempt:
         with self.naming_full_disk(), ExitStack() as stack:
             # Without a state directory, the job ends with its server.
             if self._directory is None and self._job.server.durability != "none":
-                state = stack.enter_context(TemporaryFolder()) / STATE
+                state = stack.enter_context(TemporaryFolder()) / STATE_FOLDER
             cluster = LocalCluster(workers, logs, self._access.base, state, restarts, transport, servers, True)
             client = stack.enter_context(Client(stack.enter_context(cluster).address, START_S, cluster.check))
             client.sends_files = False
@@ -221,7 +221,7 @@ class TrainingAttempt:
         except JobFailed as error:
             if (run := self._result.run) is None or not is_full(run):
                 raise
-            raise JobFailed(f"the disk of {run} is full: free some space, then {CONTINUE}\n{error}") from None
+            raise JobFailed(f"the disk of {run} is full: free some space, then {CONTINUE_ADVICE}\n{error}") from None
 
     def run(self, client: Client | InProcessClient, progress: Progress | None) -> Result:
         """Submit the job, follow it to its end, evaluate the parameters and write the results."""
@@ -242,22 +242,22 @@ class TrainingAttempt:
             # A job can be stopped before it has parameters.
             if status.state == "done":
                 raise JobLost(f"the job is done, but its parameters are lost: {error}") from None
-        if status.state == "done" and View(status).step == self._continued_at:
+        if status.state == "done" and View(status).step == self._resumed_step:
             log.warning("the job had ended already, so nothing was trained now: this is its result")
         # The parameters are here, so the result does not depend on the server any more.
         with suppress(ParamserverError):
             timeline, deaths = client.timeline()
-            self._update(timeline=timeline, deaths=deaths)
-        self._update(status=status.state, cause=status.cause, reason=status.reason)
-        self._update(steps=View(status).step, seconds=status.seconds)
-        result = self._evaluated(status) if self._result.theta else self._result
+            self._update_result(timeline=timeline, deaths=deaths)
+        self._update_result(status=status.state, cause=status.cause, reason=status.reason)
+        self._update_result(steps=View(status).step, seconds=status.seconds)
+        result = self._evaluate_result(status) if self._result.theta else self._result
         self._is_over = True
         try:
             self._write(result)
         except RequestError as error:
             raise RequestError(
                 f"the job is {status.state}, but its results cannot be written: {error}; free some space, then "
-                f"{CONTINUE}"
+                f"{CONTINUE_ADVICE}"
             ) from None
         return result
 
@@ -269,24 +269,24 @@ class TrainingAttempt:
     def _updates(self, client: Client | InProcessClient) -> Generator[Update]:
         yield from client.watch()
 
-    def _evaluated(self, status: Status) -> Result:
+    def _evaluate_result(self, status: Status) -> Result:
         """Return the result with the trained model, its test scores, and warnings if it has learnt too little."""
         job = self._job
         model = self._model
         theta = self._result.theta
         test = self._open_test(status)
         encoding = encoding_of(job, status)
-        scaled = to_training_units(job, encoding, theta)
-        metrics = scores_of_sites(status) if test is None else evaluate(job, scaled, test, self._access, model)
+        training_theta = to_training_units(job, encoding, theta)
+        metrics = scores_of_sites(status) if test is None else evaluate(job, training_theta, test, self._access, model)
         if (data := self._result.data) is not None:
             history = self._result.history
             best = self._result.best
-            notes = learning_checks.after_training(job, status, history, best, model, scaled, self._access)
+            notes = learning_checks.after_training(job, status, history, best, model, training_theta, self._access)
             if job.data.sites and job.data.test and not metrics:
                 notes["no_test_scores"] = (
                     "there are no test scores, because the job was stopped before the sites had computed them"
                 )
-            self._update(data=replace(data, notes=(*data.notes, *notes.values())))
+            self._update_result(data=replace(data, notes=(*data.notes, *notes.values())))
             for topic, note in notes.items():
                 warn_once(log, note, topic)
         if reads_examples(model):
@@ -303,19 +303,19 @@ class TrainingAttempt:
         """Fetch the parameters with the best validation score, or the last ones."""
         theta, version = client.pull(best=self._job.returns_best)
         best = next((each for each in self._result.validations if each.version == version), None)
-        self._update(theta=theta, theta_sha256=theta_sha256(theta), best=best)
+        self._update_result(theta=theta, theta_sha256=theta_sha256(theta), best=best)
 
-    def _record(self, status: str, reason: str) -> None:
+    def _record_early_end(self, status: str, reason: str) -> None:
         """Write the result of a run that failed or was interrupted."""
         if not self._is_recorded:
             return
         last = self._result.history[-1] if self._result.history else Point(0, 0, 0.0, 0.0, 0)
-        self._update(status=status, reason=reason, steps=last.step, seconds=last.seconds, timeline=(), deaths=())
+        self._update_result(status=status, reason=reason, steps=last.step, seconds=last.seconds, timeline=(), deaths=())
         # A failure to write must not hide the original error.
         with suppress(RequestError):
             self._write(self._result)
 
-    def _update(self, **fields: Any) -> None:
+    def _update_result(self, **fields: Any) -> None:
         self._result = replace(self._result, **fields)
 
     def _write(self, result: Result) -> None:
@@ -330,26 +330,28 @@ class TrainingAttempt:
         for number, update in enumerate(updates):
             if not number:
                 # The server sends the part of the history that is still valid.
-                self._update(history=[], validations=[])
+                self._update_result(history=[], validations=[])
                 if self._directory:
                     self._directory.history.clear()
             status = update.status
             result = self._result
-            self._update(gradient_counts={worker.name: worker.pushes for worker in (*status.workers, *status.left)})
-            self._update(staleness=dict(sorted(status.staleness.items())))
+            self._update_result(
+                gradient_counts={worker.name: worker.pushes for worker in (*status.workers, *status.left)}
+            )
+            self._update_result(staleness=dict(sorted(status.staleness.items())))
             for worker in status.workers:
                 # If the job fails, its reason says this too.
-                if worker.state == "failed" and worker.name not in self._refusing and not status.failure:
-                    self._refusing.add(worker.name)
+                if worker.state == "failed" and worker.name not in self._refusing_workers and not status.failure:
+                    self._refusing_workers.add(worker.name)
                     log.warning("worker %s takes no part: %s", worker.name, worker.failure)
             for warning in (*status.refusals, *status.fallbacks):
                 warn_once(log, warning)
             if status.unrepeatable and not result.unrepeatable:
                 log.warning("%s", status.unrepeatable)
             platforms = [f"{platform_text(each)}; arithmetic {each.arithmetic}" for each in status.platforms]
-            self._update(platforms=platforms, unrepeatable=status.unrepeatable)
+            self._update_result(platforms=platforms, unrepeatable=status.unrepeatable)
             # Keep the maximum, because the status no longer counts the bytes of workers that have left.
-            self._update(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
+            self._update_result(bytes_exchanged=max(result.bytes_exchanged, status.bytes_received + status.bytes_sent))
             mode = View(status).mode
             previous_mode = list(result.modes.values())[-1]
             if mode and mode != previous_mode:
@@ -362,7 +364,7 @@ class TrainingAttempt:
             is_new = result.data is None or len(status.stats.notes) > len(result.data.stats.notes)
             if is_new and status.HasField("stats"):
                 data = TrainingData.of(status)
-                self._update(data=data)
+                self._update_result(data=data)
                 if self._directory:
                     # If the disk is full, `_write` tries again.
                     with suppress(RequestError):
@@ -387,5 +389,5 @@ class TrainingAttempt:
 
     def _log_continued(self, steps: int) -> None:
         if steps:
-            self._continued_at = steps
+            self._resumed_step = steps
             log.warning("continuing the run in %s at step %d", self._result.run, steps)

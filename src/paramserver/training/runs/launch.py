@@ -23,7 +23,7 @@ from paramserver.launch.ssh import start_hosts
 from paramserver.system.new_files import make_private, write_text
 from paramserver.system.owners import is_own_folder
 from paramserver.system.supervisor import MAX_RESTARTS
-from paramserver.training.directory.files import LOGS, RESULT, read_text, result_entry, writing
+from paramserver.training.directory.files import LOGS_FOLDER, RESULT_FILE, read_text, result_entry, wrap_disk_errors
 from paramserver.training.directory.run_directory import check_usable
 from paramserver.wire.errors import JobFailed, RequestError, RunInUse, Unreachable
 from paramserver.wire.job.schema import Job
@@ -36,17 +36,17 @@ from paramserver.wire.transport.interfaces import any_host
 log = logging.getLogger(__name__)
 
 #: How long a rank waits for rank 0 to start or to answer. Launchers may start it last.
-PATIENCE_S = 300
+LEADER_TIMEOUT_S = 300
 
 #: Rank 0 deletes the outcome of an earlier attempt when it starts. An outcome that outlasts this time is current.
-OLD_OUTCOME_S = 20.0
+STALE_OUTCOME_GRACE_S = 20.0
 
 #: Files in the run directory: the server's address, the key, the addresses of the rendezvous, and rank 0's error.
-ADDRESS, KEY = f"{LOGS}/server.address", f"{LOGS}/server.address.key"
-_RENDEZVOUS, _FAILURE = f"{LOGS}/rendezvous.address", f"{LOGS}/failure.txt"
+ADDRESS_FILE, KEY_FILE = f"{LOGS_FOLDER}/server.address", f"{LOGS_FOLDER}/server.address.key"
+_RENDEZVOUS_FILE, _FAILURE_FILE = f"{LOGS_FOLDER}/rendezvous.address", f"{LOGS_FOLDER}/failure.txt"
 
 #: Pause between two checks of the run directory. Hundreds of ranks may check it on the same disk.
-_POLL_S = 1.0
+_POLL_INTERVAL_S = 1.0
 
 
 class Launch(NamedTuple):
@@ -79,7 +79,7 @@ class Launch(NamedTuple):
 
     def member(self) -> Member:
         """Describe this process as a rank."""
-        with writing(self.run):
+        with wrap_disk_errors(self.run):
             folder = self.run if self.server_per_machine else None
             return describe(self.group.rank if self.group else 0, self.processes, folder)
 
@@ -96,7 +96,7 @@ class Launch(NamedTuple):
 
 
 @contextmanager
-def leading(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
+def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
     """Yield the leader of a run. At the end, tell the other ranks, unless it was interrupted: they then wait for it."""
     group = launch.group or Group()
     run = launch.run
@@ -110,37 +110,37 @@ def leading(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
             # If another process has the run, leave its ranks alone.
             if launch.group and not isinstance(error, RunInUse):
                 with suppress(OSError):
-                    (run / LOGS).mkdir(mode=0o700, parents=True, exist_ok=True)
-                    write_text(run / _FAILURE, str(error))
+                    (run / LOGS_FOLDER).mkdir(mode=0o700, parents=True, exist_ok=True)
+                    write_text(run / _FAILURE_FILE, str(error))
                 leader.end(str(error) or repr(error))
             raise
         leader.end(waits=launch.group is not None)
 
 
-def invite(leader: Leader, launch: Launch, base: Path, has_rank: bool = True) -> None:
+def invite_ranks(leader: Leader, launch: Launch, base: Path, has_rank: bool = True) -> None:
     """Let the ranks find the leader, which must hold the run directory by now. Start its own rank, or its hosts."""
     group = launch.group or Group()
     run = launch.run
-    for name in (KEY, _RENDEZVOUS):
+    for name in (KEY_FILE, _RENDEZVOUS_FILE):
         leader.stack.callback(_delete, run / name)
-    _delete(run / _FAILURE)
+    _delete(run / _FAILURE_FILE)
     write_run_key(leader, run)
     if launch.hosts:
-        start_hosts(leader, launch.hosts, run / LOGS, base, launch.processes, launch.restarts)
+        start_hosts(leader, launch.hosts, run / LOGS_FOLDER, base, launch.processes, launch.restarts)
     elif has_rank:
         addresses = leader.listen_for_ranks(_port(group.rendezvous))
-        with writing(run):
-            write_text(run / _RENDEZVOUS, "\n".join(addresses))
+        with wrap_disk_errors(run):
+            write_text(run / _RENDEZVOUS_FILE, "\n".join(addresses))
         local_rank = Rank(launch.member(), lambda: (addresses[-1:], leader.key), run, base, 1, launch.restarts)
         leader.checks.append(leader.stack.enter_context(local_rank).check)
-        leader.remedy = _remedy(launch)
+        leader.remedy = _connection_advice(launch)
 
 
 def write_run_key(leader: Leader, run: Path) -> None:
     """Write the key beside the server's address, where `--server @FILE` and the other ranks find it."""
     if leader.key:
-        with writing(run):
-            write_key(run / KEY, leader.key, replace=True)
+        with wrap_disk_errors(run):
+            write_key(run / KEY_FILE, leader.key, replace=True)
 
 
 def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) -> None:
@@ -149,48 +149,50 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
     Raises:
         RequestError: if the directory cannot be used.
         JobFailed: if rank 0 or a process of this rank has failed.
-        Unreachable: if rank 0 does not answer for `PATIENCE_S` seconds.
+        Unreachable: if rank 0 does not answer for `LEADER_TIMEOUT_S` seconds.
     """
     group = launch.group or Group()
     run = launch.run
     started = time.monotonic()
     agreed_key = launch.key(job)
-    old = {name: read_text(run / name) for name in (_FAILURE, RESULT)}
-    with writing(run):
+    old = {name: read_text(run / name) for name in (_FAILURE_FILE, RESULT_FILE)}
+    with wrap_disk_errors(run):
         check_usable(run)
         make_private(run)
-        (run / LOGS).mkdir(mode=0o700, exist_ok=True)
+        (run / LOGS_FOLDER).mkdir(mode=0o700, exist_ok=True)
         # The owner of the directory chooses the key and the server, and could run any code here.
-        if not all(is_own_folder(folder.stat()) for folder in (run, run / LOGS)):
+        if not all(is_own_folder(folder.stat()) for folder in (run, run / LOGS_FOLDER)):
             raise RequestError(f"run directory {run} belongs to another user; choose a new one")
 
     def locate() -> tuple[list[str], str]:
-        addresses = group.rendezvous, *read_text(run / _RENDEZVOUS).split()
-        return [each for each in addresses if not address_fault(each)], read_text(run / KEY).strip() or agreed_key
+        addresses = group.rendezvous, *read_text(run / _RENDEZVOUS_FILE).split()
+        return [each for each in addresses if not address_fault(each)], read_text(run / KEY_FILE).strip() or agreed_key
 
     def has_ended() -> bool:
         """Return whether the run directory says that the run is over. Rank 0 may end before this rank reports."""
-        is_late = time.monotonic() > started + OLD_OUTCOME_S
-        if (failure := read_text(run / _FAILURE)) and (is_late or failure != old[_FAILURE]):
+        is_late = time.monotonic() > started + STALE_OUTCOME_GRACE_S
+        if (failure := read_text(run / _FAILURE_FILE)) and (is_late or failure != old[_FAILURE_FILE]):
             raise JobFailed(f"rank 0 has failed: {failure}")
-        if read_text(run / RESULT) != old[RESULT]:
+        if read_text(run / RESULT_FILE) != old[RESULT_FILE]:
             return result_entry(run, "status") in ("done", "stopped")
         # A script that is done runs again, and may find that its data has changed.
         return (is_late or not job.is_script) and result_entry(run, "status") == "done" and is_done()
 
     with Rank(launch.member(), locate, run, base, group.world_size, launch.restarts) as rank:
-        while not wait_until(lambda: rank.is_over, rank.check, _POLL_S):
+        while not wait_until(lambda: rank.is_over, rank.check, _POLL_INTERVAL_S):
             if rank.is_alone and has_ended():
                 return
-            if rank.is_alone and rank.silent_s > PATIENCE_S:
-                raise Unreachable(f"rank 0 has not answered for {PATIENCE_S} s: {_why_alone(launch, locate()[0])}")
-            if rank.answer is None and rank.silent_s > 2 * OLD_OUTCOME_S:
-                warn_once(log, f"rank {group.rank} has not found rank 0 yet. {_remedy(launch)}")
+            if rank.is_alone and rank.silent_s > LEADER_TIMEOUT_S:
+                raise Unreachable(
+                    f"rank 0 has not answered for {LEADER_TIMEOUT_S} s: {_unreachable_reason(launch, locate()[0])}"
+                )
+            if rank.answer is None and rank.silent_s > 2 * STALE_OUTCOME_GRACE_S:
+                warn_once(log, f"rank {group.rank} has not found rank 0 yet. {_connection_advice(launch)}")
         if rank.answer is not None and rank.answer.role.failure:
             raise JobFailed(f"rank 0 has failed: {rank.answer.role.failure}")
 
 
-def _remedy(launch: Launch) -> str:
+def _connection_advice(launch: Launch) -> str:
     """Return what a rank needs in order to find rank 0."""
     if launch.group and launch.group.server:
         return (
@@ -203,13 +205,13 @@ def _remedy(launch: Launch) -> str:
     )
 
 
-def _why_alone(launch: Launch, addresses: list[str]) -> str:
+def _unreachable_reason(launch: Launch, addresses: list[str]) -> str:
     try:
         for address in addresses[:1]:
             check_key(address)
     except RequestError:
-        return f"{addresses[0]} has a different key. {_remedy(launch)}"
-    return f"it has ended, or cannot be reached. {_remedy(launch)}"
+        return f"{addresses[0]} has a different key. {_connection_advice(launch)}"
+    return f"it has ended, or cannot be reached. {_connection_advice(launch)}"
 
 
 def _port(address: str) -> int:

@@ -16,7 +16,7 @@ from paramserver.snapshots.repartition import check_divisible, with_partitions
 from paramserver.training.client import Client
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
-from paramserver.training.runs.launch import Launch, follow, invite, leading
+from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run
 from paramserver.training.runs.same_job import finished_result, is_finished, open_run
 from paramserver.training.runs.server_attempt import ServerAttempt
 from paramserver.training.settings.arguments import Arguments
@@ -26,7 +26,7 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 
 #: On a network disk, other machines may see a new file only after this time.
-_NEW_FILE_S = 60.0
+_FILE_VISIBILITY_DELAY_S = 60.0
 
 
 def launch_job(
@@ -38,18 +38,18 @@ def launch_job(
         RequestError: if the job or the directory cannot be used.
         JobFailed: if training failed.
     """
-    _check(job, launch)
+    _check_launchable(job, launch)
     if launch.group and launch.group.rank:
         # This loads the model, which takes time and memory that a rank seldom needs to spend.
-        completed = cache(partial(complete, job, Access.unrestricted(base)))
-        follow(launch, job, base, lambda: is_finished(launch.run, completed()))
+        completed_job = cache(partial(complete, job, Access.unrestricted(base)))
+        follow(launch, job, base, lambda: is_finished(launch.run, completed_job()))
         return None
     arguments = Arguments.of_job(job, base)
-    with ExitStack() as held, leading(launch, job, base) as leader:
-        directory = held.enter_context(open_run(launch.run, arguments, launch.name))
+    with ExitStack() as directory_stack, lead_run(launch, job, base) as leader:
+        directory = directory_stack.enter_context(open_run(launch.run, arguments, launch.name))
         result = finished_result(directory, arguments)
         if result is None or launch.group:
-            invite(leader, launch, base)
+            invite_ranks(leader, launch, base)
         if result is not None:
             return result
         job = arguments.in_this_process()
@@ -59,7 +59,7 @@ def launch_job(
         if launch.server_per_machine:
             # A rank that comes late gets no server, so wait longer for those that depend on the disk.
             needs_disk = launch.group is not None and not launch.group.server
-            timeout_s = START_S + _NEW_FILE_S if needs_disk else START_S
+            timeout_s = START_S + _FILE_VISIBILITY_DELAY_S if needs_disk else START_S
             leader.divide(launch.member().machine, timeout_s)
         job = with_partitions(with_versions(job, access), leader.partitions).in_folder(base)
         attempt_class = TrainingAttempt if leader.shares_disk else ServerAttempt
@@ -96,7 +96,7 @@ def _prepare(attempt: TrainingAttempt, path: Path) -> None:
     attempt.begin(1)
 
 
-def _check(job: Job, launch: Launch) -> None:
+def _check_launchable(job: Job, launch: Launch) -> None:
     """Refuse a job that rank 0 cannot train. Every rank checks this, so that none waits for a server in vain."""
     job.check_without_sites("`paramserver launch`")
     if launch.server_per_machine:

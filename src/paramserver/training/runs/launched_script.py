@@ -19,7 +19,7 @@ from paramserver.tabular.saved_model import JOB
 from paramserver.training.client import Client
 from paramserver.training.directory.files import job_text, read_text
 from paramserver.training.directory.run_directory import RunDirectory
-from paramserver.training.runs.launch import Launch, follow, invite, leading, write_run_key
+from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, write_run_key
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
 from paramserver.wire.job.schema import Job
@@ -44,12 +44,12 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
         follow(launch, job, job.folder, lambda: read_text(launch.run / JOB) == job_text(job))
         return
     has_ranks = bool(launch.group or launch.hosts)
-    with ExitStack() as held, leading(launch, job, job.folder) as leader, ExitStack() as stack:
-        directory = held.enter_context(RunDirectory(launch.run))
-        sent = launch.with_files(job)
-        stack.enter_context(_recorded(directory, job))
+    with ExitStack() as directory_stack, lead_run(launch, job, job.folder) as leader, ExitStack() as stack:
+        directory = directory_stack.enter_context(RunDirectory(launch.run))
+        job_to_send = launch.with_files(job)
+        stack.enter_context(_record_attempt(directory, job))
         keep_only_snapshots(directory.state, _KEPT_FILES)
-        invite(leader, launch, job.folder, has_ranks)
+        invite_ranks(leader, launch, job.folder, has_ranks)
         leader.start()
         on_start()
 
@@ -64,11 +64,11 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
             leader.open(client)
             assert job.script is not None
             script = job.script.model_copy(update={"expected": leader.count_processes()})
-            sent = sent.model_copy(update={"script": script})
+            job_to_send = job_to_send.model_copy(update={"script": script})
         else:
             leader.checks.append(stack.enter_context(_local_worker(launch, job, leader.address, leader.address)).check)
         try:
-            run_script(client, sent, has_own_worker=True)
+            run_script(client, job_to_send, has_own_worker=True)
         except JobFailed:
             leader.wait_for_added_machines()
             raise
@@ -88,10 +88,10 @@ def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detac
             check_worker()
 
     with Client(server, check=check) as client, ExitStack() as stack:
-        sent = with_project(job)
+        job_to_send = with_project(job)
         if has_worker:
             checks.append(stack.enter_context(_local_worker(launch, job, server, client.address)).check)
-        run_script(client, sent, detach=detach, has_own_worker=has_worker)
+        run_script(client, job_to_send, detach=detach, has_own_worker=has_worker)
 
 
 def _local_worker(launch: Launch, job: Job, server: str, address: str) -> WorkerSupervisor:
@@ -110,7 +110,7 @@ def _local_worker(launch: Launch, job: Job, server: str, address: str) -> Worker
 
 
 @contextmanager
-def _recorded(directory: RunDirectory, job: Job) -> Iterator[None]:
+def _record_attempt(directory: RunDirectory, job: Job) -> Iterator[None]:
     """Record the start of an attempt, and how it ends."""
     if directory.has_work and not directory.has_script:
         raise RequestError(f"{directory.path} has the run of a job file: choose another directory with --run")

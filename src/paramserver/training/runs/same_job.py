@@ -50,7 +50,7 @@ def open_run(
             # A run without a name can get one when it moves to a server.
             if differing := _differences(before._replace(name=before.name or name), directory.identity):
                 if directory.has_work:
-                    raise RequestError(_explain(directory, differing))
+                    raise RequestError(_mismatch_message(directory, differing))
                 directory.start_over()
         if directory.is_new:
             directory.identity = _identity(arguments, name)
@@ -71,7 +71,7 @@ def finished_result(directory: RunDirectory | None, arguments: Arguments) -> Res
 def unfinished_run(job: Job, name: str = "", **settings: Any) -> Path | None:
     """Return the newest unfinished run of a job in `runs/` that no process uses; None if there is none."""
     free = (path for path in runs_of(job) if not RunDirectory.is_done(path) and not RunDirectory.is_in_use(path))
-    return _run_among(free, job, name, **settings)
+    return _find_matching_run(free, job, name, **settings)
 
 
 def numbered_run(first: Path, job: Job, name: str) -> Path:
@@ -85,10 +85,10 @@ def numbered_run(first: Path, job: Job, name: str) -> Path:
     with suppress(OSError, ValueError):
         while read_origin(path(len(runs) + 1)):
             runs.append(path(len(runs) + 1))
-    return _run_among(reversed(runs), job, name) or path(len(runs) + 1)
+    return _find_matching_run(reversed(runs), job, name) or path(len(runs) + 1)
 
 
-def _run_among(paths: Iterable[Path], job: Job, name: str, **settings: Any) -> Path | None:
+def _find_matching_run(paths: Iterable[Path], job: Job, name: str, **settings: Any) -> Path | None:
     """Return the first run that a job can continue. If there is none, log how the job differs from the first run."""
     others = []
     for path in paths:
@@ -131,17 +131,22 @@ def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:
     old, new = (identity_of(job) | {"the name": repr(each.name)} for job, each in zip(jobs, (before, now), strict=True))
     old |= {key: DIGEST + digests[0] for key, digests in before.objects.items()}
     new |= {key: DIGEST + digests[0] for key, digests in now.objects.items()}
-    allowed = {"server.partitions", *(key for key in now.objects if now.objects[key][0] in before.objects.get(key, ()))}
+    ignored_keys = {
+        "server.partitions",
+        *(key for key in now.objects if now.objects[key][0] in before.objects.get(key, ())),
+    }
     for key in LENGTH_KEYS:
         first, second = (getattr(job.train, key) for job in jobs)
         # If the lengths have different units, the server compares their numbers of steps.
         if None in (first, second) or second > first:
-            allowed.add(f"train.{key}")
-    shown = {"task.use": "the model", "data.source": "the data"}
-    return differences(*({shown.get(key, key): each[key] for key in each.keys() - allowed} for each in (old, new)))
+            ignored_keys.add(f"train.{key}")
+    display_names = {"task.use": "the model", "data.source": "the data"}
+    return differences(
+        *({display_names.get(key, key): each[key] for key in each.keys() - ignored_keys} for each in (old, new))
+    )
 
 
-def _explain(directory: RunDirectory, differing: list[str]) -> str:
+def _mismatch_message(directory: RunDirectory, differing: list[str]) -> str:
     return (
         f"{directory.path} has the run of another job: {'; '.join(differing)}. To continue that run, use its settings "
         "and files again. To train the new job, give it another directory; the run stays as it is"

@@ -19,7 +19,7 @@ from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.progress.stderr import WithNotes
 from paramserver.training.results.result import Result
-from paramserver.training.runs.attempt import CONTINUE, TrainingAttempt
+from paramserver.training.runs.attempt import CONTINUE_ADVICE, TrainingAttempt
 from paramserver.training.runs.snapshot_copy import SnapshotCopier
 from paramserver.wire.errors import (
     Busy,
@@ -94,7 +94,7 @@ class ServerAttempt(TrainingAttempt):
         except Unreachable as error:
             if not self._is_submitted or self._directory is None:
                 raise
-            raise Unreachable(f"{error}; the job continues when the server is back: then {CONTINUE}") from None
+            raise Unreachable(f"{error}; the job continues when the server is back: then {CONTINUE_ADVICE}") from None
         except (Busy, JobFailed, NotAllowed):
             raise
         except (Terminated, SystemExit) as error:
@@ -131,9 +131,9 @@ class ServerAttempt(TrainingAttempt):
                 # Without a snapshot, a server that crashes early every time would start the job again and again.
                 if not directory.has_snapshot:
                     self._check_private(str(error))
-                    raise JobLost(f"{error}. To start from the beginning, {CONTINUE}") from None
+                    raise JobLost(f"{error}. To start from the beginning, {CONTINUE_ADVICE}") from None
                 if was_done:
-                    raise JobLost(f"{error}. To restore it from {directory.path}, {CONTINUE}") from None
+                    raise JobLost(f"{error}. To restore it from {directory.path}, {CONTINUE_ADVICE}") from None
                 was_done = self._state == "done"
                 log.warning("the server has lost the job, and gets the newest snapshot in %s", directory.path)
 
@@ -178,7 +178,7 @@ class ServerAttempt(TrainingAttempt):
 
     def _watch(self) -> Generator[Update]:
         reason: str | None = None
-        place: tuple[str, ...] | None = None
+        queue_position: tuple[str, ...] | None = None
         for update in self._client.watch():
             self._state = update.state
             if update.state != "waiting":
@@ -186,10 +186,10 @@ class ServerAttempt(TrainingAttempt):
                 yield update
             elif update.status.reason != reason:
                 reason = update.status.reason
-                previous_place = place
+                previous_position = queue_position
                 # The reason names the step of the running job, so it changes much more often than the queue.
-                place = self._jobs_ahead() or (reason,)
-                if place != previous_place:
+                queue_position = self._jobs_ahead() or (reason,)
+                if queue_position != previous_position:
                     log.warning("job %s waits for its turn: %s", update.status.name, reason)
 
     def _jobs_ahead(self) -> tuple[str, ...]:
@@ -218,7 +218,7 @@ class ServerAttempt(TrainingAttempt):
         """Stop the job if the server still runs it. Return what happened to it, for the user."""
         self._client.follow(self.job_id)
         try:
-            self._client.stop(_why_stopped(error), interrupt=isinstance(error, KeyboardInterrupt))
+            self._client.stop(_stop_reason(error), interrupt=isinstance(error, KeyboardInterrupt))
         except (NotReady, JobFailed):
             return "the job had ended" if self._is_submitted else "the job was not started"
         except NotSaved as not_saved:
@@ -229,7 +229,7 @@ class ServerAttempt(TrainingAttempt):
         return f"the job was stopped; fetch its last parameters with: {export}"
 
 
-def _why_stopped(error: BaseException) -> str:
+def _stop_reason(error: BaseException) -> str:
     """Return the reason why a client stops its job, as shown in the server's status."""
     if isinstance(error, KeyboardInterrupt):
         return f"stopped by {user_and_host()} with Ctrl-C"

@@ -28,10 +28,10 @@ from paramserver.wire.job.schema import Job
 log = logging.getLogger(__name__)
 
 #: How long a client that ends waits for a copy that it has cancelled.
-CANCEL_WAIT_S = 10.0
+CANCEL_TIMEOUT_S = 10.0
 
 #: Copies take at most this share of the tensor bytes that the server exchanges with its workers.
-SHARE = 0.02
+MAX_TRAFFIC_SHARE = 0.02
 
 #: Extra bytes allowed for copies, initially and per second. Watching the job costs about as much. Without them, a tiny
 #: model would never be copied, because its snapshot is mostly history and metadata.
@@ -39,7 +39,7 @@ FREE_BYTES = 32_000
 FREE_BYTES_PER_S = 4_000
 
 #: A copy fails if the server sends nothing for this long.
-SILENCE_S = 60.0
+IDLE_TIMEOUT_S = 60.0
 
 
 class CopyBudget:
@@ -47,11 +47,11 @@ class CopyBudget:
 
     def __init__(self, every_s: float, now: float) -> None:
         self._every_s = every_s
-        self._began = now
+        self._started_at = now
         self._copied_at = -math.inf
-        self._last_count = self._traffic = self._spent = 0
+        self._last_count = self._traffic = self._bytes_spent = 0
         #: The estimated size of the last copy, and by how much the estimate was too low.
-        self._estimate = self._error = 0
+        self._estimate = self._underestimate = 0
 
     def observe(self, status: Status) -> None:
         """Count the traffic since the last status."""
@@ -64,9 +64,9 @@ class CopyBudget:
 
     def is_due(self, status: Status, now: float) -> bool:
         """Return whether a copy may begin now. The final copy does not wait for the interval."""
-        allowed = SHARE * self._traffic + FREE_BYTES + FREE_BYTES_PER_S * (now - self._began)
+        budget_bytes = MAX_TRAFFIC_SHARE * self._traffic + FREE_BYTES + FREE_BYTES_PER_S * (now - self._started_at)
         is_time = status.state in ENDED or now >= self._copied_at + self._every_s
-        return is_time and self._spent + status.snapshot_bytes + self._error <= allowed
+        return is_time and self._bytes_spent + status.snapshot_bytes + self._underestimate <= budget_bytes
 
     def begin(self, status: Status, now: float) -> None:
         """Record the start of a copy."""
@@ -75,8 +75,8 @@ class CopyBudget:
 
     def spend(self, nbytes: int) -> None:
         """Count the bytes of the latest copy, even if it failed."""
-        self._spent += nbytes
-        self._error = max(0, nbytes - self._estimate)
+        self._bytes_spent += nbytes
+        self._underestimate = max(0, nbytes - self._estimate)
 
 
 class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
@@ -93,10 +93,10 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         self._job = job
         self._state = state
         self._budget = CopyBudget(job.server.snapshot_every_s, time.monotonic())
-        self._is_wanted = job.privacy is None and job.server.durability != "none"
+        self._is_enabled = job.privacy is None and job.server.durability != "none"
         self._status = Status()
         #: Version and state of the job at the last copy.
-        self._copied = (0, "")
+        self._last_copied_state = (0, "")
         self._has_warned = False
         self._thread: threading.Thread | None = None
         #: The call in progress, or the most recent one.
@@ -116,7 +116,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
                 # A signal can interrupt gRPC while it holds a lock that the copy needs. The client must still end.
                 cancelling = threading.Thread(target=self._cancel, name="cancel-copy", daemon=True)
                 cancelling.start()
-                cancelling.join(CANCEL_WAIT_S)
+                cancelling.join(CANCEL_TIMEOUT_S)
 
     def update(self, status: Status) -> None:
         """Begin a copy if one is due; never waits.
@@ -129,7 +129,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
                 "no copy of the snapshots of a private job is kept here, because they hold the secret of its noise: to "
                 "survive the loss of the server's disk, back up its state directory"
             )
-        if not self._is_wanted:
+        if not self._is_enabled:
             return
         if status.lacks_state and not self._status.lacks_state and newest_snapshots(self._state):
             raise JobLost(status.reason)
@@ -151,10 +151,12 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
     def _copy_if_due(self) -> None:
         status = self._status
         now = time.monotonic()
-        is_new = status.version and status.state != "failed" and (status.version, status.state) != self._copied
+        is_new = (
+            status.version and status.state != "failed" and (status.version, status.state) != self._last_copied_state
+        )
         if is_new and self._budget.is_due(status, now):
             self._budget.begin(status, now)
-            self._copied = status.version, status.state
+            self._last_copied_state = status.version, status.state
             self._thread = threading.Thread(target=self._copy, args=(status,), name="copy", daemon=True)
             self._thread.start()
 
@@ -164,14 +166,14 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
             self._call = self._client.read_snapshot(status.job_id)
             if self._is_cancelled:
                 self._call.cancel()
-            for reply in replies(self._call, SILENCE_S, self._client.address):
+            for reply in replies(self._call, IDLE_TIMEOUT_S, self._client.address):
                 if reply.key != status.key:
                     raise JobLost(f"another key has taken the id {status.job_id}")
                 receiver.add(reply.chunk)
             _save(self._state, receiver.snapshots())
         except Exception as failure:
             error = from_rpc_error(failure, self._client.address) if isinstance(failure, grpc.RpcError) else failure
-            self._copied = (0, "")
+            self._last_copied_state = (0, "")
             # These errors are temporary, or `watch` reports them.
             if not self._is_cancelled and not isinstance(error, Busy | JobLost | NotReady | Unreachable):
                 self._warn(

@@ -32,7 +32,7 @@ from paramserver.training.settings.custom_code import name_for_remote_workers
 from paramserver.training.settings.defaults import fill_in, fill_in_for_all_modes
 from paramserver.training.settings.digests import examples_digest, object_digest, table_digest
 from paramserver.training.settings.framework_names import FAMILIAR_NAMES
-from paramserver.training.settings.given_shards import is_list_of_shards, joined, keys_for
+from paramserver.training.settings.given_shards import is_list_of_shards, join_shards, keys_for
 from paramserver.training.settings.held_out import hold_out, rows_of
 from paramserver.training.settings.private_calls import check_separate
 from paramserver.wire.errors import DataError, JobError, ModelError, did_you_mean
@@ -42,9 +42,11 @@ from paramserver.wire.job.optimizer_section import ALL_OPTIONS
 from paramserver.wire.job.schema import LENGTH_KEYS, SECTIONS, Job, named_arrays
 
 #: The keys of a job that `train` takes as separate arguments, not as settings.
-_ARGUMENTS = frozenset({"use", "options", "source", "test", "validation", "name"})
+_ARGUMENT_KEYS = frozenset({"use", "options", "source", "test", "validation", "name"})
 #: The section of each key that `train` takes as a setting.
-SECTION_OF = {key: name for name, section in SECTIONS.items() for key in section.model_fields if key not in _ARGUMENTS}
+SECTION_OF = {
+    key: name for name, section in SECTIONS.items() for key in section.model_fields if key not in _ARGUMENT_KEYS
+}
 #: The server repeats the job in every status message, so the arrays of `start` in it must be small.
 MAX_START_VALUES = 20_000
 
@@ -100,12 +102,12 @@ class Arguments:
         self._model_options = _options_of(self._section("task").get("use") if isinstance(model, Job) else model)
         shares = {key: float(value) for key, value in data.items() if isinstance(value, Real) and key != "source"}
         #: The number of rows of each shard, if the data is a list of shards.
-        self._sizes: list[int] = []
+        self._shard_sizes: list[int] = []
         for key, value in data.items():
             if is_list_of_shards(value):
-                all_rows, sizes = joined(_name_of("data", key, value), value)
+                all_rows, sizes = join_shards(_name_of("data", key, value), value)
                 self._set("data", key, all_rows)
-                self._sizes = sizes if key == "source" else self._sizes
+                self._shard_sizes = sizes if key == "source" else self._shard_sizes
             elif value is not None and key not in shares:
                 self._set("data", key, value)
         for key, value in settings.items():
@@ -124,8 +126,8 @@ class Arguments:
         if shares:
             self._hold_out(shares)
             source = self._objects.get(("data", "source"), ())
-        if self._sizes:
-            self._section("data").update(keys_for(self._sizes, settings))
+        if self._shard_sizes:
+            self._section("data").update(keys_for(self._shard_sizes, settings))
         x = source[0] if isinstance(source, tuple) and source else source
         rows = rows_of(x) or rows_in(base / self._section("data")["source"])
         use = self._objects.get(("task", "use"), self._section("task")["use"])
@@ -176,7 +178,9 @@ class Arguments:
 
     def code_digests(self) -> dict[str, str]:
         """Return the `digests` of the model and the methods."""
-        return {".".join(place): object_digest(value) for place, value in self._objects.items() if _is_code(*place)}
+        return {
+            ".".join(job_key): object_digest(value) for job_key, value in self._objects.items() if _is_code(*job_key)
+        }
 
     def _tables(self) -> Iterator[tuple[str, Source]]:
         """Yield the tables among the objects, with the chosen columns only, by their key in the section `data`."""
@@ -205,7 +209,7 @@ class Arguments:
     @property
     def access(self) -> Access:
         """What the job may use: everything, because the caller has named it, and the objects of this program."""
-        objects = {name: self._objects[place] for place, name in self._session_names().items()}
+        objects = {name: self._objects[job_key] for job_key, name in self._session_names().items()}
         return Access.unrestricted(self.base, objects)
 
     def in_this_process(self) -> Job:
@@ -228,7 +232,7 @@ class Arguments:
         """
         names = self._session_names()
         if ("task", "use") in self._objects:
-            names["task", "use"] = _written(folder, "task", "use", self._objects["task", "use"])
+            names["task", "use"] = _write_object(folder, "task", "use", self._objects["task", "use"])
         return self._with_names(names)
 
     def in_files(self, folder: Path) -> Job:
@@ -254,7 +258,7 @@ class Arguments:
                 write_saved(data_folder / key, value)
                 names[section, key] = str(data_folder / key)
             elif section != "data":
-                names[section, key] = _written(folder, section, key, value)
+                names[section, key] = _write_object(folder, section, key, value)
         return self._with_names(names)
 
     def for_remote_workers(self) -> Job:
@@ -319,10 +323,10 @@ class Arguments:
         # An invalid seed is refused later, with the other settings.
         seed = seed if isinstance(seed, int) and seed >= 0 else 0
         # Each given shard contributes its share, and keeps its other rows.
-        shard_of = np.repeat(np.arange(len(self._sizes)), self._sizes) if self._sizes else None
+        shard_of = np.repeat(np.arange(len(self._shard_sizes)), self._shard_sizes) if self._shard_sizes else None
         left, held_out = hold_out(self._objects["data", "source"], shares, seed, shard_of)
         if shard_of is not None:
-            self._sizes = np.bincount(hold_out(shard_of, shares, seed, shard_of)[0]).tolist()
+            self._shard_sizes = np.bincount(hold_out(shard_of, shares, seed, shard_of)[0]).tolist()
         for name, rows in {"source": left, **held_out}.items():
             self._set("data", name, rows)
 
@@ -341,8 +345,8 @@ class Arguments:
             raise JobError(
                 f"label is of type {type(value).__name__}; the name of a column is expected: give labels as (X, y)"
             )
-        if place := _place_of_method(key, value):
-            self._set(*place, value)
+        if job_key := _job_key_of_method(key, value):
+            self._set(*job_key, value)
             return
         if key == "optimizer" and type(value) in (list, tuple):
             raise JobError(
@@ -357,7 +361,7 @@ class Arguments:
         if key == "start" and not isinstance(value, str | Path):
             self._set_start(value)
             return
-        value = _plain(value)
+        value = _to_job_value(value)
         if key in Job.model_fields:
             # The optimizer is usually given by its name.
             keys = {"name": value} if key == "optimizer" and isinstance(value, str) else value
@@ -463,7 +467,7 @@ def _options_of(model: Any) -> Collection[str]:
     return [each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)]
 
 
-def _place_of_method(argument: str, value: Any) -> tuple[str, str] | None:
+def _job_key_of_method(argument: str, value: Any) -> tuple[str, str] | None:
     """Return section and key of a method that is given as a class or an object; None if the value is something else."""
     for key, needed in METHODS.items():
         section, _, name = key.partition(".")
@@ -478,7 +482,7 @@ def _is_code(section: str, key: str) -> bool:
     return f"{section}.{key}" in ("task.use", *METHODS)
 
 
-def _written(folder: Path, section: str, key: str, value: Any) -> str:
+def _write_object(folder: Path, section: str, key: str, value: Any) -> str:
     """Write a model or a method to a folder, and return its name for a job."""
     stem = "model" if section == "task" else key
     return f"{session_objects.write_with_modules(folder.resolve(), stem, value)}:{_name_of(section, key, value)}"
@@ -494,10 +498,10 @@ def _name_of(section: str, key: str, value: Any) -> str:
     return str(getattr(named, "__name__", "model"))
 
 
-def _plain(value: Any) -> Any:
+def _to_job_value(value: Any) -> Any:
     """Convert numpy numbers, tuples and paths to the types of a job file."""
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, tuple | np.ndarray):
-        return [_plain(item) for item in value]
+        return [_to_job_value(item) for item in value]
     return str(value) if isinstance(value, Path) else value

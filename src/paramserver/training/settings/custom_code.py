@@ -34,14 +34,14 @@ def name_for_remote_workers(model: Any, base: Path) -> tuple[str, dict[str, Any]
             f"the workers of a server cannot load {name or 'this model'}, because it is not defined at the top level "
             f"of a file in {base}: {NAME_A_CLASS}"
         )
-    if not _is_as_written(factory, file):
+    if not _matches_source_file(factory, file):
         log.warning(
             "%s was edited after this program imported %s: the workers use the version in the file", file.name, name
         )
     return f"{file.relative_to(base).as_posix()}:{name}", {} if factory is model else _options(model)
 
 
-def _is_as_written(factory: Any, file: Path) -> bool:
+def _matches_source_file(factory: Any, file: Path) -> bool:
     """Return whether a function, or every method of a class, still matches its source file."""
     module = compile(file.read_bytes(), str(file), "exec", dont_inherit=True)
     written = {code.co_qualname: code for code in reversed([*codes_in(module)])}

@@ -90,8 +90,8 @@ def fill_in(
     custom = _custom_model(model, sections["task"].get("options", {}), access) if use == "own" else None
     _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(custom) else 1)
     # Every shard needs a row.
-    of_step = max(BATCH_SIZE, positive_or_zero(data["shards"]))
-    data.setdefault("batch_size", of_step if data["batch_of"] == "step" else BATCH_SIZE)
+    step_batch_size = max(BATCH_SIZE, positive_or_zero(data["shards"]))
+    data.setdefault("batch_size", step_batch_size if data["batch_of"] == "step" else BATCH_SIZE)
     solvers.choose_steps(sections, use, rows, access.base)
     _choose_optimizer(sections, use, custom)
     _add_averages(optimizer, getattr(custom, "averaged", ()))

@@ -29,14 +29,14 @@ from paramserver.models.loading.import_path import is_installed
 from paramserver.tabular.source import COLUMN_ATTRIBUTES, Source
 
 #: Number of examples that are compared for a data set that reads its own files.
-SAMPLE = 64
+SAMPLE_SIZE = 64
 
 #: Arrays are hashed in blocks of about this size, so that a strided one is never copied as a whole.
 _BLOCK_BYTES = 1 << 24
-_PLAIN = (type(None), bool, int, float, complex, str, bytes)
-_NOT_COMPARED = (random.Random, np.random.Generator, np.random.RandomState, type(os.environ))
+_PRIMITIVE_TYPES = (type(None), bool, int, float, complex, str, bytes)
+_IGNORED_TYPES = (random.Random, np.random.Generator, np.random.RandomState, type(os.environ))
 #: Buffers of batch normalisation, which training changes.
-_RUNNING = ("running_mean", "running_var", "num_batches_tracked")
+_BATCH_NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
 
 
 def object_digest(value: Any) -> str:
@@ -55,10 +55,10 @@ def table_digest(table: Source) -> str:
 
 
 def examples_digest(examples: Examples) -> str:
-    """Return the digest of examples. Arrays are hashed in full; otherwise, the count and `SAMPLE` examples are."""
+    """Return the digest of examples. Arrays are hashed in full; otherwise, the count and `SAMPLE_SIZE` examples are."""
     if examples.are_in_memory:
         return object_digest(examples)
-    rows = np.unique(np.linspace(0, len(examples) - 1, SAMPLE, dtype=np.int64))
+    rows = np.unique(np.linspace(0, len(examples) - 1, SAMPLE_SIZE, dtype=np.int64))
     samples = set()
     # Training reports what is wrong with an example.
     with suppress(Exception):
@@ -76,7 +76,7 @@ class _Digests:
         self._known: dict[int, tuple[Any, bytes]] = {}
 
     def of(self, value: Any) -> bytes:
-        if type(value) in _PLAIN:
+        if type(value) in _PRIMITIVE_TYPES:
             return hashlib.sha256(repr(value).encode(errors="replace")).digest()[:16]
         if id(value) not in self._known:
             self._known[id(value)] = value, b""
@@ -108,7 +108,7 @@ class _Digests:
             yield value.__name__
             if not _is_installed(value.__name__):
                 yield {name: each for name, each in vars(value).items() if not name.startswith("__")}
-        elif isinstance(value, _NOT_COMPARED) or (torch is not None and isinstance(value, torch.Generator)):
+        elif isinstance(value, _IGNORED_TYPES) or (torch is not None and isinstance(value, torch.Generator)):
             yield type(value).__name__
         elif torch is not None and isinstance(value, torch.Tensor):
             yield from _tensor_parts(value, torch)
@@ -145,7 +145,7 @@ def _module_parts(module: Any, torch: Any) -> Iterator[Any]:
     yield [
         [*getattr(module, f"_{kind}_hooks").values()] for kind in ("forward_pre", "forward", "backward_pre", "backward")
     ]
-    yield {name: each for name, each in module.named_buffers(recurse=False) if name not in _RUNNING}
+    yield {name: each for name, each in module.named_buffers(recurse=False) if name not in _BATCH_NORM_BUFFERS}
 
 
 def _function_parts(function: FunctionType) -> Iterator[Any]:

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from paramserver.models.loading.error_text import detail
+from paramserver.models.loading.error_text import safe_error_text
 from paramserver.tabular.readers.memory import arrow_array, as_array, columns_of
 from paramserver.training.settings.held_out import rows_of
 from paramserver.wire.errors import DataError, JobError
@@ -34,7 +34,7 @@ def refuse_shards(data: Any) -> None:
         )
 
 
-def joined(name: str, shards: Sequence[Sequence[Any]]) -> tuple[tuple[Any, ...], list[int]]:
+def join_shards(name: str, shards: Sequence[Sequence[Any]]) -> tuple[tuple[Any, ...], list[int]]:
     """Return the rows of all shards in order as one (X, y), and the number of rows of each shard.
 
     Raises:
@@ -49,14 +49,16 @@ def joined(name: str, shards: Sequence[Sequence[Any]]) -> tuple[tuple[Any, ...],
                 f"{name}[{number}] has {counts[0]} rows and {' and '.join(map(str, counts[1:]))} labels"
                 f"{and_weights}; each shard needs at least one row, and a label for each row"
             )
-        form = _form(shard)
-        first = _form(loaded[0])
-        if form != first:
-            raise DataError(f"{name}[{number}] has {form}, but {name}[0] has {first}: give all shards the same columns")
+        schema = _describe_schema(shard)
+        first_schema = _describe_schema(loaded[0])
+        if schema != first_schema:
+            raise DataError(
+                f"{name}[{number}] has {schema}, but {name}[0] has {first_schema}: give all shards the same columns"
+            )
     try:
-        return tuple(map(_concatenated, zip(*loaded, strict=True))), [rows_of(shard[0]) for shard in loaded]
+        return tuple(map(_concatenate_parts, zip(*loaded, strict=True))), [rows_of(shard[0]) for shard in loaded]
     except (pa.ArrowException, TypeError) as error:
-        raise DataError(f"{name}: a column has different types in the shards: {detail(error)}") from None
+        raise DataError(f"{name}: a column has different types in the shards: {safe_error_text(error)}") from None
 
 
 def keys_for(sizes: Sequence[int], settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -85,7 +87,7 @@ def _table_or_array(origin: str, part: Any) -> Any:
     return part if hasattr(part, "tocsr") or np.ma.isMaskedArray(part) else as_array(origin, part)
 
 
-def _form(shard: Sequence[Any]) -> str:
+def _describe_schema(shard: Sequence[Any]) -> str:
     """Describe what all shards must have in common. The columns of tables may be in any order."""
     return " and ".join(
         f"{name} with the columns {sorted(part.column_names)}"
@@ -95,7 +97,7 @@ def _form(shard: Sequence[Any]) -> str:
     )
 
 
-def _concatenated(parts: Sequence[Any]) -> Any:
+def _concatenate_parts(parts: Sequence[Any]) -> Any:
     if isinstance(parts[0], pa.Table):
         return pa.concat_tables(parts, promote_options="permissive")
     if any(hasattr(part, "tocsr") for part in parts):

@@ -32,14 +32,14 @@ def hold_out(
         others, parts = hold_out(np.arange(len(data)), shares, seed, classes)
         return data.only(others), {name: data.only(part) for name, part in parts.items()}
     is_tuple = isinstance(data, tuple)
-    columns = [_loaded(each) for each in (data if is_tuple else (data,))]
+    columns = [_materialize(each) for each in (data if is_tuple else (data,))]
     counts = [rows_of(each) for each in columns if each is not None]
     if len({*counts}) != 1:
         raise DataError(f"features, labels and weights have different numbers of rows: {', '.join(map(str, counts))}")
     rows = np.random.default_rng(seed).permutation(counts[0])
     ends = np.cumsum([round(share * len(rows)) for share in shares.values()])
     if classes is not None:
-        rows = _stratified(rows, classes)
+        rows = _stratified_order(rows, classes)
         ends = np.minimum(ends, len(rows) - len(np.unique(classes)))
     chosen = [np.sort(each) for each in np.split(rows, ends)]
     if not all(map(len, chosen)):
@@ -53,7 +53,7 @@ def hold_out(
     return remaining, dict(zip(shares, held_out, strict=True))
 
 
-def _stratified(rows: NDArray[np.int64], classes: NDArray[Any]) -> NDArray[np.int64]:
+def _stratified_order(rows: NDArray[np.int64], classes: NDArray[Any]) -> NDArray[np.int64]:
     """Order the rows so that each class is spread evenly over them, and one row of each class is at the end."""
     _, numbers, sizes = np.unique(classes[rows], return_inverse=True, return_counts=True)
     by_class = np.argsort(numbers, kind="stable")
@@ -74,7 +74,7 @@ def rows_of(data: Any) -> int:
     return len(data) if hasattr(data, "__len__") else 0
 
 
-def _loaded(data: Any) -> Any:
+def _materialize(data: Any) -> Any:
     """Load a lazy query or an Arrow stream into a table whose rows can be indexed."""
     if hasattr(data, "collect_schema") and hasattr(data, "collect"):
         return data.collect()

@@ -15,7 +15,7 @@ from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job.privacy import SCORES_PRIVATE_ROWS
 
 #: For each privately trained tensor that this process produced or loaded: its digest and its run directory, if any.
-_trained: dict[bytes, Path | None] = {}
+_run_by_tensor_digest: dict[bytes, Path | None] = {}
 
 
 def check_separate(privacy: object, source: object, **scored: object) -> None:
@@ -55,8 +55,8 @@ class PrivateCall:
         self._is_private = settings.get("privacy") is not None
         self._run = _directory(settings.get("run"))
         self._initial = _digests(initial) if self._is_private else set()
-        earlier = {_trained[digest] for digest in self._initial & _trained.keys()}
-        if earlier and not (self._run is not None and earlier == {self._run} and (self._run / JOB).exists()):
+        earlier_runs = {_run_by_tensor_digest[digest] for digest in self._initial & _run_by_tensor_digest.keys()}
+        if earlier_runs and not (self._run is not None and earlier_runs == {self._run} and (self._run / JOB).exists()):
             raise RequestError(
                 "these parameters were already trained with privacy, and the ε of this call would not cover the "
                 "earlier one. Start from new parameters and train all epochs in one call, or give every call the same "
@@ -66,13 +66,13 @@ class PrivateCall:
     def record(self, final: Iterable[Any]) -> None:
         """Remember the parameters that the call has changed."""
         if self._is_private:
-            _trained.update(dict.fromkeys(_digests(final) - self._initial, self._run))
+            _run_by_tensor_digest.update(dict.fromkeys(_digests(final) - self._initial, self._run))
 
 
 def remember(parameters: Iterable[Any], run: str | Path | None) -> None:
     """Remember parameters that were loaded from a private run."""
     for digest in _digests(parameters):
-        _trained.setdefault(digest, _directory(run))
+        _run_by_tensor_digest.setdefault(digest, _directory(run))
 
 
 def _directory(run: str | Path | None) -> Path | None:

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
-from paramserver.models.loading.error_text import detail
+from paramserver.models.loading.error_text import safe_error_text
 from paramserver.tabular.columns.column_roles import ColumnChoice, cleaned
 from paramserver.tabular.readers.parts import TableFile, open_parts
 from paramserver.tabular.readers.text.csv_dialect import NUMBER, is_year, sniff
@@ -130,7 +130,7 @@ class CsvFile(TableFile):
                 return DataError(f"{place}: {count} {noun} found, {expected} expected")
             if any("\udc80" <= char <= "\udcff" for char in "".join(cells)):
                 return _not_utf8(place)
-        return DataError(f"{self.path}: {detail(error)}")
+        return DataError(f"{self.path}: {safe_error_text(error)}")
 
 
 def _not_utf8(place: str) -> DataError:

@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
-from paramserver.models.loading.error_text import quote
+from paramserver.models.loading.error_text import safe_repr
 from paramserver.system.cores import usable_cores
 from paramserver.tabular.columns.cells import plain, to_numpy
 from paramserver.tabular.columns.column_roles import ColumnChoice
@@ -137,7 +137,7 @@ def _first_malformed_row(path: Path, text: bytes, first_line: int) -> DataError:
     line, row = next(each for each in enumerate(text.split(b"\n"), first_line) if parse(each[1]) is None)
     return unsupported(
         f"{path}:{line}",
-        f"{quote(row.decode(errors='replace')[:100])} found, but svmlight has a label and then INDEX:VALUE pairs, "
+        f"{safe_repr(row.decode(errors='replace')[:100])} found, but svmlight has a label and then INDEX:VALUE pairs, "
         "with ascending indices, finite numbers and no third field",
     )
 
