@@ -1,4 +1,4 @@
-"""Describes how this process computes, so that the server can notice workers whose gradients would differ.
+"""Fingerprints this process's floating-point behaviour, so that the server can detect workers that would disagree.
 
 Libraries choose their code by the processor, and each choice rounds differently. Names and versions do not show that
 reliably, so every worker hashes the result of the same small computation.
@@ -31,7 +31,7 @@ def describe_platform(framework: Sample | None = None) -> pb.Platform:
 def _of_numpy() -> tuple[str, str, bytes]:
     digest = hashlib.sha256()
     inputs = sample_inputs()
-    # The user's program may have asked for warnings about underflow.
+    # Silence floating-point warnings, which the user's program may have enabled for underflow.
     with single_threaded_blas(), np.errstate(all="ignore"):
         for dtype in ("float32", "float64"):
             x, w = (np.asarray(each, dtype) for each in inputs)

@@ -74,7 +74,7 @@ def shard_gradient(
     model = computation.model
     data = computation.data
     if job.privacy is not None:
-        # The loss would reveal something about the examples.
+        # Report a loss of 0, because the true loss would leak information about the examples.
         return Gradient(
             0.0, *private_gradient(model, data, theta, shard, step, computation.sampling_key, job.privacy.clip)
         )
@@ -88,7 +88,7 @@ def shard_gradient(
     except NotFinite:
         if step == 0 or not job.optimizer.uses_line_search:
             raise
-        # The line search has overshot. A huge loss makes it backtrack.
+        # The line search has overshot. Return a huge loss to make it backtrack.
         return Gradient(sys.float_info.max, {name: np.zeros_like(values) for name, values in theta.items()}, batch.n)
     if step == 0 and job.optimizer.curvature:
         with data.in_step(shard, step):
@@ -97,7 +97,7 @@ def shard_gradient(
         return Gradient(loss, arrays, batch.n)
     gradient = Gradient(loss, arrays, batch.n, last_denominator(job, model, batch.n))
     if gradient.denominator is not None:
-        # Running statistics are means over the examples, whatever their targets are.
+        # Weight running statistics by the sample count, not the denominator: they are means over all examples.
         for name in job.optimizer.averaged(arrays):
             arrays[name] *= gradient.samples / gradient.scale
     check_additive(model, data, theta, shard, step, batch.n)
@@ -115,7 +115,7 @@ class GradientComputation:
     def __init__(self, job: Job, access: Access = NO_CODE) -> None:
         self.job = job
         self._access = access
-        # A bound method would form a reference cycle, which would keep the shards in memory after the job.
+        # Avoid a bound method here: its reference cycle would keep the shards in memory after the job.
         self._model = cache(partial(_load_model, job, access))
         self.data = JobData(job, self._model, access)
         #: The secret from which a private job draws its batches. The server sends it.
@@ -131,7 +131,7 @@ class GradientComputation:
 
     @cached_property
     def platform(self) -> pb.Platform:
-        """How this process computes the job."""
+        """This process's system, library versions and floating-point fingerprint."""
         return describe_platform(self.model.sample() if reads_examples(self.model) else None)
 
     @cached_property
@@ -177,7 +177,7 @@ class GradientComputation:
         return self.data.shard_stats(shard)
 
     def initial(self, shard: int) -> dict[str, Array]:
-        """Return the parameters that the job begins with, see `first_parameters`."""
+        """Return the job's initial parameters; see `first_parameters`."""
         if self.job.data.validation:
             self.read_held_out("validation")
         return first_parameters(self.model, self.tables, self.data, self.batch(shard, 0))
@@ -224,7 +224,7 @@ class GradientComputation:
             )
             unit = loss_unit(self.model, batch)
         if unit != 1 and self.job.optimizer.uses_line_search:
-            # A line search compares the slope with the loss, so both need the same unit.
+            # Scale the gradient to the unit of the loss, because a line search compares the two.
             gradient = {name: values * unit for name, values in gradient.items()}
         return unit * loss, gradient
 
@@ -260,7 +260,7 @@ class GradientComputation:
         return message.SerializeToString()
 
     def forget(self, shard: int) -> None:
-        """Free the memory of a shard that another worker has now; it is read again if needed."""
+        """Free the memory of a reassigned shard. The shard is read again if needed."""
         self.data.forget(shard)
         if self._online is not None:
             self._online.forget(shard)

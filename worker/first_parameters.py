@@ -1,4 +1,4 @@
-"""The parameters that a job begins with. One worker computes them and sends them to the servers."""
+"""A job's initial parameters. One worker computes them and sends them to the servers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
     earlier = data.earlier_model
     rng = np.random.Generator(np.random.Philox(job.train.seed))
     if job.privacy is not None:
-        # The initial parameters must not depend on the data.
+        # Zero the batch, so that the initial parameters cannot depend on private data.
         batch = replace(batch, x=np.zeros_like(batch.x), y=np.zeros_like(batch.y), numbers=None, examples=None)
     initial = data.dataset.initial_parameters(rng, batch, data.stats)
     _check_settings(job, model, tables, initial)
@@ -44,7 +44,7 @@ def first_parameters(model: Model, tables: dict[str, Table], data: JobData, batc
 
 
 def _check_settings(job: Job, model: Model, tables: dict[str, Table], initial: Params) -> None:
-    """Refuse settings of the job that do not suit the tensors of the model."""
+    """Reject job settings that are incompatible with the model's tensors."""
     server = job.server
     if (server.table_max_rows or server.table_max_age) and (prefilled := sorted(initial.keys() & tables.keys())):
         key = "table_max_rows" if server.table_max_rows else "table_max_age"

@@ -18,7 +18,8 @@ T = TypeVar("T")
 #: The thread checks at least this often whether a heartbeat is due, since the interval may shrink meanwhile.
 CHECK_S = 0.2
 
-#: Pause between heartbeats during a transfer. The server may have sent a shorter interval, which arrives only after θ.
+#: Heartbeat interval during a transfer. It is short because the server may have lowered the regular interval in a
+#: message that is queued behind θ.
 TRANSFER_PAUSE_S = 0.25
 
 

@@ -24,7 +24,7 @@ class WorkerIdentity:
     acknowledge: bool = False
     #: The id of the job, if the worker is a user's program; otherwise empty.
     program: str = ""
-    #: A random number. Process ids do not identify a process: containers often have the same ones.
+    #: A random id for this process. The PID is not enough, because PIDs often collide across containers.
     instance: int = field(default_factory=lambda: int.from_bytes(os.urandom(8), "little"))
 
     def join(self, job_id: str = "", processes: int = 1, bytes_per_s: float = 0.0) -> pb.Join:

@@ -46,9 +46,9 @@ class _OneJob(WorkerSession):
         self._has_begun = False
         #: The job, and the folder of the files that were sent with it; None without such files.
         self._project: tuple[str, Path] | None = None
-        # The user's code may redirect stdout.
+        # Duplicate stdout now, because the user's code may redirect it.
         self._to_worker = os.fdopen(os.dup(1), "wb", buffering=0) if options.is_supervised else None
-        #: The exit status. A scheduler that has stopped a worker with `--once` should start another one.
+        #: The exit status. With `--once` it starts as non-zero, so that a scheduler replaces a worker stopped mid-job.
         self.status = 128 + signal.SIGTERM if options.once else 0
 
     def _tell_worker(self, **note: object) -> None:
@@ -90,7 +90,8 @@ class _OneJob(WorkerSession):
 
     def _on_job_ended(self, ended: pb.JobEnded) -> None:
         super()._on_job_ended(ended)
-        # The successor of a process that has failed or was refused would meet the same job, unless that has ended.
+        # Restart only once the job has really ended. After a local failure or a refusal, the new process would just get
+        # the same job again.
         has_successor = self._options.is_supervised and not self._options.once
         if has_successor and self._has_begun and ended.status != pb.JOB_STATE_REFUSED:
             self._end(START_AGAIN)
@@ -107,7 +108,7 @@ def main(options: WorkerOptions) -> int:
     """Work for one job, or until a signal stops the process; return the exit status."""
     set_up_process(options)
     if not options.is_unrestricted:
-        # A dataset may open files by relative path while it is being read.
+        # Run in the base directory, because a dataset may open files by relative path.
         os.chdir(options.base)
     keep_freed_memory()
     session = _OneJob(options)
@@ -118,7 +119,8 @@ def main(options: WorkerOptions) -> int:
     except ParamserverError as error:
         report_error(str(error))
         session.status = exit_status(error)
-        # A job can cause a message that one side refuses. The worker must still be there for the next job.
+        # Treat a protocol error as a crash, so that the worker survives for the next job: the refused message may have
+        # been specific to this job.
         is_deliberate = not isinstance(error, ProtocolError) or options.once
     session.close(is_deliberate)
     return session.status

@@ -47,7 +47,7 @@ class Push(NamedTuple):
 class Ask(Enum):
     """What a program can ask for if its steps are not in rounds."""
 
-    #: The next step, with the newest θ. Before the push, this gives the current step back.
+    #: The next step, with the newest θ. If sent before the push, it abandons the current step.
     NEXT_STEP = auto()
     #: The server's acknowledgement or refusal of the push.
     OUTCOME = auto()
@@ -166,7 +166,7 @@ class ProgramSession:
             case "ended":
                 self._program.on_event(message.ended)
             case "rows":
-                # These rows belong to an obsolete step.
+                # Ignore rows left over from an obsolete step.
                 pass
             case other:
                 raise ProtocolError(f"the server sent {other or 'an empty message'}, which this worker does not know")
@@ -199,7 +199,7 @@ class ProgramSession:
 
     async def _offer_steps(self, exchange: Exchange, work: pb.Work) -> None:
         """Let the program compute each step, push its gradient, and ask for more work."""
-        # The mode may have been switched to sync. Only rounds have sums or several assignments.
+        # Check the work too, in case the job has switched to sync mode: only rounds have sums or several assignments.
         is_in_round = not self._identity.acknowledge or work.sums or len(work.assignments) > 1
         computing_s = 0.0
         for count, assignment in enumerate(work.assignments, start=1):
@@ -233,7 +233,7 @@ class ProgramSession:
             message, payload = received
             kind = message.WhichOneof("kind")
             if kind == "work":
-                # A duplicate: the server sends no work before it is asked.
+                # Skip this duplicate. The server sends no new work until it is asked.
                 continue
             await self._on_message(message, payload)
             if kind in ("job", "ended"):

@@ -1,4 +1,4 @@
-"""The folder in which a worker runs a job whose files were sent, and the return of the files that the job writes.
+"""Manages the working folder of a job that was submitted with files, and uploads the files that the job writes.
 
 CACHE/paramserver/projects/<hash of the job id>-<number>/
     lock        held while a worker uses the folder; a second worker on this machine takes the next number
@@ -78,7 +78,7 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         folder = _claim(job_id)
         sent_code = {name for name in project.files if not can_return(name)}
         earlier_results = {name for name in _written(folder).keys() - sent_code if not (folder / name).is_symlink()}
-        # If this process is killed now, the next one must not mistake files of the project for results.
+        # Record the results first, so that if this process is killed, its successor can tell them from project files.
         write_text(folder.with_name("given.json"), json.dumps({"kept": [*earlier_results]}))
         for name in _files(folder).keys() - earlier_results:
             (folder / name).unlink()
@@ -136,7 +136,7 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
         kinds = "links out of the folder, code, names that end with .key or .old, hidden files"
         why = f": {kinds} and more than {MAX_PROJECT_BYTES // 10**6} MB are not returned"
         try:
-            # Even an empty archive is sent, because it replaces that of an earlier attempt.
+            # Send the archive even if it is empty, to replace any archive from an earlier attempt.
             data = pack(folder, sent, project=_read_manifest(folder).get("project", ""))
             _call(server, lambda service: service.WriteResults(archive_chunks(pb.WriteResultsRequest, job_id, data)))
         except Unreachable:
@@ -219,7 +219,7 @@ def _write_missing(archive: Archive, folder: Path, prefixes: tuple[str, ...] = (
 def _link(source: Path, folder: Path) -> None:
     """Make the data in a folder of the base appear in the project, unless the project has files of these names."""
     for path in source.glob("[!.]*"):
-        # Without the right to make links, as on Windows, the job finds only what was sent.
+        # Skip links that cannot be created, as on Windows without the privilege. The job then sees only sent files.
         with suppress(OSError):
             target = folder / path.name
             is_code = path.suffix == ".py" or (not target.exists() and (path / "__init__.py").exists())
@@ -243,14 +243,14 @@ def _copy_small_files(folder: Path, stayed: Collection[str]) -> None:
 
 
 def _smallest(files: dict[str, list[int]]) -> list[str]:
-    """Return the smallest of `_files` that are within the limits together."""
+    """Return as many file names as fit within the count and size limits, smallest file first."""
     names = sorted(files, key=files.__getitem__)[:MAX_PROJECT_FILES]
     totals = accumulate(files[name][0] for name in names)
     return [name for name, total in zip(names, totals, strict=True) if total <= MAX_PROJECT_BYTES]
 
 
 def _files(folder: Path) -> dict[str, list[int]]:
-    """Return the size and the time of each file. A link to a folder, or to nothing, has zeros."""
+    """Return each file's size and modification time; zeros for a link to a folder or a dangling link."""
     versions = {}
     for parent, folders, files in os.walk(folder):
         for path in (Path(parent, name) for name in (*folders, *files)):

@@ -33,7 +33,8 @@ BACKOFF_FACTOR = 1.3
 
 #: Time between reminders that the worker is still waiting for its server.
 REMIND_S = 1800.0
-#: How long a worker with no time limit waits for its name to be free. The server notices a dead holder much sooner.
+#: How long a worker with no connect timeout waits for its name to become free. The server detects that the previous
+#: holder has died much sooner.
 NAME_S = 60.0
 
 #: How long a leaving worker waits for the server to end the stream.
@@ -63,7 +64,7 @@ async def work_until_signalled(locate: Locate, worker_session: Conversation, pat
     assert working is not None
 
     def stop() -> None:
-        # A second cancellation would interrupt the message that returns the leases.
+        # Cancel only once: a second cancellation would interrupt the message that returns the leases.
         if not working.cancelling():
             working.cancel()
 

@@ -62,7 +62,7 @@ class Runner:
 
     async def in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run the user's code or read data, while the event loop sends heartbeats."""
-        # The thread must know whether its errors may quote files, see `withheld`.
+        # Copy the context, which tells the thread whether error messages must be redacted.
         inside = partial(copy_context().run, function, *arguments)
         return await asyncio.get_running_loop().run_in_executor(self._executor, inside)
 
@@ -73,7 +73,7 @@ class Runner:
         timed = partial(self._timed_step, computation, theta, shard, step, out)
         if self.has_short_steps and computation.data.has_read(shard) and self.heartbeats.can_run_steps:
             return self.heartbeats.run_step(timed)
-        # A future would keep its result in memory until the next step has begun, so the gradient goes into a list.
+        # Return the gradient through a list, because a future would keep it in memory until the next step begins.
         results: list[Gradient] = []
         await self.in_thread(lambda: results.append(timed()))
         return results.pop()

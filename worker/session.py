@@ -102,7 +102,7 @@ class WorkerSession:
 
         #: The current job; empty when the worker knows that it has ended.
         self._job_id = ""
-        #: None without a job, or if the job has a fault.
+        #: None if there is no job, or if its setup failed.
         self._computation: GradientComputation | None = None
         #: Why this worker cannot do the job. The server is told when it assigns work.
         self._fault: Exception | None = None
@@ -196,13 +196,13 @@ class WorkerSession:
     async def _on_error(self, error: Exception | SystemExit, work: pb.Work) -> None:
         """Report an error that has interrupted the work. If the work was only obsolete, ask for new work."""
         if not isinstance(error, WorkGivenUp):
-            # The process must survive: a replacement would only fail on the same job.
+            # Report the error instead of exiting: a replacement process would only fail on the same job.
             await self._fail(exit_as_model_error(error))
         elif error.asks_again:
             await self.servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version)))
 
     async def on_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
-        """Handle any message of the first server except work."""
+        """Handle any message from the first server other than work."""
         match message.WhichOneof("kind"):
             case "welcome":
                 self.servers.on_welcome(message.welcome)
@@ -221,7 +221,7 @@ class WorkerSession:
             case "ended":
                 self._on_job_ended(message.ended)
             case "rows" | "acknowledged":
-                # These rows belong to abandoned work, and nothing here waits for an acknowledgement.
+                # Ignore both: the rows belong to abandoned work, and nothing here waits for an acknowledgement.
                 pass
             case other:
                 raise ProtocolError(f"the server sent {other or 'an empty message'}, which this worker does not know")
@@ -260,7 +260,7 @@ class WorkerSession:
                 pull.site.exact, pull.site.unordered = await self.runner.in_thread(computation.site_digests)
         await self.servers.send(pb.TrainRequest(pull=pull))
         if self._identity.site and self._fault is not None:
-            # Without its digests, the worker would never get the work that reports the fault.
+            # Report the error now instead of deferring it: a site that sends no digests is never assigned work.
             await self._fail(self._fault)
 
     async def _begin_job(self, _job_id: str, job: Job) -> GradientComputation:
@@ -334,7 +334,7 @@ class WorkerSession:
             raise
         except (Exception, SystemExit) as error:
             self._fault = self._fault or exit_as_model_error(error)
-            # The computation may be only half prepared.
+            # Discard the computation, which may be only half prepared.
             self._computation = None
 
     async def _fail(self, error: Exception) -> None:

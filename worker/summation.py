@@ -9,7 +9,7 @@ from paramserver.worker.exchange.exchange import Exchange
 from paramserver.worker.exchange.sums import Sum
 from paramserver.worker.runner import Runner, Stopwatch
 
-#: Larger vectors are added in threads, so that heartbeats continue and several cores share the work.
+#: Vectors of at least this size are added in threads, so that heartbeats continue and several cores share the work.
 ADDED_IN_THREADS_BYTES = 1 << 23
 
 

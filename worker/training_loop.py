@@ -41,7 +41,7 @@ async def train(
             raise
         except (Exception, SystemExit) as error:
             await on_error(error, turn.work)
-        # The job may end during the next pull. These variables must not keep its memory alive.
+        # Drop these references, so that the job's memory can be freed if the job ends during the next pull.
         turn = None
         gradients = []
 
@@ -77,7 +77,7 @@ class Turn:
         if work.sums and has_several:
             shards = [assignment.shard for assignment in assignments]
             self._summation = Summation(sum_tree(computation.job.data.shards), shards, exchange, runner, stopwatch)
-        #: Gradients of short steps are not worth a message each. They wait in `_unsent` until the turn ends.
+        #: Whether to batch the turn's gradients in `_unsent` and send one message, which is faster for short steps.
         self._is_one_message = has_several and runner.has_short_steps and exchange.fit_one_message(assignments)
         self._unsent: list[Sum] = []
 

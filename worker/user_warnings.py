@@ -72,7 +72,7 @@ def _show(
 
 
 def _described(text: str, category: str, place: str) -> str:
-    """Return a warning as one line. A restricted worker withholds the text, which may hold data."""
+    """Format a warning as one line. A restricted worker redacts the message, which may contain data."""
     if is_redacting():
         return f"{category} ({place}), which the worker's log explains"
     return f"{category} ({place}): {printable(' '.join(text.split()))}"[:MAX_WARNING]

@@ -49,7 +49,7 @@ def split(message: pb.Peer, data: Array | None) -> Iterator[tuple[pb.Peer, Array
 
 
 class _RecentVectors(Generic[T]):
-    """The vectors that the last chunks have named. Both ends keep the same list, so the sender knows what is mapped."""
+    """An LRU cache of shared vectors. Both ends keep identical caches, so the sender knows what is still mapped."""
 
     def __init__(self) -> None:
         #: Each vector with the last round that has used it. The least recently used one comes first.
@@ -106,7 +106,7 @@ class PeerChannel:
 
     @property
     def shares_memory(self) -> bool:
-        """Whether the other process can read the memory of this one."""
+        """Whether the peer can read this process's memory."""
         return self._outgoing is not None
 
     @property
@@ -147,7 +147,7 @@ class PeerChannel:
             response, payload = decode_server_message(data)
             message = response.peer
             kind = response.peer.WhichOneof("kind")
-            # A chunk that is kept holds on to its whole message.
+            # Limit the header size, because a buffered chunk keeps its whole message in memory.
             if payload.nbytes and len(memoryview(payload.obj)) > payload.nbytes + _HEADER_BYTES:
                 raise ProtocolError(f"a process has sent more than {_HEADER_BYTES} bytes besides a payload")
             if kind == "hello":
@@ -173,7 +173,7 @@ class PeerChannel:
         if self._incoming is None:
             raise ProtocolError("a process names shared memory, but shares none")
         if (memory := self._mapped.pop(chunk.memory)) is None or memory.values.size != chunk.vector_bytes:
-            # Nothing is written, but PyTorch has no read-only tensors.
+            # Map it as writable although nothing is written, because PyTorch has no read-only tensors.
             memory = self._incoming.receive(chunk.memory, chunk.vector_bytes, np.dtype(np.uint8), writes=True)
             memory.close()
         self._mapped.put(chunk.memory, memory, chunk.round)

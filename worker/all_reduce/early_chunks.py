@@ -1,4 +1,4 @@
-"""Chunks that arrive before a process has begun their attempt. They cannot be checked yet, so they are limited."""
+"""A size-limited buffer for chunks that arrive before their attempt has begun, and so cannot be validated yet."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paramserver.worker.all_reduce.reduction import Chunk
 #: One try at a round: the number of the round, and the number of the plan.
 Attempt = tuple[int, int]
 
-#: The memory of a chunk besides its values.
+#: Memory overhead per chunk, in addition to its values.
 _OVERHEAD_BYTES = 2048
 
 

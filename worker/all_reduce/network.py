@@ -1,4 +1,4 @@
-"""The connections of one process to the others. The server passes on the messages for which there is none.
+"""A process's connections to its peers. The server relays messages to peers that have no direct connection.
 
 A process calls another one with a token that it has got through the server. So only the processes of the job can
 connect, and the token encrypts the connection; see `data_port`. A connection lasts only as long as the streams of
@@ -41,16 +41,16 @@ from paramserver.worker.all_reduce.vectors import Vector
 
 log = logging.getLogger(__name__)
 
-#: The longest wait for an answer from another process.
+#: Timeout for a peer's response.
 ANSWER_S = 10.0
 
-#: The time until a failed call is repeated.
+#: Delay before a failed connection attempt is retried.
 RETRY_S = 60.0
 
 _LOOPBACK = "127.0.0.1"
 _MAX_HOSTS = 4
 
-#: Lower ports are reserved for system services.
+#: The ports that an invitation may name. Lower ports are reserved for system services.
 _PORTS = range(1024, 1 << 16)
 
 #: Maximum number of connections and open invitations for one process.
@@ -59,7 +59,7 @@ _MAX_CONNECTIONS = 8
 #: Maximum number of connections without a token on each port. A script may be allowed only 256 open files.
 _MAX_UNAUTHENTICATED = 32
 
-#: A process gets no answers while this many messages wait for it.
+#: A peer's fetch requests are ignored while this many messages are queued for it.
 _MAX_UNSENT = 1 << 15
 
 #: Early chunks may take a quarter of the free memory, or this many bytes if that is more.
@@ -67,7 +67,7 @@ _MIN_EARLY_BYTES = 64 << 20
 
 
 def machine_id() -> str:
-    """Return a text that is equal for the processes that could share memory."""
+    """Return an id that is the same for all processes that could share memory."""
     user = ""
     with suppress(KeyError, OSError):
         user = getpass.getuser()
@@ -77,9 +77,9 @@ def machine_id() -> str:
 
 @dataclass(slots=True)
 class _Peer:
-    #: Both ends call, so there may be two. Messages leave on the first that was greeted.
+    #: There may be two channels, because both ends connect. Messages use the first one that is `greeted`.
     channels: list[PeerChannel] = field(default_factory=list)
-    #: Set during a call. Messages without a channel wait for its end.
+    #: Set during a connection attempt. Messages without a channel are queued until the attempt ends.
     invitation: asyncio.Future[pb.Peer] | None = None
     waiting: list[tuple[pb.Peer, Array | None, Vector | None]] = field(default_factory=list)
     call_at: float = -math.inf
@@ -137,7 +137,7 @@ class Network:
             self._to_server(pb.TrainRequest(peer=part), payload)
 
     def on_message(self, name: str, message: pb.Peer, payload: memoryview, whole: Vector | None = None) -> None:
-        """Act on a message of another process, or of the server about it."""
+        """Handle a message from a peer, or a message from the server about that peer."""
         peer = self._peers[name]
         match message.WhichOneof("kind"):
             case "piece":
@@ -190,7 +190,7 @@ class Network:
             async with asyncio.timeout(ANSWER_S):
                 invitation = await invited
         except TimeoutError:
-            # The process or the server is away, which says nothing about the network.
+            # Retry later without marking the peer unreachable: a silent peer or server says nothing about the network.
             peer.call_at = time.monotonic() + ANSWER_S
         else:
             was_unreachable, peer.is_unreachable = peer.is_unreachable, not await self._connect(name, invitation)
@@ -212,7 +212,7 @@ class Network:
                 connection = await tcp.connect(address, invitation.port, invitation.token)
             except (OSError, ValueError):
                 continue
-            # A token must encrypt only one connection.
+            # Try no more hosts even if this fails, because a token must encrypt only one connection.
             return await self._open(name, connection, is_local=host == _LOOPBACK)
         return False
 
@@ -247,7 +247,7 @@ class Network:
             lost_channel.close()
             peer.channels.remove(lost_channel)
         if channel.greeted.is_set():
-            # If connections keep breaking, the way through the server is better.
+            # If connections keep breaking, delay the next attempt and relay through the server meanwhile.
             peer.call_at = peer.broke_at + RETRY_S
             peer.broke_at = now
             self.report(broken=name)

@@ -19,7 +19,7 @@ from paramserver.worker.all_reduce.early_chunks import Attempt, EarlyChunks
 from paramserver.worker.all_reduce.reduction import SUM, Chunk, GatherBuffer, ProcessRole, Reduction
 from paramserver.worker.all_reduce.vectors import Vector, VectorEncoding, VectorPool
 
-#: Each shared vector needs two file descriptors. While more sums than this are kept, new vectors are private.
+#: Once this many sums are kept, new vectors use private memory, because each shared vector needs two file descriptors.
 _MAX_SHARED = 32
 
 #: How many times a process may fetch the same sum. It asks again only after a connection has broken.
@@ -235,7 +235,7 @@ class Participant:
             self._outputs.to_peer(sender, pb.Peer(gone=pb.Piece(round=attempt[0], plan=attempt[1])))
         else:
             self._fetches[attempt][sender] += 1
-            # The memory cannot be reused, because it is unknown when the last chunk has been sent.
+            # Never reuse this memory, because there is no way to tell when its last chunk has been sent.
             self._reusable.discard(attempt)
             self._send(attempt, total.values.size, sender, SUM, 0, total.values, total)
 

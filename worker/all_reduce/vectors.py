@@ -13,7 +13,8 @@ from paramserver.wire.tensors.sum_tree import Node, PartialSums, SumTree
 from paramserver.wire.transport import shared_memory
 from paramserver.wire.transport.shared_memory import SharedVector
 
-#: The last chunk cannot overlap with anything, so it should be short. But each chunk costs a message.
+#: The number of chunks to aim for. Sending the last chunk overlaps with no computation, which favours small chunks, but
+#: each chunk costs a message.
 _TARGET_CHUNKS = 64
 _MIN_CHUNK_BYTES = 1 << 15
 _MAX_CHUNK_BYTES = 1 << 20
@@ -57,7 +58,7 @@ class Vector(NamedTuple):
 
 
 class VectorPool:
-    """Keeps vectors for the next round, because new pages take longer than the addition.
+    """Reuses vectors across rounds, because allocating new pages takes longer than the addition itself.
 
     Only the loop's thread acquires vectors. The vectors of a failed round never return to the pool, so a late chunk
     cannot reach a later round.

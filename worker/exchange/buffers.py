@@ -9,7 +9,7 @@ import numpy as np
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.shared_memory import SharedVector
 
-#: A buffer that was not needed in this many turns is freed, as when other workers have taken over shards.
+#: A buffer is freed after this many turns without use, for example when other workers have taken over shards.
 IDLE_TURNS = 4
 
 
@@ -24,7 +24,8 @@ class Buffer:
         self.views = layout.views(self.flat)
         #: The first shard of the push that the buffer holds; None if it has been reused since.
         self.pushed: int | None = None
-        #: A server reads the buffer in shared memory to update θ to this version; -1 if no server does.
+        #: The version of θ that a server computes from this buffer in shared memory; -1 if it was never lent to a
+        #: server.
         self.lent_for = -1
         #: The last turn in which the buffer was acquired.
         self.used_in = 0
@@ -45,7 +46,7 @@ class SendBuffers:
     def begin(self, version: int) -> None:
         """Begin work at this version of θ: free all buffers except those that a server has yet to apply."""
         self._turn += 1
-        # Freeing a buffer that a server has mapped would save nothing.
+        # Free the newest buffer if it is idle, unless a server has mapped it, in which case no memory would be saved.
         if self._all and self._all[-1].used_in < self._turn - IDLE_TURNS and self._all[-1].lent_for < 0:
             self._all.pop().pushed = None
             self._last = {shard: buffer for shard, buffer in self._last.items() if buffer.pushed == shard}
@@ -66,7 +67,7 @@ class SendBuffers:
         self._free.append(buffer)
 
     def note_push(self, buffer: Buffer, shard: int, version: int, is_lent: bool) -> None:
-        """Note that a buffer was pushed at a version of θ. If it `is_lent`, it must not change until the next one."""
+        """Record a push at a version of θ. If `is_lent`, the buffer must not change until the next version."""
         buffer.pushed = shard
         self._last[shard] = buffer
         if is_lent:

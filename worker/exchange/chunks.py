@@ -1,4 +1,4 @@
-"""Cuts vectors into chunks, one for each message, and puts received chunks in their place."""
+"""Splits vectors into one chunk per message, and reassembles received chunks."""
 
 from __future__ import annotations
 

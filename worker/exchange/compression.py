@@ -102,21 +102,21 @@ class Encoder:
         algorithm 2.
         """
         assert self._vector_codec is not None
-        # A value that is not finite must not get into the residual.
+        # Check first, to keep NaN and infinity out of the residual.
         check_flat(flat, self._layout, f"shard {shard}, step {step}: ")
         origin = Origin(self._seed, shard, step, 0)
         for_step, residual = self._residuals.pop(shard, (None, 0.0))
         if for_step == step:
             flat += residual
         elif self._in_rounds:
-            # All shards are at the same step, so older residuals belong to shards of other workers.
+            # Drop older residuals: all shards are at the same step, so these belong to shards that were reassigned.
             self._residuals = {other: entry for other, entry in self._residuals.items() if entry[0] >= step}
         self._check_finite(flat, flat, origin)
         if self._wire.flushes_residual(step):
             return self._cut(flat, self._ranges)
         whole = flat.copy()
         coded = self._vector_codec.encode(whole, origin)
-        # A copy, because the user's method may overwrite its argument.
+        # Pass a copy, because the user's method may overwrite its argument.
         self._vector_codec.decode(coded.copy(), flat, origin)
         if self._wire.has_residual:
             self._residuals[shard] = step + 1, whole - flat

@@ -35,7 +35,7 @@ class DistinctKeys:
 
     @classmethod
     def of(cls, model_keys: Keys) -> DistinctKeys:
-        """Return the wanted keys for an array of any shape."""
+        """Sort and deduplicate an array of keys of any shape."""
         if model_keys.ndim == 1 and ascending(model_keys):
             return cls(model_keys.shape, model_keys, None)
         keys, inverse = np.unique(model_keys.ravel(), return_inverse=True)

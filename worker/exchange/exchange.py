@@ -26,10 +26,10 @@ from paramserver.worker.exchange.server import Server
 from paramserver.worker.exchange.servers import Servers, gather_all
 from paramserver.worker.exchange.sums import Addend, Sum
 
-#: A smaller θ takes about as long to arrive as any other message.
+#: θ counts as slow to transfer above this size. A smaller θ arrives about as fast as any other message.
 SLOW_MESSAGE_BYTES = 1 << 16
 
-#: At this size and above, it is worth saving a buffer, see `adds_directly`.
+#: The minimum gradient size at which it is worth saving a buffer; see `adds_directly`.
 LARGE_BYTES = 1 << 22
 
 #: The chunks of a push without values: they are in shared memory, or the server holds no part of θ but counts pushes.
@@ -66,13 +66,13 @@ class Exchange:
         self.theta = layout.views(self._place_theta(description))
         #: Maximum number of tensor bytes in a message to each server.
         self._limits = [_chunk_bytes(server, description) for server in servers]
-        #: Whether each server shares memory. The other servers say so with their first θ.
+        #: Whether each server shares memory. For all but the first server, this is known only after the first pull.
         self._shares_memory = [server.shares_memory for server in servers]
         self._is_large = layout.size * layout.dtype.itemsize > SLOW_MESSAGE_BYTES
         self._buffers = SendBuffers(layout)
         #: Whether `add_directly` should be used. It saves a buffer if the model has its own memory for a gradient.
         self.adds_directly = False
-        #: None if gradients are sent as they are.
+        #: None if gradients are sent uncompressed.
         self._encoder: Encoder | None = None
         if job.wire.push != "full":
             self._encoder = Encoder(job, methods, layout, [chunk_elements(job, limit) for limit in self._limits])
@@ -108,14 +108,14 @@ class Exchange:
             await gather_all([server.pull(work.version, work.in_step) for server in others])
             self._shares_memory = [server.shares_memory for server in self.servers]
         self._buffers.begin(work.version)
-        # A later version of one range says nothing about the other ranges.
+        # Report the first server's version only if it holds all of θ, because other ranges may be older.
         return first.version if first.version and self._parts[0].size == self._layout.size else work.version
 
     def _reads_all_servers(self, work: pb.Work) -> bool:
         kinds = {assignment.kind for assignment in work.assignments}
         if self._job.optimizer.uses_line_search:
-            # The other servers hold nothing, and never reach the last version, which is validated.
-            # See `partition_layouts`.
+            # Pull from the other servers only for gradients. They hold no parameters (see `partition_layouts`), and
+            # never reach the final version, which validation asks for.
             return pb.Assignment.KIND_GRADIENT in kinds
         return not kinds <= {pb.Assignment.KIND_STATISTICS, pb.Assignment.KIND_INITIAL}
 
@@ -205,15 +205,15 @@ class Exchange:
             if self._encoder is not None:
                 self._encoder.round(flat, half.node, step, place)
             elif len(half.addends) == 1 and not is_finite(flat[place]):
-                # The server could not tell which shard is at fault.
+                # Report the error here: from the sum alone, the server could not tell which shard caused it.
                 check_flat(flat, self._layout, f"shard {half.first.shard}, step {step}: ")
         total = left.buffer.flat[place]
-        # The server refuses a sum that overflows.
+        # Ignore overflow here, because the server refuses a sum that is not finite.
         with np.errstate(over="ignore", invalid="ignore"):
             np.add(total, right.buffer.flat[place], out=total)
 
     def add_directly(self, left: Sum, assignment: pb.Assignment, version: int, gradient: Gradient) -> Sum:
-        """Return the sum of a left half and a gradient that has no buffer. The bits are those of `prepare` and `add`.
+        """Add a gradient that has no buffer to a left half. The sum is bitwise equal to `prepare` followed by `add`.
 
         Raises:
             ModelError: if a value is not finite.
@@ -227,7 +227,7 @@ class Exchange:
         return Sum([*left.addends, Addend(_header(assignment, version, gradient), ())], left.buffer)
 
     def finish_sum(self, left: Sum, right: Sum) -> Sum:
-        """Return the sum of two halves, all of whose ranges were added."""
+        """Return the sum of two halves once `add` has covered every range, and release the right half's buffer."""
         self._buffers.release(right.buffer)
         return Sum(left.addends + right.addends, left.buffer)
 
@@ -249,7 +249,8 @@ class Exchange:
         if not servers.others:
             await pushing
         else:
-            # All links are used at once. The first server holds a pull back until every server has the gradient.
+            # Push to all servers concurrently. This is safe, because the first server does not answer the next pull
+            # until every server has the gradient.
             others = [
                 server.push(
                     total.header(number), chunks[number], pulls_next and in_step and not server.shares_memory, buffer
@@ -283,7 +284,7 @@ class Exchange:
         if self.tables or self.servers.others:
             return False
         if self._encoder is not None and len({assignment.step for assignment in assignments}) > 1:
-            # Encoded gradients of different steps may differ in length.
+            # Send them separately, because encoded gradients of different steps may differ in length.
             return False
         nbytes = len(assignments) * self._layout.size * self._layout.dtype.itemsize
         return first.shares_memory or nbytes <= first.welcome.chunk_bytes

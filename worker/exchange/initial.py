@@ -1,4 +1,4 @@
-"""Sends each server its part of the parameters that a job begins with."""
+"""Sends each server its part of a job's initial parameters."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows) -> 
     streams = [server.stream for server in servers]
     sent = [0] * len(servers)
     header.has_versions = table.versions is not None
-    # There may be millions of rows, so only those of one message are copied at a time.
+    # Copy one message's worth of rows at a time, because there may be millions.
     for block in in_blocks(table.keys.size, servers.first.welcome.chunk_bytes // table.row_bytes):
         owners = partition_of(table.keys[block], len(servers))
         for owner in np.unique(owners).tolist():

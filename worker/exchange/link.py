@@ -10,12 +10,12 @@ import grpc
 from paramserver.system.linux.progress import Meter, sockets
 from paramserver.worker.exchange.stream import Stream
 
-#: A measurement sends payloads of these sizes, 1 MB in all. It stops early once they have taken `ENOUGH_S`.
+#: The probe sizes in bytes, 1 MB in total. A measurement stops early once it has used up `ENOUGH_S`.
 SIZES = tuple(16_000 << doublings for doublings in range(6))
 ENOUGH_S = 0.3
-#: Longest wait for the answer to a payload.
+#: Timeout for a single probe.
 PAYLOAD_S = 1.5
-#: Longest wait for the answer to the first request, which also makes the connection.
+#: Timeout for the first request, which also establishes the connection.
 CONNECT_S = 5.0
 
 
@@ -23,10 +23,10 @@ class Link:
     """Measures the network between a worker and its servers. With a Unix socket, there is nothing to measure."""
 
     def __init__(self) -> None:
-        #: The speed towards the first server; 0 if it is unknown.
+        #: The upload bandwidth to the first server; 0 if unknown.
         self.bytes_per_s = 0.0
         self._streams: Sequence[Stream] = ()
-        #: Notices transfers in progress; None without a network.
+        #: Detects transfers in progress; None without a network.
         self.meter: Meter | None = None
 
     async def attach(self, streams: Sequence[Stream]) -> None:
@@ -57,7 +57,7 @@ async def measure(
 
     async def busy_s(size: int) -> float:
         took_s = await timed(size, PAYLOAD_S + round_trip_s)
-        # The round trip varies, and must not cancel out the whole time.
+        # Subtract the round-trip time, but keep at least a quarter of the total, because round trips are noisy.
         return max(took_s - round_trip_s, took_s / 4)
 
     size = 0
@@ -69,7 +69,8 @@ async def measure(
             last_s = await busy_s(size)
             total_s += last_s
             if total_s > ENOUGH_S:
-                # A limited link lets a burst pass at once, which may have included a part of the last payload.
+                # Measure once more: a rate-limited link lets an initial burst through at full speed, and that burst may
+                # have included part of the last probe.
                 size = max(1, min(size, round(size / last_s * ENOUGH_S / 2)))
                 return size / await busy_s(size)
     except grpc.RpcError as error:

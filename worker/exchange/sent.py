@@ -39,7 +39,7 @@ class SentPushes:
         return not work.assignments
 
     def refuse(self, shard: int, step: int) -> bool:
-        """Note that a push did not count, so its steps may be assigned again; return whether it was the last one."""
+        """Forget a refused push, so that its steps can be redone; return whether it was the shard's latest push."""
         for other in range(shard + 1, shard + self._counts.get(shard, 1)):
             self._last.pop(other, None)
         return self._last.pop(shard, (0, -1))[1] == step

@@ -23,18 +23,18 @@ from paramserver.worker.exchange.stream import Stream
 
 log = logging.getLogger(__name__)
 
-#: Maximum number of unanswered pulls of rows, well below the number of answers that the server queues.
+#: Maximum number of row pulls in flight. It is well below the number of responses that the server queues.
 MAX_ASKED = 16
 
-#: Seconds to wait after each failed attempt to send a buffer. A memory socket holds only a few hundred.
+#: Seconds to wait after each failed attempt to send a buffer. A memory socket queues only a few hundred buffers.
 _OFFER_PAUSES_S = 0.01, 0.1, 0.4, 1.5, 8.0
 
-#: Acts on a message of a server and its payload.
+#: Handles a server message and its payload.
 OnMessage = Callable[[pb.TrainResponse, memoryview], Awaitable[None]]
 
 
 class WorkGivenUp(Exception):
-    """The assigned work is obsolete: the lease or the job has ended. `asks_again` is False if the job has."""
+    """The assigned work is obsolete. `asks_again` is True if only the lease ended, False if the job did."""
 
     def __init__(self, asks_again: bool) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ class Server:
         self.welcome = pb.Welcome()
         self._hands_out_work = on_message is not None
         self._on_message = on_message or self._on_unrequested
-        #: The numbers of the last pull of θ and of rows. Answers repeat them.
+        #: Sequence numbers of the last θ pull and the last row pull. The server echoes them in its responses.
         self._pulls = self._row_pulls = 0
         self.start_job("")
         self._has_layout = True
@@ -90,7 +90,7 @@ class Server:
         self._change = np.empty(0 if changes is None else changes.nbytes, np.uint8)
         #: The version in `values`; None while they are incomplete.
         self.version: int | None = None
-        #: Names the parameter that exceeds the range of the codec; empty if none does.
+        #: An error message naming the parameter that exceeds the codec's range; empty if none does.
         self.fault = ""
         #: The numbers of the buffers that the server has mapped.
         self._slots: set[int] = set()
@@ -150,12 +150,12 @@ class Server:
         elif payload.nbytes:
             is_finite = read_chunk(self._values, work.offset, payload, self._codec)
         if work.last:
-            # From now on θ is being read, so nothing may be received into it.
+            # Stop receiving directly into θ, because the model is about to read it.
             self.stream.destination = None
             self.version = work.version
-            # A read-only θ is the server's memory itself.
+            # Copy θ out of shared memory, unless `_values` is a read-only view of that memory.
             if self._memory is not None and self._values.size and self._values.flags.writeable:
-                # The server may have moved on to a later version.
+                # Record the version that was actually copied, because the server may have moved on.
                 self.version = self.map(self._part).copy_whole(self._values)
                 is_finite = self._codec is None or round_in_place(self._codec, self._values, Origin(0, 0, 0, 0))
         if not is_finite:
@@ -169,7 +169,7 @@ class Server:
         if self._changes is None or end > size or (work.last and end < size):
             raise ProtocolError(f"{payload.nbytes} bytes of a change of θ at offset {work.offset} do not fit")
         self._change[work.offset : end] = np.frombuffer(payload, np.uint8)
-        # An answer may arrive twice.
+        # Apply the change only when it is complete, and only once: a response may arrive twice.
         if not work.last or self.version == work.version:
             return
         if self.version != work.version - 1:
@@ -190,7 +190,7 @@ class Server:
         self._receive_in_place()
         if not (in_step and prefetched == version):
             if prefetched is not None:
-                # The prefetched version may have overwritten the version that the worker had.
+                # Invalidate the local copy, because the prefetched version may have overwritten it.
                 self.version = None
             self._pulls += 1
             held = self.version if self._memory is None else None
@@ -288,14 +288,14 @@ class Server:
             if kind == "rows" and message.rows.number >= number:
                 break
             if kind in ("rows", "work"):
-                # A duplicate: the server sends no new work before this work is done.
+                # Skip duplicates. The server sends no new work before the current work is done.
                 continue
             await self._on_message(message, payload)
             if kind in ("job", "ended"):
                 raise WorkGivenUp(asks_again=False)
             refusal = message.refusal
             if kind == "refusal" and (refusal.shard, refusal.step) == (assignment.shard, assignment.step):
-                # The server refuses the other pulls of this step too, before it sends new work.
+                # Abandon the step. The server refuses its remaining pulls too, before sending new work.
                 raise WorkGivenUp(asks_again=True)
         if message.rows.number > number or payload.nbytes != out.nbytes:
             raise ProtocolError(
@@ -324,7 +324,7 @@ class Server:
                 refusal = message.refusal
                 log.warning("%s refused shard %d, step %d: %s", address, refusal.shard, refusal.step, refusal.reason)
             case "rows" | "ended":
-                # These messages belong to abandoned work.
+                # Ignore messages left over from abandoned work.
                 pass
             case other:
                 raise ProtocolError(f"{self.stream.address} sent {other or 'an empty message'} without a request")

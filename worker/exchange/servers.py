@@ -29,7 +29,7 @@ class Servers:
         self.others = [Server(stream) for stream in streams[1:]]
         self.sent = SentPushes()
         self._all = [self.first, *self.others]
-        #: Done when the stream to another server has ended; None if there is no other.
+        #: Completes when the stream to any of `others` ends; None with a single server.
         self._lost: asyncio.Future[None] | None = None
 
     def __len__(self) -> int:

@@ -47,7 +47,7 @@ METHOD = f"/{_SERVICE}/Train"
 OPTIONS = (
     *PINGS,
     ("grpc.max_receive_message_length", MAX_BYTES),
-    # The worker process reconnects with a backoff of its own; gRPC's would be added to it.
+    # Keep gRPC's backoff short, because it adds to the worker's own reconnect backoff.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
 )
@@ -189,7 +189,7 @@ class Stream:
         Raises:
             grpc.RpcError: if it does not answer in time.
         """
-        # Random, because a tunnel may compress what it carries.
+        # Use random bytes, because a tunnel may compress its traffic.
         request = pb.ProbeRequest(payload=os.urandom(size)).SerializeToString()
         method: Any = self._grpc_channel.unary_unary(f"/{_SERVICE}/Probe")
         await method(request, timeout=timeout_s)
@@ -232,7 +232,7 @@ class Stream:
         log.info("messages for %s use port %d", self.address, port)
 
     async def _fall_back(self, port: int, error: OSError | None = None) -> None:
-        """Say why messages stay on gRPC: in the log, and through the server to the user who runs the job."""
+        """Report why messages stay on gRPC, both in the log and, via the server, to the job's owner."""
         fallback = explain_fallback("a worker", self.address, port, error)
         warn_once(log, fallback)
         await self.send(pb.TrainRequest(heartbeat=pb.Heartbeat(fallback=fallback)))
@@ -285,7 +285,7 @@ class Stream:
             return await self._read_from_grpc()
         while not self._arrived:
             if self._ending.done():
-                # The server's last messages may still be in the socket.
+                # Read once more, because the server's last messages may still be in the socket.
                 self._data_channel.read()
                 if not self._arrived:
                     return self._ending.result()
@@ -350,12 +350,12 @@ def start_task(operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 
 def _ignore_error(task: asyncio.Task[Any]) -> None:
     if not task.cancelled():
-        # asyncio logs an error only if nobody has retrieved it.
+        # Retrieve the exception, so that asyncio does not log it.
         task.exception()
 
 
 async def _result_of(task: asyncio.Task[T]) -> T:
     """Wait for a task, which continues if the caller is cancelled."""
-    # Since Python 3.14, `asyncio.shield` would log an error that comes after the cancellation.
+    # Avoid `asyncio.shield`: since Python 3.14, it logs any error that occurs after the cancellation.
     await asyncio.wait([task])
     return task.result()

@@ -52,7 +52,7 @@ class Reply(NamedTuple):
 
 
 def dumps(value: object) -> bytes:
-    """Serialise a call, together with the places of all shared vectors that still exist."""
+    """Serialise a call, together with the locations of all live shared vectors."""
     vectors = [vector for vector in mapped_vectors() if vector.location.descriptor >= 0]
     file = io.BytesIO()
     pickle.dump({vector.location for vector in vectors}, file)

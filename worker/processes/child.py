@@ -41,7 +41,7 @@ class Callee:
         self._is_prepared = False
 
     def answer(self, data: bytes) -> Reply:
-        """Carry out a call. An error is part of the reply: a replacement would only fail on the same job."""
+        """Run a call. Errors are returned in the reply, since a replacement process would only fail the same way."""
         with contextlib.ExitStack() as stack:
             try:
                 call: Call = self._loader.loads(data)

@@ -1,4 +1,4 @@
-"""The worker's side of its computing processes: which one has which shard, and restarting one that has died."""
+"""A worker's pool of computing processes: assigns shards to them, and restarts any that die."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class ComputingProcess(Supervised):
                 log_format(),
                 stdin=subprocess.DEVNULL,
                 pass_fds=[other.fileno()],
-                # The process ends by SIGKILL, which would lose what the model has printed into a buffer.
+                # Disable buffering, or the model's output would be lost when the process gets SIGKILL.
                 env=WITHOUT_GAPS | os.environ | {"LOCAL_RANK": str(self.number), "PYTHONUNBUFFERED": "1"},
             )
         self._setup: Setup | None = None
@@ -72,12 +72,12 @@ class ComputingProcess(Supervised):
         """
         with self._lock:
             forgotten, self.forgotten = tuple(self.forgotten), set()
-            # Each call has its own limit of restarts.
+            # Use a new supervisor for each call, so that the restart limit applies per call.
             supervisor = None
             while True:
                 call = Call(method, arguments, sampling_key, forgotten, None if setup is self._setup else setup)
                 if (reply := self._ask(call)) is not None:
-                    # After an error, the process may not have read the call.
+                    # After an error, send the setup again next time: the process may not have read it.
                     self._setup = setup if reply.error is None else None
                     user_warnings.add(reply.warnings)
                     if reply.error is not None:
@@ -91,7 +91,7 @@ class ComputingProcess(Supervised):
         """Return the reply; None if the process has died."""
         try:
             self._connection.send_bytes(dumps(call))
-            # A process that the model has forked can keep the socket open after this one has died.
+            # Poll the child instead of waiting for EOF: a process forked by the model can keep the socket open.
             while not self._connection.poll(1.0):
                 if self.process.poll() is not None:
                     return None
@@ -184,7 +184,7 @@ class _RemoteComputation(GradientComputation):
         return child.call(self._setup, self.sampling_key, label, method, *arguments)
 
     def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
-        # Each process prepares its shards at its next call.
+        # Only store the statistics. Each process applies them on its next call.
         self._setup = self._setup._replace(statistics=(stats, moments))
 
     @cached_property

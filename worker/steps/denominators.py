@@ -70,7 +70,7 @@ def check_additive(model: FrameworkModel, data: JobData, theta: Params, shard: i
         ModelError: if they do not, and the loss states no denominator.
     """
     stated, doubt = model.last_denominator()
-    # A loss that is in doubt has a warning already.
+    # Skip a loss that is already in doubt, because `last_denominator` has warned about it.
     if step not in _CHECKED_STEPS or shard >= _CHECKED_SHARDS or doubt or not _combines_losses(data.job):
         return
     shard_data = data.shard(shard)
@@ -85,12 +85,13 @@ def check_additive(model: FrameworkModel, data: JobData, theta: Params, shard: i
     try:
         if _is_additive(loss_of, chosen):
             return
-        # A `collate_fn` may mix or pad the examples, so that a position does not keep its random numbers.
+        # Accept a loss that depends on random numbers: a `collate_fn` may mix or pad the examples, so that a position
+        # does not keep its random numbers.
         examples = shard_data.batch_of(chosen, step).examples
         if examples is not None and not examples.are_in_memory and loss_of(chosen) != loss_of(chosen, step + 1):
             return
     except Exception:
-        # Training itself never sees these batches, so their errors must not end it.
+        # Ignore errors from these synthetic batches, which training itself never sees.
         return
     reason = "the losses of two half batches do not combine to the loss of both"
     if stated is None:

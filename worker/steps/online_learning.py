@@ -72,7 +72,7 @@ class OnlineLearning:
             ModelError: with the shard and the step, if the model fails or returns something wrong.
         """
         if shard not in self._indexed:
-            # This computing process replaces one that has died after `keys`.
+            # Rebuild the batch: this computing process replaces one that died after `keys`.
             self.keys(shard, step)
         rate = self._data.job.train.local_learning_rate
         indexed_step, indexed = self._indexed.pop(shard)
@@ -96,7 +96,7 @@ class OnlineLearning:
     def _indexed_batch(self, shard: int, step: int) -> IndexedBatch:
         batch = self.batch(shard, step)
         keys = keys_of(self._model, self._tables, batch)
-        # Tables may share an array of keys.
+        # Deduplicate each key array only once, because tables may share one.
         by_identity = {id(each): unique_keys(each) for each in keys.values()}
         return IndexedBatch(
             batch,

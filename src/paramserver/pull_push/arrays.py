@@ -22,7 +22,7 @@ NO_KEYS: Keys = np.empty(0, np.int64)
 
 
 def dtype_of(init: Mapping[str, Any], tables: Collection[str]) -> str:
-    """Return the dtype that follows from the first θ: float64 for plain numbers, and float32 without any values.
+    """Infer the job's dtype from the initial θ: float64 for plain numbers, and float32 if there are no values.
 
     Raises:
         RequestError: if the arrays have different types, or one that a job cannot have.
@@ -50,7 +50,7 @@ def first_parameters(
         keys_name, rows_name = tensor_names(name)
         keys = checked_keys(name, rest.pop(keys_name, NO_KEYS))
         values = _finite_copy(rows_name, rest.pop(rows_name, np.empty((0, table.dim))), dtype)
-        # `read` returns the ages of rows too. They mean nothing to another job.
+        # Drop the row versions that `read` also returns, because they are meaningless in another job.
         rest.pop(versions_name(name), None)
         if keys.ndim != 1 or values.shape != (keys.size, table.dim) or not ascending(np.sort(keys)):
             raise RequestError(
@@ -135,7 +135,7 @@ def write_gradient(
             f"samples is {samples!r}, but must be a whole number from 1 to {PROGRAM_SAMPLES:,}. If this rank has no "
             "data for the step, call push(None)"
         )
-    # A numpy integer would make the products float64.
+    # Convert to a Python int, because a numpy integer would promote the products to float64.
     samples = int(samples)
     loss = math.nan if loss is None else checked_loss(loss)
     if not isinstance(gradient, dict) or gradient.keys() != out.keys():
@@ -169,7 +169,7 @@ def _check_gradient_names(gradient: Any, tensors: Collection[str], tables: Colle
 def _gradient_of(name: str, value: Any, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
     array = value if type(value) is np.ndarray else _numbers(f"gradient {name!r}", value)
     if not hasattr(value, "dtype"):
-        # Python's numbers and lists have no type to disagree with.
+        # Convert Python numbers and lists silently, since they have no dtype of their own.
         array = array.astype(dtype)
     if array.shape != shape:
         raise ModelError(f"gradient {name!r} has the shape {array.shape}, but needs {shape}")

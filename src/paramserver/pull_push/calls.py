@@ -1,4 +1,4 @@
-"""The calls of `ProgramService`, repeated while the server is away."""
+"""Client for `ProgramService`, which retries calls while the server is unreachable."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: A shorter wait is not logged.
+#: A wait is logged only after this many seconds.
 QUIET_S = 2.0
 
 #: The same reason for waiting is logged again after this many seconds.
@@ -88,7 +88,7 @@ class Calls:
         return RetryPolicy(self._locate, self.timeout_s, reconnect=self._reconnect).call(lambda _left_s: attempt())
 
     def repeat(self, attempt: Callable[[], T], temporary: type[Exception]) -> T:
-        """Repeat an attempt for up to `timeout_s` seconds while it raises a `temporary` error, and log why."""
+        """Retry `attempt` for up to `timeout_s` seconds while it raises a `temporary` error, and log why."""
         began = time.monotonic()
         while True:
             try:
@@ -115,14 +115,14 @@ class Calls:
         return response.job_id, Job.from_json(response.job_json)
 
     def poll(self, job_id: str) -> pb.PollProgramResponse | None:
-        """Return the state of a job; None if the server does not answer. This call is not repeated."""
+        """Return the state of a job; None if the server does not answer. This call is not retried."""
         try:
             response: pb.PollProgramResponse = self._stub.PollProgram(pb.PollProgramRequest(job_id=job_id))
         except grpc.RpcError as failure:
             error = from_rpc_error(failure, self._locate())
             if not isinstance(error, Unreachable) and failure.code() is not grpc.StatusCode.CANCELLED:
                 raise error from None
-            # A new channel looks up the server's name and the user's key again.
+            # Reconnect, so that the server's host name and the user's key are looked up again.
             self._reconnect()
             return None
         make_printable(response)

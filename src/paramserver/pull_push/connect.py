@@ -1,4 +1,4 @@
-"""`ps.connect`: from its arguments to a job on the server, and a worker that has joined it."""
+"""`ps.connect`: validates its arguments, creates or finds the job, and joins it as a worker."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def _join_by_name(
     _, saved = calls.open(name, None, finished_ok=True)
     shapes = {tensor.name: tensor.shape for tensor in layout_of(saved).tensors}
     workers = _checked_workers(saved.data.shards if workers is None else workers, rank)
-    # The server compares the settings that were given.
+    # Open the job again with the caller's settings, so that the server checks them against the saved ones.
     wanted = program_job(shapes, tables_of(saved), workers, rank is not None, {**settings_of(saved), **settings})
     job_id, job = calls.open(name, wanted, finished_ok)
 
@@ -133,11 +133,12 @@ def _join_by_name(
 
 
 def _identity(job_id: str, job: Job, rank: int | None) -> WorkerIdentity:
-    # In rounds, the next step confirms a push, which saves a message.
+    # Skip acknowledgements in sync mode, where the next step already confirms a push.
     acknowledge = job.train.mode != "sync"
     if rank is None:
         return WorkerIdentity(new_name(), acknowledge=acknowledge, program=job_id)
-    # The suffix keeps a second process with this rank from replacing the first on the followers, which go by name.
+    # Add a random suffix: followers identify workers by name, so a second process with this rank would otherwise
+    # replace the first.
     return WorkerIdentity(f"rank-{rank}-{secrets.token_hex(3)}", (rank,), acknowledge=acknowledge, program=job_id)
 
 

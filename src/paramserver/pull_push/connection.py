@@ -108,16 +108,16 @@ class Connection:
         elif self._has_other_init(step):
             self._source.warn("init is ignored, because the job already has other values. To use it, choose a new name")
         if not step.is_in_round:
-            # The step's θ has aged since `connect`, for example while the program loaded its data.
+            # Request the step again with a fresh θ: its θ may have gone stale while the program loaded its data.
             self._source.give_back(step)
             self._step = None
 
     def _has_other_init(self, step: Step) -> bool:
-        """Return whether rank 0 finds another first θ than its own, as after an edit of a program that had crashed."""
+        """Return whether rank 0's `init` differs from the job's initial θ, as when a crashed program was edited."""
         if self.rank != 0 or self._init is None or step.version or self._job.wire.pull != "full":
             return False
         if self._job.data.shards > 1 and (step.job.train.mode != "sync" or step.job.train.backup_workers):
-            # Another rank may have come first.
+            # A difference is expected here, because another rank's `init` may have arrived first.
             return False
         return not all(np.array_equal(values, step.theta[name]) for name, values in self._init.items())
 
@@ -160,7 +160,7 @@ class Connection:
         except NotReady:
             if step is None:
                 raise
-            # The job is starting again. Any values will do for a gradient that is dropped.
+            # The job is restarting. Return zeros, since this step's gradient is dropped anyway.
             return {name: np.zeros((keys[name].size, self._tables[name].dim), self._job.train.dtype) for name in wanted}
         if step is None and version != self._result()[1]:
             raise JobFailed("the job has continued since this loop ended: get its current rows with ps.read")
@@ -224,12 +224,12 @@ class Connection:
         if self._source.end is None and (lost := self._lost_pushes(self._calls.running_clocks(self._job_id))):
             raise JobFailed(f"the server has lost {lost} in a crash, so the job is not stopped: run this worker again")
         self._source.until_stopped(lambda: self._calls.stop(self._job_id, reason, leaving_rank))
-        # The rest of the loop's body may still push.
+        # Drop any push that the rest of the loop body still makes.
         self._is_obsolete = True
 
     def _lost_pushes(self, clocks: Sequence[int]) -> str:
         if not self._has_rank and self._job.train.mode == "sync":
-            # Pushes of the open round may still be on their way, and any worker can repeat them.
+            # Do not count the open round as lost: its pushes may still be in flight, and any worker can repeat them.
             clocks = [clock + 1 for clock in clocks]
         return self._source.lost_pushes(clocks)
 
@@ -240,7 +240,7 @@ class Connection:
         try:
             self._source.until_confirmed()
             if not self._has_looped:
-                # The caller may only be creating the job, so the server must have the first θ.
+                # Wait until the server has the initial θ, because the caller may have connected only to create the job.
                 self._current_step()
             elif not self._has_rank or ranks_may_leave(self._job):
                 self._warn_of_lost_pushes()
@@ -250,7 +250,7 @@ class Connection:
             self._release()
 
     def _warn_of_lost_pushes(self) -> None:
-        """Look for a crash that the loop has not seen, because no step has followed it."""
+        """Warn if the server crashed after the loop's last step, which the loop itself could not have noticed."""
         if self._source.end is not None or self._job.server.durability == "log":
             return
         progress = self._calls.poll(self._job_id)
@@ -267,7 +267,7 @@ class Connection:
         if kind is None:
             self.close()
         else:
-            # The exception's text may quote private data.
+            # Send only the exception's type, because its message may contain private data.
             self._abort(f"its program has raised {kind.__name__}")
 
     def _abort(self, reason: str = "") -> None:
@@ -309,5 +309,6 @@ class Connection:
     def _number_of(self, assignment: pb.Assignment) -> int:
         if self._has_rank or self._job.train.mode == "sync":
             return assignment.step
-        # Each shard counts from 0, so interchangeable workers would otherwise draw the same random numbers.
+        # Make step numbers unique across shards. Each shard counts from 0, so interchangeable workers would otherwise
+        # draw the same random numbers.
         return assignment.step * self._job.data.shards + assignment.shard

@@ -18,7 +18,8 @@ from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.program_session import Event, ProgramSession, Request, Step
 from paramserver.worker.reconnect import work
 
-#: A rank that stays taken for this many seconds is an error. By then, the server would know if its holder were silent.
+#: How long to wait for a rank that is in use before failing. By then, the server would have noticed an unresponsive
+#: holder.
 RANK_S = 2.0
 
 #: The session blocks its event loop this long for a request. Waking it through the loop would slow short steps down.
@@ -65,7 +66,7 @@ class SessionThread:
                 requested_step, request = self._requests.get(timeout=_BLOCK_S)
             except queue.Empty:
                 self._wake = asyncio.Event()
-                # A request may have come before `_wake` was set.
+                # Check again, because a request may have arrived before `_wake` was set.
                 if self._requests.empty():
                     await self._wake.wait()
                 self._wake = None
@@ -85,7 +86,7 @@ class SessionThread:
         except queue.Empty:
             return None
         if isinstance(event, Exception):
-            # Every later call must raise it too.
+            # Put the error back, so that every later call raises it too.
             self._events.put(event)
             raise event
         return event
@@ -94,7 +95,7 @@ class SessionThread:
         """Pass a request to the session, without waiting."""
         self._requests.put((step, request))
         if (wake := self._wake) is not None:
-            # The loop is closed if the session has failed, which `next_event` reports.
+            # Ignore a closed loop. It means that the session has failed, which `next_event` reports.
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(wake.set)
 
@@ -108,6 +109,7 @@ class SessionThread:
 
 
 def _log_unless_harmless(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    # gRPC wakes all event loops of a process through one socket. With several connections, some find it empty.
+    # Ignore `BlockingIOError`: gRPC wakes all event loops in a process through one socket, so with several connections,
+    # some loops find it empty.
     if not isinstance(context.get("exception"), BlockingIOError):
         loop.default_exception_handler(context)

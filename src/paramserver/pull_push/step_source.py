@@ -53,7 +53,7 @@ class StepSource:
         self._unconfirmed: pb.Assignment | None = None
         #: The last push of each shard, unless it was refused.
         self._pushed: dict[int, pb.Assignment] = {}
-        #: Whether the server has returned to a snapshot, and the program has yet to begin repeating its steps.
+        #: Whether the server has rolled back to a snapshot, and the program has not yet begun to repeat its steps.
         self._has_gone_back = False
         #: The version of the last step.
         self._version = 0
@@ -65,7 +65,7 @@ class StepSource:
         self._refusals = 0
 
     def until_joined(self) -> None:
-        """Wait until the job has its turn, and has accepted this worker."""
+        """Wait until the job has left the queue and accepted this worker."""
         self._wait(lambda: self._has_just_joined)
 
     def next_step(self) -> Step | None:
@@ -104,7 +104,7 @@ class StepSource:
         self._session.request(step, push)
 
     def until_confirmed(self, timeout_s: float = math.inf) -> None:
-        """Wait until the server has decided on the last push."""
+        """Wait until the server has accepted or refused the last push."""
         if self._unconfirmed is not None and self._paused is not None:
             self._session.request(self._paused, Ask.OUTCOME)
         self._wait(lambda: self._unconfirmed is None, timeout_s)
@@ -116,7 +116,7 @@ class StepSource:
         return self.next_step() if _is_same_step(self._offered.assignment, pushed.assignment) else None
 
     def lost_pushes(self, clocks: Sequence[int]) -> str:
-        """Name this worker's pushes that a server with these clocks lacks, as in "the push of step 3"; else nothing."""
+        """Describe the pushes missing from a server with these clocks, such as "the push of step 3"; empty if none."""
         lost = [each for shard, each in self._pushed.items() if clocks and each.step >= clocks[shard]]
         if not lost:
             return ""
@@ -125,7 +125,7 @@ class StepSource:
         return f"the push of step {last}" if first == last else f"the pushes of steps {first} to {last}"
 
     def until_stopped(self, stop: Callable[[], bool]) -> None:
-        """Call `stop` until the job's end is saved, since a crash can undo it. Give up if it returns False."""
+        """Call `stop` until the final state is saved, since a crash can undo a stop. Give up on a False result."""
         began = time.monotonic()
         while self.end is None and stop():
             self._poll(began)
@@ -179,7 +179,7 @@ class StepSource:
                     self._report_refusal(event)
 
     def _report_lost_steps(self, step: Step) -> None:
-        """Say which pushes a broken connection has cost, given the first step after it."""
+        """Warn about pushes that were lost with a connection. `step` is the first step after reconnecting."""
         number = self._number_of(step.assignment)
         last = self._pushed.get(step.assignment.shard)
         if step.version < self._version or (last is not None and step.assignment.step < last.step):
@@ -195,14 +195,14 @@ class StepSource:
         if refusal.code == pb.Refusal.CODE_INVALID:
             raise ModelError(f"the server has refused the last push: {printable(refusal.reason)}")
         self._refusals += 1
-        # With backup workers or max_delay, refusals are routine.
+        # Warn only once, because refusals are routine with backup workers or max_delay.
         if self._refusals == 1:
             self.warn(f"a push did not count: {printable(refusal.reason)}")
 
     def _poll(self, began: float) -> None:
         progress = self._calls.poll(self._job_id)
         if progress is None:
-            # The session reports that the server is away.
+            # Log nothing here, because the session already reports an unreachable server.
             return
         if progress.state == pb.JOB_STATE_FAILED:
             self._unconfirmed = None
