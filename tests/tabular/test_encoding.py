@@ -46,9 +46,9 @@ def trained(tmp_path: Any) -> Any:
         training = Training(described, Access.unrestricted(tmp_path)).finish(at_once)
         run = training.controller
         assert run.engine.phase == "done", run.engine.reason
-        assert run.stats is not None
-        scaling = None if run.moments is None else Standardizer.from_moments(run.moments)
-        return described, training, Encoding(described.data, run.stats, scaling)
+        assert run.statistics.stats is not None
+        scaling = None if run.statistics.moments is None else Standardizer.from_moments(run.statistics.moments)
+        return described, training, Encoding(described.data, run.statistics.stats, scaling)
 
     return train
 

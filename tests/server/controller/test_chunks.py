@@ -78,12 +78,12 @@ class Pushing:
         job = Job.from_dict(sections)
         self.controller = Controller(Snapshot("job", job), {"w": session}, clock=lambda: 0.0, term=0, load=load_nothing)
         self.controller.welcome(session)
-        self.take(pull=pb.PullWork())
-        self.take(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1))
-        self.take(pull=pb.PullWork())
+        self.deliver(pull=pb.PullWork())
+        self.deliver(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1))
+        self.deliver(pull=pb.PullWork())
         tensors = Layout([("t", (self.size,))], "float32").to_proto()
-        self.take(np.zeros(self.size, np.float32), initial=pb.Initial(shard=0, term=1, tensors=tensors))
-        self.take(pull=pb.PullWork())
+        self.deliver(np.zeros(self.size, np.float32), initial=pb.Initial(shard=0, term=1, tensors=tensors))
+        self.deliver(pull=pb.PullWork())
         #: The offsets of the chunks of θ. The messages before θ have no offset.
         self.starts = [message.work.offset for message in self.sent if message.work.offset]
         session._outbox.clear()
@@ -92,13 +92,13 @@ class Pushing:
     def sent(self) -> list[pb.TrainResponse]:
         return [decode_server_message(whole(data))[0] for answer in self.session._outbox for data in answer]
 
-    def take(self, payload: np.ndarray | None = None, **kind: object) -> None:
+    def deliver(self, payload: np.ndarray | None = None, **kind: object) -> None:
         data = memoryview(b"") if payload is None else payload.data.cast("B")
         self.controller.on_message(self.session, pb.TrainRequest(**kind), data)
 
     def push(self, offset: int, count: int) -> None:
         term = self.controller.engine.shards[0].term
-        self.take(np.ones(count, np.float32), push=pb.Push(shard=0, term=term, samples=1, offset=offset))
+        self.deliver(np.ones(count, np.float32), push=pb.Push(shard=0, term=term, samples=1, offset=offset))
 
     @property
     def refusals(self) -> list[str]:
@@ -116,7 +116,7 @@ def test_theta_and_pushes_must_use_the_chunk_size_of_their_transport(
     worker.push(0, other * CHUNK)
     [refusal] = worker.refusals
     assert f"a chunk of {other * CHUNK} values came at offset 0; {times * CHUNK} values at offset 0" in refusal
-    worker.take(pull=pb.PullWork())
+    worker.deliver(pull=pb.PullWork())
     for start in range(0, worker.size, times * CHUNK):
         worker.push(start, min(times * CHUNK, worker.size - start))
     assert worker.controller.engine.version == 1

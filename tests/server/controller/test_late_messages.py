@@ -29,7 +29,7 @@ class TwoJobs:
             self.controller.welcome(self.session)
         self.session._outbox.clear()
 
-    def take(self, **kind: object) -> None:
+    def deliver(self, **kind: object) -> None:
         self.controller.on_message(self.session, pb.TrainRequest(**kind), memoryview(b""))
 
     @property
@@ -49,10 +49,10 @@ LATE = {
 @pytest.mark.parametrize("late", LATE.values(), ids=LATE)
 def test_messages_of_the_previous_job_change_nothing(late: dict[str, object]) -> None:
     jobs = TwoJobs()
-    jobs.take(**late)
+    jobs.deliver(**late)
     assert jobs.works == 0
     assert jobs.controller.engine.phase == "statistics"
-    jobs.take(pull=pb.PullWork(job_id="job 2"))
+    jobs.deliver(pull=pb.PullWork(job_id="job 2"))
     assert jobs.works == 1
 
 

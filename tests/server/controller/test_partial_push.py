@@ -29,24 +29,24 @@ class PartialPush:
         )
         self.controller.welcome(self.session)
         self.values = np.zeros(SIZE, np.float32)
-        self.take(pull=pb.PullWork())
-        self.take(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1))
-        self.take(pull=pb.PullWork())
+        self.deliver(pull=pb.PullWork())
+        self.deliver(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1))
+        self.deliver(pull=pb.PullWork())
         tensors = Layout([("t", (SIZE,))], "float32").to_proto()
         for chunk in (0, 1):
             self.send(chunk, initial=pb.Initial(shard=0, term=1, tensors=tensors, offset=chunk * (SIZE - 1)))
-        self.take(pull=pb.PullWork())
+        self.deliver(pull=pb.PullWork())
         self.session._outbox.clear()
         self.push(0)
 
-    def take(self, payload: memoryview | None = None, **kind: object) -> None:
+    def deliver(self, payload: memoryview | None = None, **kind: object) -> None:
         self.controller.on_message(
             self.session, pb.TrainRequest(**kind), memoryview(b"") if payload is None else payload
         )
 
     def send(self, chunk: int, **kind: object) -> None:
         values = self.values[: SIZE - 1] if chunk == 0 else self.values[SIZE - 1 :]
-        self.take(memoryview(values.tobytes()), **kind)
+        self.deliver(memoryview(values.tobytes()), **kind)
 
     def push(self, chunk: int) -> None:
         self.send(chunk, push=pb.Push(shard=0, term=1, samples=1, offset=chunk * (SIZE - 1), pull=chunk == 1))

@@ -33,25 +33,25 @@ class Training:
         for shard in range(2):
             self.pull()
             shard_stats = pb.ShardStats(shard=shard, term=self._term(shard), rows=1, features=1)
-            self._take(pb.TrainRequest(shard_stats=shard_stats))
+            self._deliver(pb.TrainRequest(shard_stats=shard_stats))
         self.pull()
         initial = pb.Initial(shard=0, term=self._term(0), tensors=[pb.Tensor(name="t", shape=[1])])
-        self._take(pb.TrainRequest(initial=initial), 0.0)
+        self._deliver(pb.TrainRequest(initial=initial), 0.0)
         self.pull()
         assert self.controller.engine.phase == "train"
 
     def pull(self) -> None:
-        self._take(pb.TrainRequest(pull=pb.PullWork()))
+        self._deliver(pb.TrainRequest(pull=pb.PullWork()))
 
     def push(self, shard: int, value: float, **numbers: float) -> None:
         fields = {"version": 0, "samples": 1, "loss": 0.5, **numbers}
         push = pb.Push(shard=shard, term=self._term(shard), step=0, **fields)
-        self._take(pb.TrainRequest(push=push), value)
+        self._deliver(pb.TrainRequest(push=push), value)
 
     def _term(self, shard: int) -> int:
         return self.controller.engine.shards[shard].term
 
-    def _take(self, message: pb.TrainRequest, *values: float) -> None:
+    def _deliver(self, message: pb.TrainRequest, *values: float) -> None:
         self.controller.on_message(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
 

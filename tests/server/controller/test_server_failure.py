@@ -34,20 +34,20 @@ class Training:
             Snapshot("job", Job.from_dict(JOB)), {"w": self.session}, clock=lambda: self.now, term=0, load=load_nothing
         )
         self.controller.welcome(self.session)
-        self.take(pb.TrainRequest(pull=pb.PullWork()))
-        self.take(pb.TrainRequest(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1)))
-        self.take(pb.TrainRequest(pull=pb.PullWork()))
+        self.deliver(pb.TrainRequest(pull=pb.PullWork()))
+        self.deliver(pb.TrainRequest(shard_stats=pb.ShardStats(shard=0, term=1, rows=1, features=1)))
+        self.deliver(pb.TrainRequest(pull=pb.PullWork()))
         tensors = [pb.Tensor(name="t", shape=[2])]
-        self.take(pb.TrainRequest(initial=pb.Initial(shard=0, term=1, tensors=tensors)), 1.0, 2.0)
+        self.deliver(pb.TrainRequest(initial=pb.Initial(shard=0, term=1, tensors=tensors)), 1.0, 2.0)
         self.read()
-        self.take(pb.TrainRequest(pull=pb.PullWork()))
+        self.deliver(pb.TrainRequest(pull=pb.PullWork()))
         self.read()
 
     def push(self, step: int) -> None:
         push = pb.Push(shard=0, term=1, step=step, version=step, samples=1, loss=0.5, pull=True)
-        self.take(pb.TrainRequest(push=push), 1.0, 1.0)
+        self.deliver(pb.TrainRequest(push=push), 1.0, 1.0)
 
-    def take(self, message: pb.TrainRequest, *values: float) -> None:
+    def deliver(self, message: pb.TrainRequest, *values: float) -> None:
         self.controller.on_message(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
     def read(self) -> list[pb.TrainResponse]:
@@ -156,7 +156,7 @@ def test_parameters_do_not_pile_up_for_a_worker_that_reads_nothing(monkeypatch: 
     cuts: list[int] = []
     training.session.cut = lambda: cuts.append(1)
     for number in range(20):
-        training.take(pb.TrainRequest(pull=pb.PullWork()))
+        training.deliver(pb.TrainRequest(pull=pb.PullWork()))
         assert len(training.session._outbox) <= MAX_QUEUED_THETA_ANSWERS
         assert bool(cuts) == (number >= MAX_QUEUED_THETA_ANSWERS)
     assert training.session.closed

@@ -32,14 +32,14 @@ class Training:
         )
         self.controller.welcome(self.session)
         for shard in range(SHARDS):
-            self.take(pb.TrainRequest(pull=pb.PullWork()))
-            self.take(
+            self.deliver(pb.TrainRequest(pull=pb.PullWork()))
+            self.deliver(
                 pb.TrainRequest(shard_stats=pb.ShardStats(shard=shard, term=self.term(shard), rows=1, features=1))
             )
-        self.take(pb.TrainRequest(pull=pb.PullWork()))
+        self.deliver(pb.TrainRequest(pull=pb.PullWork()))
         tensors = [pb.Tensor(name="t", shape=[1])]
-        self.take(pb.TrainRequest(initial=pb.Initial(shard=0, term=self.term(0), tensors=tensors)), 0.0)
-        self.take(pb.TrainRequest(pull=pb.PullWork()))
+        self.deliver(pb.TrainRequest(initial=pb.Initial(shard=0, term=self.term(0), tensors=tensors)), 0.0)
+        self.deliver(pb.TrainRequest(pull=pb.PullWork()))
         self.read()
 
     def term(self, shard: int) -> int:
@@ -48,9 +48,9 @@ class Training:
     def push(self, shards: range) -> None:
         """Push the first step of these shards in one message."""
         pushes = [pb.Push(shard=s, term=self.term(s), samples=1, loss=0.5) for s in shards]
-        self.take(pb.TrainRequest(pushes=pb.Pushes(pushes=pushes)), *[1.0] * len(shards))
+        self.deliver(pb.TrainRequest(pushes=pb.Pushes(pushes=pushes)), *[1.0] * len(shards))
 
-    def take(self, message: pb.TrainRequest, *values: float) -> None:
+    def deliver(self, message: pb.TrainRequest, *values: float) -> None:
         self.controller.on_message(self.session, message, memoryview(np.array(values, "<f8").tobytes()))
 
     def read(self) -> list[pb.TrainResponse]:

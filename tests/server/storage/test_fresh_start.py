@@ -81,7 +81,7 @@ class Changing(Logged):
                 self.controller.set_policy({"mode": self.after})
                 super().look()
             else:
-                self.checkpointer._take()
+                self.checkpointer._start_snapshot()
 
 
 def test_after_a_switch_to_sync_the_snapshot_before_a_damaged_one_is_enough(tmp_path: Path) -> None:

@@ -217,7 +217,7 @@ def test_segments_older_than_the_oldest_snapshot_are_removed(tmp_path: Path) -> 
         def look(self) -> None:
             super().look()
             if self.controller.engine.version % 5 == 4:
-                self.checkpointer._take()
+                self.checkpointer._start_snapshot()
 
     training = FrequentSnapshots(tmp_path / "state", job()).finish(at_once)
     assert len(logs(training.folder)) <= 3

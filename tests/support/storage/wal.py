@@ -132,7 +132,7 @@ class Crashing(Logged):
         super().look()
         if self._snapshot_at and self.controller.engine.version == self._snapshot_at:
             self._snapshot_at = 0
-            self.checkpointer._take()
+            self.checkpointer._start_snapshot()
         # The durable version only grows, so the later copy must contain at least this one.
         safe = self.log.durable
         copy = self.folder.with_name(f"crash-{len(self.crashes)}")
