@@ -61,13 +61,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 #: After this many seconds without a worker, the log says how to start one.
-WITHOUT_WORKER_S = 10.0
+NO_WORKER_WARNING_DELAY_S = 10.0
 
 #: File in the state directory with the address of the last start.
 ADDRESS_FILE = "address"
 
 #: Seconds for streams to end after SIGTERM.
-GRACE_S = 1.0
+SHUTDOWN_GRACE_S = 1.0
 
 OPTIONS = (
     *PINGS,
@@ -75,7 +75,7 @@ OPTIONS = (
     # without data as an attack and close the connection.
     ("grpc.http2.max_ping_strikes", 0),
     ("grpc.max_receive_message_length", MAX_BYTES),
-    # No compression, with which a small request could expand to the largest size.
+    # Disable compression, which would let a small request expand to the maximum message size.
     ("grpc.compression_enabled_algorithms_bitset", 1),
     # The limits for calls belong to keys, see `Guard`. This one is for each connection.
     ("grpc.max_concurrent_streams", 1024),
@@ -120,7 +120,7 @@ async def serve(
         peers: addresses of the other servers, for partition 0.
         data_port: port for faster connections of workers, or 0 for any free one. A Unix socket has none.
         advertise: host at which others reach the server, if it is not the one in `listen`.
-        load: loads the user's methods that jobs name.
+        load: loads the user-defined classes, such as optimizers, that jobs refer to.
         kept_jobs: number of finished jobs of each key whose results stay in `state`.
         metrics: `host:port` for /metrics and /health; empty for no such port.
         is_for_one_job: refuse every job but the first.
@@ -142,11 +142,11 @@ async def serve(
     guard = Guard()
     server = grpc.aio.server(interceptors=[guard], options=(*OPTIONS, *port_options()))
     # Bind before opening the state directory, so that a server that cannot listen leaves it unchanged.
-    port = _bind_again(server, listen, None if state is None else state / ADDRESS_FILE) or _bind(server, listen)
+    port = _bind_previous_port(server, listen, None if state is None else state / ADDRESS_FILE) or _bind(server, listen)
     channels = _open_data_port(listen, data_port)
     metrics_port = await _bind_metrics(metrics) if metrics else None
     if address_file is not None:
-        # A file left by a killed server would signal readiness too early. If removing it fails, so will writing it.
+        # Remove a stale address file, which would signal readiness too early. Errors surface later, when it is written.
         with contextlib.suppress(OSError):
             address_file.unlink()
     directory = None if state is None else StateDirectory(state, kept_jobs)
@@ -195,14 +195,14 @@ async def serve(
     log.info("stopping")
     if isinstance(jobs, JobManager):
         await jobs.persistence.save_before_stop()
-    # These tasks run until now, because a key may be deleted while the job saves its state.
+    # Cancel these tasks only now, because a key may be deleted while the job saves its state.
     for task in background:
         task.cancel()
     if metrics_port is not None:
         metrics_port.close()
     await health.enter_graceful_shutdown()
     jobs.end_streams()
-    await server.stop(GRACE_S)
+    await server.stop(SHUTDOWN_GRACE_S)
     if channels is not None:
         channels.close()
     await jobs.close()
@@ -210,10 +210,10 @@ async def serve(
         leading.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await leading
-    # Calls that gRPC considers finished may still be running. Cancelling them would fill the log with errors.
+    # Wait for handlers that are still running after gRPC has stopped. Cancelling them would fill the log with errors.
     rest = asyncio.all_tasks() - {asyncio.current_task()}
     if rest:
-        await asyncio.wait(rest, timeout=GRACE_S)
+        await asyncio.wait(rest, timeout=SHUTDOWN_GRACE_S)
     if address_file is not None:
         with contextlib.suppress(OSError):
             address_file.unlink()
@@ -277,7 +277,7 @@ def make_job_manager(
 async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) -> None:
     warned_job_id = ""
     while True:
-        await asyncio.sleep(WITHOUT_WORKER_S / 10)
+        await asyncio.sleep(NO_WORKER_WARNING_DELAY_S / 10)
         controller = jobs.controller
         if (
             not isinstance(controller, Controller)
@@ -287,7 +287,7 @@ async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) 
             or controller.job.program is not None
         ):
             continue
-        if any(wait.since_s >= WITHOUT_WORKER_S for wait in controller.engine.waits(time.monotonic())):
+        if any(wait.since_s >= NO_WORKER_WARNING_DELAY_S for wait in controller.engine.waits(time.monotonic())):
             warned_job_id = controller.job_id
             options = " --site DIR" if controller.job.data.sites else ""
             command = _worker_command(address, advertised, options)
@@ -316,7 +316,7 @@ def _bind(server: grpc.aio.Server, listen: str) -> int:
         raise RequestError(f"cannot listen on {listen}: the address is in use or not this machine's") from error
 
 
-def _bind_again(server: grpc.aio.Server, listen: str, file: Path | None) -> int:
+def _bind_previous_port(server: grpc.aio.Server, listen: str, file: Path | None) -> int:
     """If `listen` has port 0, bind the port of the last start. Return that port, or 0 if it was not bound."""
     host, _, port = listen.rpartition(":")
     if file is None or port != "0" or listen.startswith("unix:"):
@@ -328,7 +328,7 @@ def _bind_again(server: grpc.aio.Server, listen: str, file: Path | None) -> int:
 
 
 async def _bind_metrics(address: str) -> MetricsPort:
-    # Most servers have no metrics, and start sooner without the library.
+    # Import lazily: most servers have no metrics port, and start faster without the library.
     from paramserver.server.monitoring.metrics_port import MetricsPort
 
     port = MetricsPort()

@@ -140,7 +140,7 @@ def serve(
     ] = False,
 ) -> None:
     """Start a server, which stores and updates the parameters."""
-    # Every other command imports this module too, and does not need the server.
+    # Import lazily, because every other command loads this module too and does not need the server.
     from paramserver.server import app
 
     place = ALONE if partition is None else partition

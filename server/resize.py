@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from paramserver.server.follower.command_runner import CommandRunner
-from paramserver.server.jobs.durability.recovery import newest_common, read_version
+from paramserver.server.jobs.durability.recovery import newest_common_version, read_version
 from paramserver.server.storage.run_state import replace_state
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.files import folders_of, stored_partitions
@@ -41,15 +41,17 @@ def resize(state: Path, partitions: int, load: Loader) -> None:
 def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapshot]:
     """Return the newest version that all servers can restore; empty if the job has saved no parameters yet."""
     newest = directories[0].pop_newest()
-    reaches = [[(reach.version, reach.last) for reach in directory.reaches()] for directory in directories]
+    ranges_by_server = [
+        [(reach.version, reach.last) for reach in directory.restorable_ranges()] for directory in directories
+    ]
     # The first server writes last, so parameters count as saved only once it has them.
-    if not reaches[0] and (newest is not None or not any(reaches)):
+    if not ranges_by_server[0] and (newest is not None or not any(ranges_by_server)):
         return []
     if newest is not None and newest.job.optimizer.uses_line_search:
-        # At the end of a line search, only the coordinator's version advances once more; see `belongs_to`.
-        reaches[1:] = [[(first, last + 1) for first, last in ranges] for ranges in reaches[1:]]
-    if (version := newest_common(reaches)) is None:
-        versions = (f"version {max(each)[1]}" if each else "no parameters" for each in reaches)
+        # At the end of a line search, only the coordinator's version advances once more; see `versions_compatible`.
+        ranges_by_server[1:] = [[(first, last + 1) for first, last in ranges] for ranges in ranges_by_server[1:]]
+    if (version := newest_common_version(ranges_by_server)) is None:
+        versions = (f"version {max(each)[1]}" if each else "no parameters" for each in ranges_by_server)
         held = ", ".join(f"{directory.path} has {each}" for directory, each in zip(directories, versions, strict=True))
         raise StateError(
             f"the job cannot move to another number of servers, because its parts have no version in common: {held}; "

@@ -21,7 +21,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
 from paramserver.server.storage.wal_reader import records, segments
 from paramserver.snapshots.parameters import Frozen
-from paramserver.snapshots.snapshot import Snapshot, belongs_to
+from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, StateError
 from paramserver.wire.job.methods import BUILT_IN
@@ -31,7 +31,7 @@ from paramserver.wire.transport.framing import encode
 log = logging.getLogger(__name__)
 
 #: Seconds for which a copy of θ is kept for its readers.
-CAPTURED_S = 60.0
+CAPTURE_TTL_S = 60.0
 
 #: Sends a message to the coordinator; never waits.
 Send = Callable[[pb.FollowResponse], None]
@@ -62,12 +62,12 @@ class CommandRunner:
         self.wal: WriteAheadLog | None = None
         self._sessions = sessions
         #: Why a command has failed; empty if none has. θ may be partly updated then.
-        self._fault = ""
+        self._failure_reason = ""
         self._send = send
         self._save = save
         #: Copies of θ by capture number, and how many times each was handed out.
         self._captures: dict[int, asyncio.Future[Frozen | Snapshot]] = {}
-        self._handed_out: Counter[int] = Counter()
+        self._capture_read_counts: Counter[int] = Counter()
 
     @property
     def job(self) -> Job:
@@ -104,7 +104,7 @@ class CommandRunner:
             self.engine.replay(record.header)
             self.command(ev.Apply(record.version, record.step, (record.header,), record.squares))
             check_replayed(record, self.store, self.engine)
-        if not belongs_to(self.engine.version, version, self.job):
+        if not versions_compatible(self.engine.version, version, self.job):
             raise NotReady(f"the log leads to version {self.engine.version} of job {self.job_id}, not to {version}")
 
     def restore(self, snapshot: Snapshot, total_steps: int) -> None:
@@ -133,18 +133,18 @@ class CommandRunner:
         elif store is not None and not version:
             store.best = None
 
-    async def captured(self, number: int) -> Frozen | Snapshot | None:
+    async def read_capture(self, number: int) -> Frozen | Snapshot | None:
         """Return a capture's copy of θ. It is handed out once for the flat vector and once for each table.
 
         Returns None if the capture has expired or does not happen in time.
         """
         try:
-            async with asyncio.timeout(CAPTURED_S):
+            async with asyncio.timeout(CAPTURE_TTL_S):
                 copied = await asyncio.shield(self._capture(number))
         except TimeoutError:
             return None
-        self._handed_out[number] += 1
-        if isinstance(copied, Snapshot) or self._handed_out[number] > len(copied.tables):
+        self._capture_read_counts[number] += 1
+        if isinstance(copied, Snapshot) or self._capture_read_counts[number] > len(copied.tables):
             self._drop_capture(number)
         return copied
 
@@ -153,12 +153,12 @@ class CommandRunner:
         if number not in self._captures:
             loop = asyncio.get_running_loop()
             self._captures[number] = loop.create_future()
-            loop.call_later(CAPTURED_S, self._drop_capture, number)
+            loop.call_later(CAPTURE_TTL_S, self._drop_capture, number)
         return self._captures[number]
 
     def _drop_capture(self, number: int) -> None:
         self._captures.pop(number, None)
-        self._handed_out.pop(number, None)
+        self._capture_read_counts.pop(number, None)
 
     def command(self, command: Command) -> None:
         """Carry out a command of the coordinator."""
@@ -247,23 +247,23 @@ class CommandRunner:
         """Carry out the engine's effects; `received` is the gradient to accept. Report errors, which end the job."""
         for effect in effects:
             try:
-                if self._fault and self._answer_with_fault(effect):
+                if self._failure_reason and self._answer_with_fault(effect):
                     continue
                 self._carry_out_one(effect, received)
             except Exception as error:
-                self._fault = log_failure(error, self.engine.version)
-                self._send(pb.FollowResponse(broken=pb.Failure(reason=self._fault)))
+                self._failure_reason = log_failure(error, self.engine.version)
+                self._send(pb.FollowResponse(broken=pb.Failure(reason=self._failure_reason)))
                 self._answer_with_fault(effect)
 
     def _answer_with_fault(self, effect: Effect) -> bool:
         """Answer a command after a failure; return whether the command must be skipped."""
         match effect:
             case Measure():
-                self._send(pb.FollowResponse(sums=pb.Sums(fault=self._fault)))
+                self._send(pb.FollowResponse(sums=pb.Sums(fault=self._failure_reason)))
             case pb.Check():
-                self._send(pb.FollowResponse(checked=pb.Checked(fault=self._fault)))
+                self._send(pb.FollowResponse(checked=pb.Checked(fault=self._failure_reason)))
             case pb.Save():
-                self._send(pb.FollowResponse(saved=pb.Saved(error=self._fault)))
+                self._send(pb.FollowResponse(saved=pb.Saved(error=self._failure_reason)))
             case _:
                 return isinstance(effect, ev.Apply | ev.Broken)
         return True
@@ -275,10 +275,10 @@ class CommandRunner:
             case ev.Refuse():
                 self._refuse(effect)
             case ev.Broken(reason):
-                self._fault = reason
+                self._failure_reason = reason
                 self.feed(effect)
             case ev.SwitchPolicy(train):
-                # Unlike on the coordinator, gradients that are held here may still be part of an update.
+                # Keep the held gradients: on a follower, they may still be part of an update.
                 partition.switch_policy(train, keeps_gradients=True)
                 if self.wal is not None:
                     self.wal.pause()

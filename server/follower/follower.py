@@ -11,13 +11,13 @@ from contextlib import contextmanager
 from paramserver.server.engine import events as ev
 from paramserver.server.follower.command_runner import CommandRunner, Send, send_job_ended
 from paramserver.server.follower.follower_engine import Measure
-from paramserver.server.jobs.durability.checkpointer import why_no_snapshot
+from paramserver.server.jobs.durability.checkpointer import describe_snapshot_error
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
-from paramserver.snapshots.snapshot import Snapshot, belongs_to
+from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ParamserverError, ProtocolError, StateError, Unreachable
 from paramserver.wire.job.schema import Job, TrainSection
@@ -82,7 +82,7 @@ class Follower(WorkerHost):
         if self._directory is not None:
             # In a thread, since reading large snapshots takes seconds.
             loop = asyncio.get_running_loop()
-            for reach in await loop.run_in_executor(self._thread, self._directory.reaches):
+            for reach in await loop.run_in_executor(self._thread, self._directory.restorable_ranges):
                 following.job_id = reach.job_id
                 following.versions.append(reach.version)
                 following.reaches.append(reach.last)
@@ -155,7 +155,7 @@ class Follower(WorkerHost):
         self.max_state_bytes = begin.most_state_bytes
         await self._close_wal()
         if self._directory is not None:
-            self._directory.keeps = dict(begin.keeps)
+            self._directory.retention_by_job = dict(begin.keeps)
         job = Job.from_json(begin.job_json)
         directory = self._directory if job.server.durability != "none" else None
         runner = CommandRunner(
@@ -196,14 +196,14 @@ class Follower(WorkerHost):
         self._receiver = SnapshotReceiver(1, self.place.partition)
         if begin.source == pb.Begin.SOURCE_SENT:
             with _as_job_error():
-                return receiver.snapshots()[0]
+                return receiver.finish()[0]
         if begin.source != pb.Begin.SOURCE_MEMORY:
             return None
         runner = self.runner
         if (
             runner is None
             or runner.job_id != begin.job_id
-            or not belongs_to(runner.engine.version, begin.version, runner.job)
+            or not versions_compatible(runner.engine.version, begin.version, runner.job)
         ):
             raise StateError(f"it does not have version {begin.version} of job {begin.job_id} in memory")
         return runner.snapshot()
@@ -228,7 +228,7 @@ class Follower(WorkerHost):
         def report(done: asyncio.Future[None]) -> None:
             # The coordinator waits for the report, so send one whatever the error.
             failure = done.exception()
-            error = "" if failure is None else why_no_snapshot(failure)
+            error = "" if failure is None else describe_snapshot_error(failure)
             if wal is not None and error:
                 wal.snapshot_failed(error)
             elif wal is not None:
@@ -237,13 +237,13 @@ class Follower(WorkerHost):
 
         asyncio.get_running_loop().run_in_executor(self._thread, write).add_done_callback(report)
 
-    async def finished(self, job_id: str) -> Snapshot | None:
+    async def read_finished(self, job_id: str) -> Snapshot | None:
         """Return this server's last snapshot of an earlier job; None if it has none."""
         if self._directory is None:
             return None
         return await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
 
-    def beat(self) -> None:
+    def send_heartbeat(self) -> None:
         """Report progress to the coordinator, for the status."""
         runner = self.runner
         sessions = self.sessions.values()

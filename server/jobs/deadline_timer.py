@@ -11,9 +11,9 @@ from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine import events as ev
 
 #: If the timer fires this late, the process was stopped or busy with one long update, and messages are waiting unread.
-LATE_S = 0.2
-#: The time for reading such messages before a worker is judged to be silent.
-CATCH_UP_S = 0.1
+LATE_TICK_THRESHOLD_S = 0.2
+#: How long a late tick is postponed, so that unread messages are handled before any worker is declared silent.
+CATCH_UP_DELAY_S = 0.1
 
 
 class DeadlineTimer:
@@ -32,8 +32,8 @@ class DeadlineTimer:
     def set(self) -> None:
         """Schedule the next tick. If the deadline is postponed meanwhile, that tick changes nothing."""
         self.cancel()
-        job = self._current()
-        deadline = math.inf if job is None else job.engine.next_deadline()
+        controller = self._current()
+        deadline = math.inf if controller is None else controller.engine.next_deadline()
         if deadline < math.inf:
             delay_s = max(0.0, deadline - time.monotonic())
             loop = asyncio.get_running_loop()
@@ -47,17 +47,17 @@ class DeadlineTimer:
 
     def _tick(self, due: float) -> None:
         loop = asyncio.get_running_loop()
-        if loop.time() > due + LATE_S:
-            self._handle = loop.call_later(CATCH_UP_S, self._tick, math.inf)
+        if loop.time() > due + LATE_TICK_THRESHOLD_S:
+            self._handle = loop.call_later(CATCH_UP_DELAY_S, self._tick, math.inf)
             return
-        job = self._current()
-        if job is None:
+        controller = self._current()
+        if controller is None:
             self._handle = None
             return
-        for session in list(job.sessions.values()):
+        for session in list(controller.sessions.values()):
             if session.meter is not None and (idle_s := session.meter.idle_s()) < math.inf:
-                job.feed(ev.Transferred(session.name, time.monotonic() - idle_s))
+                controller.feed(ev.Transferred(session.name, time.monotonic() - idle_s))
         # The owner sets the timer again once the tick is handled, because the next deadline is unknown until then.
         self._handle = None
-        job.feed(ev.Tick())
-        self._after_tick(job)
+        controller.feed(ev.Tick())
+        self._after_tick(controller)

@@ -12,14 +12,14 @@ from paramserver.server.jobs.job_list import JobList
 from paramserver.server.jobs.results import SavedResult
 from paramserver.server.storage.job_records import JobOutcome
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.snapshots.snapshot import Snapshot, belongs_to
+from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.wire.errors import JobFailed, JobLost
 
 #: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
-KEPT_S = 60.0
+RESULT_CACHE_TTL_S = 60.0
 
 #: Number of results that stay in memory.
-KEPT_RESULTS = 2
+MAX_CACHED_RESULTS = 2
 
 
 class EarlierJobs:
@@ -28,18 +28,18 @@ class EarlierJobs:
     def __init__(self, directory: StateDirectory | None, followers: Followers, job_list: JobList) -> None:
         self._directory = directory
         self._followers = followers
-        self._list = job_list
+        self._job_list = job_list
         self._results: dict[str, asyncio.Task[SavedResult]] = {}
         #: Results are read one at a time, so that asking for all of them does not fill the memory.
-        self._reading = asyncio.Lock()
+        self._read_lock = asyncio.Lock()
 
     def forget(self, job_id: str) -> None:
         """Forget a job that is starting again."""
-        self._list.forget_end(job_id)
+        self._job_list.forget_end(job_id)
         self._results.pop(job_id, None)
 
     async def remove(self, job_id: str) -> None:
-        """Remove the results with an id that a new job is about to get, so that they cannot pass for its results.
+        """Remove old results before their job id is reused, so that they are not attributed to the new job.
 
         Raises:
             StateError: if that fails.
@@ -47,8 +47,8 @@ class EarlierJobs:
         if self._directory is not None:
             await asyncio.get_running_loop().run_in_executor(None, self._directory.remove_finished, job_id)
 
-    def reload(self, job_id: str) -> None:
-        """Drop the result in memory, because the job has ended in another way now."""
+    def invalidate(self, job_id: str) -> None:
+        """Evict a job's cached result, because its outcome is about to change."""
         self._results.pop(job_id, None)
 
     async def snapshots(self, job_id: str) -> list[Snapshot]:
@@ -57,7 +57,7 @@ class EarlierJobs:
         Raises:
             Unreachable: while a follower is missing.
         """
-        if self._directory is None or self._list.end_of(job_id) is None:
+        if self._directory is None or self._job_list.end_of(job_id) is None:
             return []
         local = await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
         self._followers.check()
@@ -66,7 +66,7 @@ class EarlierJobs:
         snapshots = [local]
         for remote in self._followers.remotes:
             part = await remote.finished(job_id)
-            if part is None or not belongs_to(part.version, local.version, local.job):
+            if part is None or not versions_compatible(part.version, local.version, local.job):
                 return []
             snapshots.append(part)
         return snapshots
@@ -81,24 +81,24 @@ class EarlierJobs:
         loading = self._results.get(job_id)
         if loading is None:
             loading = self._results[job_id] = asyncio.create_task(self._load(job_id))
-            loading.add_done_callback(lambda done: self._forget_later(job_id, done))
-        # A client may time out before large parameters are read. Its next request then finds them in memory.
+            loading.add_done_callback(lambda done: self._schedule_eviction(job_id, done))
+        # Shield the load, so that a client that times out on large parameters finds them cached when it retries.
         return await asyncio.shield(loading)
 
-    def _forget_later(self, job_id: str, done: asyncio.Task[SavedResult]) -> None:
+    def _schedule_eviction(self, job_id: str, done: asyncio.Task[SavedResult]) -> None:
         # Errors are not cached, because the next attempt may succeed.
-        delay_s = 0.0 if done.cancelled() or done.exception() else KEPT_S
+        delay_s = 0.0 if done.cancelled() or done.exception() else RESULT_CACHE_TTL_S
         asyncio.get_running_loop().call_later(delay_s, self._results.pop, job_id, None)
-        for old in [name for name, task in self._results.items() if task.done()][:-KEPT_RESULTS]:
+        for old in [name for name, task in self._results.items() if task.done()][:-MAX_CACHED_RESULTS]:
             del self._results[old]
 
     async def _load(self, job_id: str) -> SavedResult:
-        record = self._list.get(job_id)
+        record = self._job_list.get(job_id)
         if record is None or (end := record.end) is None:
             raise JobLost(f"job {job_id} is starting again")
-        # A client that waits for a job must not continue it if it has failed or somebody has stopped it.
+        # Raise `JobFailed` for a failed or stopped job, so that a waiting client does not resume it.
         error_class = JobLost if end.status == "done" else JobFailed
-        async with self._reading:
+        async with self._read_lock:
             snapshots = await self.snapshots(job_id)
         if not snapshots:
             lost = ", and the server no longer has its parameters" if record.steps or end.status == "done" else ""
@@ -114,7 +114,7 @@ def _saved_result(snapshots: Sequence[Snapshot], owner: str, end: JobOutcome) ->
     state = first.engine
     assert state is not None
     if state.phase == "done" and end.status != "done":
-        # The job was to train further, and has ended while it waited for its turn.
+        # The job was queued for more steps but ended before its turn, so report it as stopped.
         state = state.model_copy(update={"phase": "stopped", "cause": "request", "reason": end.reason})
         first = replace(first, engine=state)
     if state.phase != "train":

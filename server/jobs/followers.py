@@ -25,14 +25,14 @@ from paramserver.wire.tensors.partitions import Place, partition_layouts
 
 log = logging.getLogger(__name__)
 
-FIRST_PAUSE_S = 0.05
-LONGEST_PAUSE_S = 1.0
+MIN_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 1.0
 
 
 class Coordinator(Protocol):
     """The methods of the `JobManager` that `Followers` calls."""
 
-    async def roll_back(self, followings: Sequence[pb.Following]) -> None:
+    async def roll_back(self, follower_states: Sequence[pb.Following]) -> None:
         """Bring all servers to one version, given what the followers can restore."""
 
     def suspend(self, error: ParamserverError) -> None:
@@ -50,98 +50,98 @@ class Followers:
         #: The connections to the followers. They are replaced with every attempt to connect.
         self.remotes: list[RemotePartition] = []
         #: A random id of the current attempt to connect, which the followers get in `Lead`.
-        self.cluster = b""
+        self.cluster_id = b""
         #: All servers are connected and at one version, so workers may join.
-        self.is_open = not addresses
-        self._opened = asyncio.Event()
-        self.why_not_open = "the other servers have not been reached yet"
+        self.all_connected = not addresses
+        self._connected_event = asyncio.Event()
+        self.why_not_connected = "the other servers have not been reached yet"
 
     def check(self) -> None:
         """Raise `Unreachable` while a follower is missing."""
-        if not self.is_open:
-            raise Unreachable(self.why_not_open)
+        if not self.all_connected:
+            raise Unreachable(self.why_not_connected)
 
     async def wait_briefly(self) -> None:
         """Wait until all followers are connected, but only for a few attempts."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(5 * LONGEST_PAUSE_S):
-                await self._opened.wait()
+            async with asyncio.timeout(5 * MAX_BACKOFF_S):
+                await self._connected_event.wait()
 
-    async def lead(self, coordinator: Coordinator, changed: Callable[[], None]) -> None:
-        """Connect to the followers, and again whenever one is lost, until cancelled; call `changed` after each."""
-        pause_s = FIRST_PAUSE_S
+    async def lead(self, coordinator: Coordinator, on_change: Callable[[], None]) -> None:
+        """Connect to the followers, and again whenever one is lost, until cancelled; call `on_change` after each."""
+        backoff_s = MIN_BACKOFF_S
         logged_reason = ""
         while True:
             began = time.monotonic()
             try:
-                await self._lead_once(coordinator, changed)
+                await self._lead_once(coordinator, on_change)
             except ParamserverError as error:
-                self.why_not_open = str(error)
-            pause_s = FIRST_PAUSE_S if time.monotonic() - began > LONGEST_PAUSE_S else min(2 * pause_s, LONGEST_PAUSE_S)
-            if self.why_not_open != logged_reason:
-                logged_reason = self.why_not_open
+                self.why_not_connected = str(error)
+            backoff_s = MIN_BACKOFF_S if time.monotonic() - began > MAX_BACKOFF_S else min(2 * backoff_s, MAX_BACKOFF_S)
+            if self.why_not_connected != logged_reason:
+                logged_reason = self.why_not_connected
                 log.warning("%s; trying to reach all servers again", logged_reason)
-            changed()
-            await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+            on_change()
+            await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))
 
-    async def _lead_once(self, coordinator: Coordinator, changed: Callable[[], None]) -> None:
+    async def _lead_once(self, coordinator: Coordinator, on_change: Callable[[], None]) -> None:
         """Lead the followers until one is lost."""
         lost: ParamserverError = Unreachable("the server is shutting down")
         try:
-            if not self.is_open:
+            if not self.all_connected:
                 await self._connect(coordinator)
-                changed()
+                on_change()
             never = asyncio.get_running_loop().create_future()
             await asyncio.gather(never, *(asyncio.shield(remote.broken) for remote in self.remotes))
         except ParamserverError as error:
             lost = Unreachable(str(error))
             raise
         finally:
-            self.is_open = False
-            self._opened.clear()
+            self.all_connected = False
+            self._connected_event.clear()
             coordinator.suspend(lost)
             for remote in self.remotes:
                 await remote.close()
 
     async def _connect(self, coordinator: Coordinator) -> None:
-        self.cluster = os.urandom(8)
+        self.cluster_id = os.urandom(8)
         partitions = len(self._addresses) + 1
         self.remotes = [
             RemotePartition(address, number, partitions, coordinator.on_follower_report)
             for number, address in enumerate(self._addresses, start=1)
         ]
-        await coordinator.roll_back(await asyncio.gather(*(remote.open(self.cluster) for remote in self.remotes)))
-        self.is_open = True
-        self._opened.set()
+        await coordinator.roll_back(await asyncio.gather(*(remote.open(self.cluster_id) for remote in self.remotes)))
+        self.all_connected = True
+        self._connected_event.set()
         log.info("leads %s", ", ".join(remote.name for remote in self.remotes))
 
     async def move_to(
         self,
-        job: RunningJob,
+        controller: RunningJob,
         previous: RunningJob | None,
-        sent: Sequence[Snapshot],
-        keeps: Mapping[str, bool],
+        uploaded_snapshots: Sequence[Snapshot],
+        retention_by_job: Mapping[str, bool],
         max_state_bytes: int,
     ) -> None:
         """Let the followers leave the previous job and begin the next; for the errors, see `begin_on_remotes`.
 
         Args:
-            sent: the snapshots of all servers; empty if the job is new, or the followers have its state.
+            uploaded_snapshots: the snapshots of all servers; empty if the job is new, or the followers have its state.
         """
         if isinstance(previous, Controller):
-            # Otherwise a reader of the previous job would get the new job's θ from the followers.
+            # Detach the previous job from the followers, or its readers would get the new job's θ.
             await release_remotes(previous)
-        if isinstance(job, Controller):
+        if isinstance(controller, Controller):
             source = pb.Begin.SOURCE_UNSPECIFIED
-            if sent and job.store is not None:
+            if uploaded_snapshots and controller.store is not None:
                 source = pb.Begin.SOURCE_SENT
-                for remote, snapshot in zip(job.remotes, sent[1:], strict=True):
+                for remote, snapshot in zip(controller.remotes, uploaded_snapshots[1:], strict=True):
                     await remote.send_snapshot(snapshot)
-            elif job.store is not None and previous is not None and previous.engine.phase != "failed":
+            elif controller.store is not None and previous is not None and previous.engine.phase != "failed":
                 source = pb.Begin.SOURCE_MEMORY
-            version = None if job.store is None else job.engine.version
+            version = None if controller.store is None else controller.engine.version
             try:
-                await begin_on_remotes(job, keeps, max_state_bytes, version, source)
+                await begin_on_remotes(controller, retention_by_job, max_state_bytes, version, source)
             except (JobError, StateError) as error:
                 if previous is not None and (isinstance(error, JobError) or not previous.engine.ended):
                     self.reconnect(error)
@@ -149,19 +149,21 @@ class Followers:
         self.check()
 
     def reconnect(self, error: ParamserverError) -> None:
-        """Give up the connections, so that all servers return to their last common version."""
+        """Drop the connections, so that all servers roll back to their last common version."""
         for remote in self.remotes:
             remote.disconnect(error)
 
-    def describe_missing(self, job_id: str, reaches: Sequence[Sequence[tuple[int, int]]]) -> str:
-        """Explain which servers lack the state of a job, and what to do; for `reaches` see `newest_common`."""
-        if not any(reaches):
+    def describe_missing(self, job_id: str, ranges_by_server: Sequence[Sequence[tuple[int, int]]]) -> str:
+        """Explain which servers lack a job's state and what to do, given each server's restorable versions."""
+        if not any(ranges_by_server):
             return f"no server has a snapshot of job {job_id}"
-        names = [str(Place(0, len(reaches))), *(remote.name for remote in self.remotes)]
+        names = [str(Place(0, len(ranges_by_server))), *(remote.name for remote in self.remotes)]
         available = [
-            f"{name} has version {max(ranges)[1]}" for name, ranges in zip(names, reaches, strict=True) if ranges
+            f"{name} has version {max(ranges)[1]}"
+            for name, ranges in zip(names, ranges_by_server, strict=True)
+            if ranges
         ]
-        lacking = [name for name, ranges in zip(names, reaches, strict=True) if not ranges]
+        lacking = [name for name, ranges in zip(names, ranges_by_server, strict=True) if not ranges]
         have = "has" if len(lacking) == 1 else "have"
         fault = (
             f"{' and '.join(lacking)} {have} no readable state of job {job_id}"
@@ -174,13 +176,13 @@ class Followers:
             "again"
         )
 
-    def describe_left_over(self, followings: Sequence[pb.Following]) -> str:
+    def describe_orphaned_job(self, follower_states: Sequence[pb.Following]) -> str:
         """Describe the job that followers keep while this server has none; empty if they have none either."""
-        for remote, following in zip(self.remotes, followings, strict=True):
-            if following.versions:
+        for remote, follower_state in zip(self.remotes, follower_states, strict=True):
+            if follower_state.versions:
                 warning = (
-                    f"the coordinator has no job, but {remote.name} keeps version {max(following.reaches)} of job "
-                    f"{following.job_id}: to continue it, start the coordinator with its own state directory "
+                    f"the coordinator has no job, but {remote.name} keeps version {max(follower_state.reaches)} of job "
+                    f"{follower_state.job_id}: to continue it, start the coordinator with its own state directory "
                     "(--state); the next job replaces it"
                 )
                 log.warning("%s", warning)
@@ -188,17 +190,17 @@ class Followers:
         return ""
 
     def describe(self, controller: RunningJob | None, local: pb.PartitionStatus) -> list[pb.PartitionStatus]:
-        """Describe all servers, given the traffic of this one; nothing if it is the only one."""
-        local.state = "ready" if self.is_open else self.why_not_open
-        local.ready = self.is_open
+        """Return the status of every server, given the local traffic counters; empty without followers."""
+        local.state = "ready" if self.all_connected else self.why_not_connected
+        local.ready = self.all_connected
         statuses = [local] if self._addresses else []
         for remote in self.remotes:
             statuses.append(
                 pb.PartitionStatus(
                     partition=remote.partition,
                     address=remote.address,
-                    state="ready" if self.is_open else remote.state,
-                    ready=self.is_open,
+                    state="ready" if self.all_connected else remote.state,
+                    ready=self.all_connected,
                     version=remote.last_heartbeat.version,
                     bytes_received=remote.last_heartbeat.bytes_received,
                     bytes_sent=remote.last_heartbeat.bytes_sent,
@@ -227,7 +229,7 @@ async def release_remotes(controller: Controller) -> None:
 
 async def begin_on_remotes(
     controller: Controller,
-    keeps: Mapping[str, bool],
+    retention_by_job: Mapping[str, bool],
     max_state_bytes: int,
     version: int | None = None,
     source: pb.Begin.Source = pb.Begin.SOURCE_UNSPECIFIED,
@@ -241,7 +243,7 @@ async def begin_on_remotes(
     """
     engine = controller.engine
     best = engine.validation.state.best_version
-    # The followers' snapshots may have an older policy, and do not know whether the job is over.
+    # Send the policy and, below, the job's end explicitly: the followers' snapshots may predate both.
     begin = pb.Begin(
         job_id=controller.job_id,
         job_json=controller.submitted.to_json(),
@@ -252,7 +254,7 @@ async def begin_on_remotes(
         total_steps=engine.total_steps,
         best=best,
         owner=controller.owner,
-        keeps=keeps,
+        keeps=retention_by_job,
         most_state_bytes=max_state_bytes,
     )
     answers = [remote.ask("begun", pb.FollowRequest(begin=begin)) for remote in controller.remotes]

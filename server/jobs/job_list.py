@@ -74,7 +74,7 @@ class JobList:
         self.current_id = "" if current is None else current.job_id
         #: The records by job id, in the order in which the jobs began or will begin.
         self._records = {record.job_id: record for record in self._files.read()}
-        # A directory has no list if it comes from a training in the user's process, or from a client's copy.
+        # Rebuild missing records from the snapshots: in-process runs and clients' copies have no job list.
         finished = [] if directory is None else directory.finished()
         for _, metadata in finished:
             if metadata["job_id"] not in self._records and (engine := metadata["engine"]):
@@ -91,13 +91,13 @@ class JobList:
             record = self.get(current.job_id) or self.new_record(
                 current.job_id, current.job, Caller(current.submitted_by)
             )
-            self._put(_changed(record, waiting=(), end=None))
+            self._put(_with_fields(record, waiting=(), end=None))
 
     def get(self, job_id: str) -> JobRecord | None:
         """Return the record of a job."""
         return self._records.get(job_id)
 
-    def owned(self, job_id: str, key: KeyIdentity, computes: bool = False) -> JobRecord | None:
+    def check_access(self, job_id: str, key: KeyIdentity, computes: bool = False) -> JobRecord | None:
         """Return a job's record, or None. The key must control the job or, with `computes`, be allowed to run it.
 
         Raises:
@@ -112,7 +112,7 @@ class JobList:
             "its owner or an admin"
         )
 
-    def writable(self, job_id: str, key: KeyIdentity) -> JobRecord | None:
+    def check_write_access(self, job_id: str, key: KeyIdentity) -> JobRecord | None:
         """Return a job's record, or None, after checking that the key may send its settings, files and snapshots.
 
         Even an admin cannot do so for another named key's job. If the server has lost an admin's job, a member could
@@ -121,7 +121,7 @@ class JobList:
         Raises:
             NotAllowed: if the job belongs to another key.
         """
-        if (record := self.owned(job_id, key)) is None or record.key in (key.name, ROOT):
+        if (record := self.check_access(job_id, key)) is None or record.key in (key.name, ROOT):
             return record
         raise NotAllowed(
             f"job {record.name} ({job_id}) belongs to the key {record.key}, so only that key can send its settings and "
@@ -152,11 +152,11 @@ class JobList:
         record = self.get(job_id)
         return record is not None and bool(record.waiting)
 
-    def new_record(self, job_id: str, job: Job, caller: Caller, name: str = "", running: str = "") -> JobRecord:
+    def new_record(self, job_id: str, job: Job, caller: Caller, name: str = "", running_job_id: str = "") -> JobRecord:
         """Return the record for a submission, without adding it. A job that continues keeps its name and its owner.
 
         A user who gives a name again gets it for the new job, so that the name leads to their newest model.
-        `running` is the id of the running job, if there is one.
+        `running_job_id` is the id of the running job, if there is one.
 
         Raises:
             RequestError: if the name or the id cannot be used.
@@ -167,15 +167,15 @@ class JobList:
             if job_id in used_names:
                 raise RequestError(f"the id {job_id!r} is the name of another job: choose another id")
             if name in used_names:
-                self._check_reusable(name, caller, running)
+                self._check_reusable(name, caller, running_job_id)
             name = name or unique_name(default_name(job), used_names)
             record = JobRecord(job_id=job_id, name=name, key=caller.key.name, submitted_by=caller.user)
-        return _changed(record, model=job.task.use[-NAME:], job_json=job.to_json(), submitted_at=time.time())
+        return _with_fields(record, model=job.task.use[-NAME:], job_json=job.to_json(), submitted_at=time.time())
 
-    def _check_reusable(self, name: str, caller: Caller, running: str) -> None:
+    def _check_reusable(self, name: str, caller: Caller, running_job_id: str) -> None:
         other = self._records[self.id_of(name)]
         is_mine = other.name == name and other.key == caller.key.name and is_same_user(other.submitted_by, caller.user)
-        if not is_mine or other.waiting or other.job_id == running:
+        if not is_mine or other.waiting or other.job_id == running_job_id:
             whose = "a job of yours that has not ended" if is_mine else f"a job of {other.submitted_by or other.key}"
             raise RequestError(f"the name {name!r} is taken by {whose}: choose another name")
 
@@ -183,15 +183,17 @@ class JobList:
         return {*self._records, *(record.name for record in self._records.values())}
 
     async def add_waiting(self, record: JobRecord, snapshots: Sequence[Snapshot]) -> None:
-        """Let a job wait, durably. If it waits already, it keeps its place.
+        """Enqueue a job durably. A job that is already queued keeps its position.
 
         Raises:
             StateError: if it cannot be written. Nothing changes then.
         """
-        # In a thread, because another job is training.
+        # Write from a thread, so that the running job is not blocked.
         loop = asyncio.get_running_loop()
         checksums = await loop.run_in_executor(None, self._files.write_snapshots, snapshots)
-        await self._save_change(_changed(record, waiting=checksums, started_at=0.0), not self.is_waiting(record.job_id))
+        await self._save_change(
+            _with_fields(record, waiting=checksums, started_at=0.0), not self.is_waiting(record.job_id)
+        )
 
     async def end_waiting(self, job_id: str, end: JobOutcome) -> None:
         """End a job before its turn, durably.
@@ -199,7 +201,7 @@ class JobList:
         Raises:
             StateError: if that cannot be written. Nothing changes then.
         """
-        record = _changed(self._records[job_id], waiting=(), end=end, ended_at=time.time())
+        record = _with_fields(self._records[job_id], waiting=(), end=end, ended_at=time.time())
         await self._save_change(record, is_last=False)
         self._forget_oldest()
 
@@ -232,29 +234,29 @@ class JobList:
 
     def note_end(self, controller: RunningJob) -> None:
         """Log the end of the current job, and note its time."""
-        record = _changed(self._records[controller.job_id], ended_at=time.time())
+        record = _with_fields(self._records[controller.job_id], ended_at=time.time())
         engine = controller.engine
         self._put(record)
         log_end(record, JobOutcome(engine.phase, engine.reason))
 
-    def prepare_start(self, record: JobRecord, before: RunningJob | None) -> None:
+    def prepare_start(self, record: JobRecord, previous: RunningJob | None) -> None:
         """Write the owner of the next job and the end of the last one, before the next job's first snapshot.
 
         Raises:
             StateError: if they cannot be written.
         """
-        self._files.write([*self._with_start(record, before).values()])
+        self._files.write([*self._with_start(record, previous).values()])
 
-    def note_start(self, record: JobRecord, before: RunningJob | None) -> None:
+    def note_start(self, record: JobRecord, previous: RunningJob | None) -> None:
         """Make a job the current one. Its first snapshot must be on disk."""
-        self._records = self._with_start(record, before)
-        self._put(_changed(self._records[record.job_id], waiting=(), end=None, ended_at=0.0))
+        self._records = self._with_start(record, previous)
+        self._put(_with_fields(self._records[record.job_id], waiting=(), end=None, ended_at=0.0))
         self.current_id = record.job_id
         self._forget_oldest()
         try:
             self._files.write(self.records)
         except StateError as error:
-            # A restart finds the job's snapshot, and so knows that it does not wait any more.
+            # Only warn: after a restart, the job's snapshot shows that it has left the queue.
             log.warning("the list of jobs is not saved: %s", error)
 
     def _forget_oldest(self) -> None:
@@ -264,29 +266,31 @@ class JobList:
         ]
         counts = Counter[str]()
         text_lengths = Counter[str]()
-        for record in sorted(finished, key=lambda record: record.worth)[::-1]:
+        for record in sorted(finished, key=lambda record: record.retention_priority)[::-1]:
             counts[record.key] += 1
             text_lengths[record.key] += len(record.job_json)
             if counts[record.key] > MAX_FINISHED:
                 del self._records[record.job_id]
             elif record.job_json and text_lengths[record.key] > LISTED_TEXT:
-                self._records[record.job_id] = _changed(record, job_json="")
+                self._records[record.job_id] = _with_fields(record, job_json="")
 
-    def _with_start(self, record: JobRecord, before: RunningJob | None) -> dict[str, JobRecord]:
+    def _with_start(self, record: JobRecord, previous: RunningJob | None) -> dict[str, JobRecord]:
         records = self._records
-        if before is not None and before.job_id != record.job_id:
-            end = JobOutcome(before.engine.phase, before.engine.reason, before.engine.failure, before.engine.cause)
-            last = _changed(with_progress(records[before.job_id], before), end=end)
-            keeps_job = not last.steps or before.job.is_script or before.job.program is not None
-            records = _with_record(records, last if keeps_job else _changed(last, job_json=""))
+        if previous is not None and previous.job_id != record.job_id:
+            end = JobOutcome(
+                previous.engine.phase, previous.engine.reason, previous.engine.failure, previous.engine.cause
+            )
+            last = _with_fields(with_progress(records[previous.job_id], previous), end=end)
+            keeps_job = not last.steps or previous.job.is_script or previous.job.program is not None
+            records = _with_record(records, last if keeps_job else _with_fields(last, job_json=""))
         if record.waiting:
-            return _with_record(records, _changed(record, started_at=time.time()))
-        return _with_record(records, _changed(record, started_at=time.time()), is_last=True)
+            return _with_record(records, _with_fields(record, started_at=time.time()))
+        return _with_record(records, _with_fields(record, started_at=time.time()), is_last=True)
 
     def forget_end(self, job_id: str) -> None:
         """Forget how a job has ended, because it is about to start again from the beginning."""
         if (record := self.get(job_id)) is not None:
-            self._put(_changed(record, end=None))
+            self._put(_with_fields(record, end=None))
 
     def _put(self, record: JobRecord, is_last: bool = False) -> None:
         self._records = _with_record(self._records, record, is_last)
@@ -296,12 +300,12 @@ def with_progress(record: JobRecord, controller: RunningJob) -> JobRecord:
     """Return a record with the steps and the loss of its job."""
     engine = controller.engine
     loss = controller.engine.loss if math.isfinite(controller.engine.loss) else None
-    return _changed(
+    return _with_fields(
         record, steps=min(*engine.clocks, MAX_COUNT), total_steps=min(controller.total_steps, MAX_COUNT), loss=loss
     )
 
 
-def _changed(record: JobRecord, **fields: Any) -> JobRecord:
+def _with_fields(record: JobRecord, **fields: Any) -> JobRecord:
     return record.model_copy(update=fields)
 
 
@@ -314,7 +318,7 @@ def _with_record(records: dict[str, JobRecord], record: JobRecord, is_last: bool
     for existing in records.values():
         if existing.name == record.name and existing.job_id != record.job_id:
             used_names = {*records, *(other.name for other in records.values())}
-            changed[existing.job_id] = _changed(
+            changed[existing.job_id] = _with_fields(
                 existing, name=unique_name(f"{existing.name}-{existing.job_id[:6]}", used_names)
             )
     return changed | {record.job_id: record}

@@ -34,9 +34,9 @@ from paramserver.server.partition.delivery import send_end
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_files import JobFiles
-from paramserver.server.storage.job_output import KEPT_POINTS, Outputs
+from paramserver.server.storage.job_output import MAX_CURVE_POINTS, Outputs
 from paramserver.server.storage.job_records import JobOutcome, JobRecord
-from paramserver.server.storage.state_directory import KEPT, StateDirectory
+from paramserver.server.storage.state_directory import KEPT_SNAPSHOTS, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.system.memory import physical_bytes
@@ -60,21 +60,21 @@ from paramserver.wire.tensors.partitions import Place
 log = logging.getLogger(__name__)
 
 #: How long a worker keeps its place while it starts the process for its next job.
-COMEBACK_S = 10.0
+RECONNECT_GRACE_S = 10.0
 
 #: Seconds between two checks of the size of a job, whose tables may grow.
-MEASURE_S = 0.1
+SIZE_CHECK_INTERVAL_S = 0.1
 
 
 class JobManager(WorkerHost):
     """The server that clients talk to, and that holds partition 0. It runs the job that its `queue` starts.
 
-    The current job is a `RunningJob`, which has neither a timer nor a disk. This class gives it both, and its workers.
+    The current job is a `RunningJob`. This class supplies its deadline timer, persistence and workers.
     A job gets a new controller whenever it begins from a snapshot: after a submission, a restart, a request to resume,
     or the loss of a follower.
 
     Invariants:
-        - A job begins only when it is on disk, and the previous job is replaced only when its end is on disk.
+        - A job begins only once it is on disk, and is replaced only once its final state has been saved.
         - Workers and jobs are accepted only while all followers are connected and at one version. `lead` must run to
           connect them. Without followers, a job in the state directory continues at once.
         - Lease terms never repeat, across jobs and restarts.
@@ -82,7 +82,7 @@ class JobManager(WorkerHost):
     Args:
         directory: keeps the jobs; None: nothing survives the process.
         peers: addresses of the followers, in the order of their partitions.
-        load: loads the user's methods that jobs name.
+        load: loads the user-defined classes, such as optimizers, that jobs refer to.
         quota_gb: see `Quotas`.
     """
 
@@ -105,10 +105,10 @@ class JobManager(WorkerHost):
         self._timer = DeadlineTimer(lambda: self.controller, self.programs.stop_if_abandoned)
         snapshot = None if directory is None else directory.pop_newest()
         self.job_list = JobList(directory, snapshot)
-        self.earlier = EarlierJobs(directory, self.followers, self.job_list)
-        state = None if directory is None else directory.path
-        self.outputs = Outputs(state)
-        self.files = JobFiles(state)
+        self.earlier_jobs = EarlierJobs(directory, self.followers, self.job_list)
+        state_path = None if directory is None else directory.path
+        self.outputs = Outputs(state_path)
+        self.files = JobFiles(state_path)
         loop_states = self.persistence.loop_states
         self.quotas = Quotas(directory, self.job_list, self.files, loop_states, self.outputs, quota_gb * 1e9)
         self.kinds = JobKinds(
@@ -123,14 +123,14 @@ class JobManager(WorkerHost):
             load,
             self._last_term,
         )
-        self.max_state_bytes = int(min(self.quotas.quota / KEPT, physical_bytes() / 4))
+        self.max_state_bytes = int(min(self.quotas.quota / KEPT_SNAPSHOTS, physical_bytes() / 4))
         self.queue = JobQueue(self)
         #: The job's phase after the last event.
         self._phase = ""
         self._is_end_logged = False
-        self._measured_at = -math.inf
+        self._size_checked_at = -math.inf
         #: Describes a job that followers keep and this server does not have.
-        self._left_over = ""
+        self._orphaned_job_message = ""
         #: Workers cannot join while a job is replaced with one of the same id.
         self._is_replacing = False
         #: Whether the job waits because a server has lost its part of the state.
@@ -139,22 +139,29 @@ class JobManager(WorkerHost):
         self.changed = asyncio.Event()
         if directory is None or snapshot is None:
             self.queue.advance()
-        elif self.followers.is_open:
-            job = self.kinds.new_controller(replay_log(directory, snapshot, load))
-            self._begin(job)
-            log.info("job %s is in its %s phase at version %d", job.job_id, job.engine.phase, job.engine.version)
+        elif self.followers.all_connected:
+            controller = self.kinds.new_controller(replay_log(directory, snapshot, load))
+            self._activate(controller)
+            log.info(
+                "job %s is in its %s phase at version %d",
+                controller.job_id,
+                controller.engine.phase,
+                controller.engine.version,
+            )
         else:
             # This is only for the status. The job continues once all servers connect, perhaps from an earlier version.
             self.controller = self.kinds.new_controller(snapshot)
-            self.controller.inbox.close(Unreachable(self.followers.why_not_open))
+            self.controller.inbox.close(Unreachable(self.followers.why_not_connected))
 
     def _last_term(self) -> int:
         if self.controller is not None:
             return self.controller.engine.term
         return 0 if self.directory is None else self.directory.first_term
 
-    async def restart(self, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None:
-        """Begin the current job again from another snapshot of it, see `start`."""
+    async def restart(
+        self, initial_snapshot: Snapshot, uploaded_snapshots: Sequence[Snapshot], record: JobRecord
+    ) -> None:
+        """Restart the current job from a different snapshot; see `save_and_activate`."""
         controller = self.controller
         assert controller is not None
         # Workers tell jobs apart by id, so they need a new stream. While they are disconnected, θ cannot change.
@@ -165,15 +172,19 @@ class JobManager(WorkerHost):
             for name in list(self.sessions):
                 self._remove_session(name)
                 controller.feed(ev.Left(name, "the job is resumed", died=False))
-            if was_running and not sent:
+            if was_running and not uploaded_snapshots:
                 newest = await self.persistence.last_snapshot(controller)
-                first = replace(continued_snapshot(newest, first.job), submitted_by=first.submitted_by)
-            await self.start(self.kinds.new_controller(first), first, sent, record)
+                initial_snapshot = replace(
+                    continued_snapshot(newest, initial_snapshot.job), submitted_by=initial_snapshot.submitted_by
+                )
+            await self.save_and_activate(
+                self.kinds.new_controller(initial_snapshot), initial_snapshot, uploaded_snapshots, record
+            )
         finally:
             self._is_replacing = False
 
     async def until_free(self) -> None:
-        """If the current job has ended, wait until its end is on disk and its clients have their results.
+        """If the current job has ended, wait until its final state is saved and clients have read the result.
 
         Raises:
             Busy: if a client is still reading its parameters after some seconds.
@@ -184,27 +195,35 @@ class JobManager(WorkerHost):
             await self.programs.until_gone(controller)
             await self.readers.until_gone(controller.job_id)
 
-    async def start(self, controller: RunningJob, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None:
-        """Make the `controller` of the snapshot `first` the current job.
+    async def save_and_activate(
+        self,
+        controller: RunningJob,
+        initial_snapshot: Snapshot,
+        uploaded_snapshots: Sequence[Snapshot],
+        record: JobRecord,
+    ) -> None:
+        """Save `initial_snapshot`, and make the `controller` that was built from it the current job.
 
         Args:
-            sent: the snapshots of all servers; empty if the job is new, or the followers have its state.
+            uploaded_snapshots: the snapshots of all servers; empty if the job is new, or the followers have its state.
 
         Raises:
             StateError, Unreachable: if the job cannot be saved on every server. The previous job then stays.
         """
         async with self.persistence.replacing_job():
-            await self.followers.move_to(controller, self.controller, sent, self.quotas.keeps, self.max_state_bytes)
-            self.persistence.save_submission(first, record, self.job_list)
+            await self.followers.move_to(
+                controller, self.controller, uploaded_snapshots, self.quotas.retention_by_job, self.max_state_bytes
+            )
+            self.persistence.save_submission(initial_snapshot, record, self.job_list)
         replaces_job = self.controller is not None
         self.job_list.note_start(record, self.controller)
-        self.earlier.forget(controller.job_id)
+        self.earlier_jobs.forget(controller.job_id)
         self.quotas.remove_old()
         if record.waiting and (self.directory is None or controller.job.server.durability == "none"):
-            # The next job would destroy the result.
-            self.readers.expect()
-        self._begin(controller)
-        # Starts the time limit of shards without a worker.
+            # The result will only be in memory, so hold the queue until the client has had time to read it.
+            self.readers.reserve_result()
+        self._activate(controller)
+        # Tick once to start the timeout for unassigned shards.
         controller.feed(ev.Tick())
         if not controller.engine.ended:
             for session in list(self.sessions.values()):
@@ -223,7 +242,7 @@ class JobManager(WorkerHost):
             NotReady: if no job was submitted, or the job is waiting.
         """
         if self.job_list.end_of(job_id) and not self.job_list.is_waiting(job_id):
-            return await self.earlier.result(job_id)
+            return await self.earlier_jobs.result(job_id)
         if (controller := self.current_job(job_id)) is None:
             raise NotReady("no job was submitted")
         return controller
@@ -243,7 +262,7 @@ class JobManager(WorkerHost):
             raise NotReady(f"job {record.name} is waiting for its turn: {self.queue.why_waiting(job_id)}")
         if record is not None and record.end is not None:
             raise JobFailed(f"job {record.name} {record.end}")
-        # Comparing two names takes cubic time at worst.
+        # Cap the number and length of the names, because fuzzy matching takes cubic time at worst.
         names = [each.name for each in self.job_list.records if each is not record and len(each.name) <= 32]
         if hint := did_you_mean(job_id[:40], names[-100:]):
             raise JobLost(f"the server does not know job {job_id}{hint} `paramserver jobs` lists all jobs")
@@ -269,11 +288,11 @@ class JobManager(WorkerHost):
         controller = as_training(self.controller)
         controller.set_policy(changes)
         await controller.inbox.until_handled()
-        self.publish_change()
+        self.on_job_changed()
         return controller
 
     @asynccontextmanager
-    async def common_state(self) -> AsyncIterator[None]:
+    async def pin_snapshot(self) -> AsyncIterator[None]:
         """Save the job, and keep one version of it on the disks of all servers during the block. Training continues.
 
         Raises:
@@ -281,18 +300,18 @@ class JobManager(WorkerHost):
         """
         async with self.queue.held():
             self.followers.check()
-            cluster = self.followers.cluster
+            cluster_id = self.followers.cluster_id
             async with self.persistence.holding_snapshot():
                 yield
-            if self.followers.cluster != cluster:
-                raise Unreachable(self.followers.why_not_open)
+            if self.followers.cluster_id != cluster_id:
+                raise Unreachable(self.followers.why_not_connected)
 
     async def close(self) -> None:
-        """Start no further job, and save any unsaved state before the process ends."""
+        """Stop starting jobs, and save any unsaved state before the process exits."""
         await self.queue.close()
         await self.persistence.close()
 
-    def _begin(self, controller: RunningJob) -> None:
+    def _activate(self, controller: RunningJob) -> None:
         """Make a controller the current one. Its state must be on disk, and the followers must have begun."""
         self.controller = controller
         self.owner = controller.owner
@@ -301,11 +320,11 @@ class JobManager(WorkerHost):
         self._is_end_logged = controller.engine.ended
         self.persistence.begin(controller)
         controller.inbox.after_event = self._after_event
-        self.quotas.forget_names()
+        self.quotas.reset_memory_charges()
         self.programs.begin_job()
         controller.begin(self.totals)
         self._timer.set()
-        self.publish_change()
+        self.on_job_changed()
 
     def forget_job(self) -> None:
         """Drop the current job, whose state a server has lost, so that a client's snapshot can replace it."""
@@ -315,7 +334,7 @@ class JobManager(WorkerHost):
 
     async def lead(self) -> None:
         """Keep the followers connected until cancelled."""
-        await self.followers.lead(self, self.publish_change)
+        await self.followers.lead(self, self.on_job_changed)
 
     def suspend(self, error: ParamserverError) -> None:
         """Stop training, because a follower is lost."""
@@ -328,42 +347,42 @@ class JobManager(WorkerHost):
         if isinstance(self.controller, Controller) and remote in self.followers.remotes:
             self.controller.pending.on_report(remote, report, self.controller.wal)
 
-    async def roll_back(self, followings: Sequence[pb.Following]) -> None:
+    async def roll_back(self, follower_states: Sequence[pb.Following]) -> None:
         """Continue the job from the newest version that all servers can restore.
 
         Raises:
             StateError: if a server has lost its state.
         """
-        self.cluster = self.followers.cluster
-        job = self.controller
-        if job is None:
-            self._left_over = self.followers.describe_left_over(followings)
+        self.cluster = self.followers.cluster_id
+        controller = self.controller
+        if controller is None:
+            self._orphaned_job_message = self.followers.describe_orphaned_job(follower_states)
             return
         await self.persistence.stop_saving()
-        directory = None if job.job.server.durability == "none" else self.directory
+        directory = None if controller.job.server.durability == "none" else self.directory
         try:
-            point = await find_restore_point(job, directory, self.followers, followings, self._load)
+            point = await find_restore_point(controller, directory, self.followers, follower_states, self._load)
         except MissingState as error:
-            self.lacks_state = self.controller is job
+            self.lacks_state = self.controller is controller
             raise StateError(str(error)) from None
         if point is not None:
-            controller = as_training(self.kinds.new_controller(point.start))
+            restored = as_training(self.kinds.new_controller(point.start))
             if directory is not None:
                 # Later versions are removed, because their numbers will be used again.
                 directory.continue_from(point.beginning, point.version)
-            await begin_on_remotes(controller, self.quotas.keeps, self.max_state_bytes, point.version)
-            self._begin(controller)
-            if controller.wal is not None:
-                await controller.wal.until_written()
-            log.info("job %s continues at version %d", controller.job_id, controller.engine.version)
+            await begin_on_remotes(restored, self.quotas.retention_by_job, self.max_state_bytes, point.version)
+            self._activate(restored)
+            if restored.wal is not None:
+                await restored.wal.until_written()
+            log.info("job %s continues at version %d", restored.job_id, restored.engine.version)
         self.lacks_state = False
 
     @property
-    def waits_for(self) -> str:
+    def wait_reason(self) -> str:
         """A description of a missing follower, or of a job that only the followers have; usually empty."""
-        if not self.followers.is_open:
-            return self.followers.why_not_open
-        return self._left_over if self.controller is None else ""
+        if not self.followers.all_connected:
+            return self.followers.why_not_connected
+        return self._orphaned_job_message if self.controller is None else ""
 
     def partitions(self) -> list[pb.PartitionStatus]:
         """Describe the servers that share θ, if there are several."""
@@ -386,19 +405,19 @@ class JobManager(WorkerHost):
         """Add a worker, and end an older stream of the same process.
 
         Raises:
-            Busy: if another live process with its key has its name.
-            Unreachable: if one with another key has it. The worker then tries again, so no key can end another's.
+            Busy: if a live worker with the same key already uses this name.
+            Unreachable: if the name is in use under a different key. The worker retries instead of exiting.
         """
-        if (older := self.sessions.get(session.name)) is not None:
-            self._check_name(session, older)
-            older.close()
-            if older.key != session.key or older.has_peers != session.has_peers:
+        if (old_session := self.sessions.get(session.name)) is not None:
+            self._check_name(session, old_session)
+            old_session.close()
+            if old_session.key != session.key or old_session.has_peers != session.has_peers:
                 # The new stream must inherit nothing, least of all connections to other workers.
-                self.leave(older, "another worker has taken its name", is_final=True)
-            elif older.comes_back:
-                session.received = older.received
-                session.sent = older.sent
-                session.shared = older.shared
+                self.leave(old_session, "another worker has taken its name", is_final=True)
+            elif old_session.comes_back:
+                session.received = old_session.received
+                session.sent = old_session.sent
+                session.shared = old_session.shared
             self._remove_session(session.name)
         self.sessions[session.name] = session
         self._bind(session)
@@ -417,17 +436,18 @@ class JobManager(WorkerHost):
         elif controller.job_id in (last_job_id, session.join.program):
             controller.announce_end(session)
 
-    def _check_name(self, session: Session, older: Session) -> None:
+    def _check_name(self, session: Session, old_session: Session) -> None:
         name = session.name
         if not self._is_alive(name):
             return
-        # If the older worker has another member's key, `check` has already allowed this one to replace it.
-        if older.key != session.key and older.key.role != "member":
-            raise Unreachable(f"worker name {name!r} is taken by the key {older.key.name}; choose another name")
-        if older.key == session.key and not (older.comes_back or older.is_of_same_process(session)):
+        # If the old session belongs to a different member key, `check` has already allowed the new session to replace
+        # it.
+        if old_session.key != session.key and old_session.key.role != "member":
+            raise Unreachable(f"worker name {name!r} is taken by the key {old_session.key.name}; choose another name")
+        if old_session.key == session.key and not (old_session.comes_back or old_session.is_of_same_process(session)):
             raise Busy(
-                f"worker name {name!r} is taken by process {older.join.pid} on host {older.join.host!r}, which is "
-                "alive; give every worker its own name"
+                f"worker name {name!r} is taken by process {old_session.join.pid} on host {old_session.join.host!r}, "
+                "which is alive; give every worker its own name"
             )
 
     def _is_alive(self, name: str) -> bool:
@@ -440,14 +460,14 @@ class JobManager(WorkerHost):
         if self.sessions.get(session.name) is not session:
             return
         if session.comes_back and not is_final:
-            # The status of the last job still needs the worker, and the next job should count on it.
+            # Keep the session during the grace period, so that both the last job and the next job list the worker.
             session.close()
-            asyncio.get_running_loop().call_later(COMEBACK_S, self.leave, session, reason, True)
+            asyncio.get_running_loop().call_later(RECONNECT_GRACE_S, self.leave, session, reason, True)
             return
         self._remove_session(session.name)
         if self.controller is not None:
             self.controller.feed(ev.Left(session.name, reason, died=not session.has_left))
-            self.publish_change()
+            self.on_job_changed()
 
     def _on_message_without_job(self, session: Session, message: pb.TrainRequest) -> None:
         """Ignore the message: the worker hears from the server when a job begins for it."""
@@ -467,7 +487,7 @@ class JobManager(WorkerHost):
         controller = self.controller
         if not isinstance(controller, Controller) or controller.engine.ended:
             return
-        self._measured_at = time.monotonic()
+        self._size_checked_at = time.monotonic()
         try:
             self.check_state(controller.owner, snapshot_bytes(controller))
         except Busy as error:
@@ -479,24 +499,26 @@ class JobManager(WorkerHost):
 
     def _after_event(self) -> None:
         phase = self._phase if self.controller is None else self.controller.engine.phase
-        if self.owner != ROOT and (phase != self._phase or time.monotonic() > self._measured_at + MEASURE_S):
+        if self.owner != ROOT and (
+            phase != self._phase or time.monotonic() > self._size_checked_at + SIZE_CHECK_INTERVAL_S
+        ):
             self._check_size()
-        # There is no deadline while all workers are silent. The first one that wakes up creates one.
+        # Re-arm an idle timer: there is no deadline while all workers are silent, but a returning worker creates one.
         if phase != self._phase or not self._timer.is_set:
             self._timer.set()
         if phase != self._phase:
             self._phase = phase
-            self.publish_change()
+            self.on_job_changed()
         else:
             self.persistence.save_if_due()
 
-    def publish_change(self) -> None:
+    def on_job_changed(self) -> None:
         """Wake the watchers, and let the disk and the queue react to a change of the job or of the list of jobs."""
         controller = self.controller
         if controller is not None and controller.engine.ended and not self._is_end_logged:
             self._is_end_logged = True
             self.job_list.note_end(controller)
-            self.outputs.keep_curve(controller.job_id, controller.history.curve(KEPT_POINTS))
+            self.outputs.keep_curve(controller.job_id, controller.history.curve(MAX_CURVE_POINTS))
         self.persistence.save_if_due()
         self.changed.set()
         self.changed = asyncio.Event()

@@ -28,7 +28,7 @@ from paramserver.wire.limits import TEXT
 log = logging.getLogger(__name__)
 
 #: Seconds between attempts to start the next job, for example while the disk is full.
-RETRY_S = 2.0
+RETRY_INTERVAL_S = 2.0
 
 _ADMIN = Caller()
 
@@ -40,7 +40,7 @@ class JobStarter(Protocol):
     lacks_state: bool
     followers: Followers
     job_list: JobList
-    earlier: EarlierJobs
+    earlier_jobs: EarlierJobs
     quotas: Quotas
     kinds: JobKinds
     persistence: Persistence
@@ -48,11 +48,17 @@ class JobStarter(Protocol):
     def forget_job(self) -> None: ...
 
     async def until_free(self) -> None: ...
-    async def start(
-        self, controller: RunningJob, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord
+    async def save_and_activate(
+        self,
+        controller: RunningJob,
+        initial_snapshot: Snapshot,
+        uploaded_snapshots: Sequence[Snapshot],
+        record: JobRecord,
     ) -> None: ...
-    async def restart(self, first: Snapshot, sent: Sequence[Snapshot], record: JobRecord) -> None: ...
-    def publish_change(self) -> None: ...
+    async def restart(
+        self, initial_snapshot: Snapshot, uploaded_snapshots: Sequence[Snapshot], record: JobRecord
+    ) -> None: ...
+    def on_job_changed(self) -> None: ...
 
 
 class JobQueue:
@@ -63,16 +69,16 @@ class JobQueue:
 
     Invariants:
         - A request is answered only when its effect is on disk, and repeating it changes nothing.
-        - A job starts only when the end of the previous one is on disk and its clients have their results.
+        - A job starts only once the previous job's final state is saved and clients have read its result.
     """
 
     def __init__(self, manager: JobStarter) -> None:
         self._manager = manager
-        self._list = manager.job_list
+        self._job_list = manager.job_list
         #: Guards the job list, and is held from the check of the previous job until the next one has started.
         self._lock = asyncio.Lock()
         #: Starts waiting jobs. It ends when none waits or a job is running.
-        self._advancing: asyncio.Task[None] | None = None
+        self._advance_task: asyncio.Task[None] | None = None
         self._is_closed = False
         #: Why the next job could not start although none is running; usually empty.
         self.obstacle = ""
@@ -80,7 +86,7 @@ class JobQueue:
         self.is_for_one_job = False
 
     async def submit(self, job_id: str, job: Job, caller: Caller = _ADMIN, name: str = "") -> None:
-        """Start a job, or let it wait.
+        """Start a job, or enqueue it.
 
         Raises:
             Busy: if its key has too many waiting jobs, or has used up its disk quota.
@@ -99,29 +105,31 @@ class JobQueue:
             manager.kinds.check_job(job)
             await self._yield_to_next_job(job_id)
             record = self._new_record(job_id, job, caller, name)
-            await manager.earlier.remove(job_id)
+            await manager.earlier_jobs.remove(job_id)
             await self._admit(record, Snapshot.first(job_id, job, record.submitted_by), (), caller)
 
     def _check_owner(self, job_id: str, caller: Caller) -> None:
         if caller.sends_job:
-            self._list.writable(job_id, caller.key)
+            self._job_list.check_write_access(job_id, caller.key)
         else:
-            self._list.owned(job_id, caller.key)
+            self._job_list.check_access(job_id, caller.key)
 
     async def _is_repeated(self, job_id: str, job: Job) -> bool:
         """Return whether a submission changes nothing. A script is known by its id, and runs again if it has ended."""
         controller = self._current(job_id)
-        is_waiting = self._list.is_waiting(job_id)
+        is_waiting = self._job_list.is_waiting(job_id)
         is_active = is_waiting or (controller is not None and not controller.engine.ended)
         if job.is_script:
             return is_active
         if controller is not None and controller.submitted == job:
             return True
-        if is_waiting and (await self._list.snapshots(job_id))[0].job == job:
+        if is_waiting and (await self._job_list.snapshots(job_id))[0].job == job:
             return True
         if is_active:
             raise RequestError(f"another job with the id {job_id} has not ended yet: choose a new id")
-        return bool(self._list.end_of(job_id)) and (await self._manager.earlier.result(job_id)).submitted == job
+        return (
+            bool(self._job_list.end_of(job_id)) and (await self._manager.earlier_jobs.result(job_id)).submitted == job
+        )
 
     def _check_only_job(self, job_id: str, job: Job) -> None:
         if self.is_for_one_job and (controller := self._manager.controller) is not None and controller.job_id != job_id:
@@ -139,14 +147,14 @@ class JobQueue:
         job: Job,
         caller: Caller = _ADMIN,
         steps: int = -1,
-        sent: Sequence[Snapshot] = (),
+        uploaded_snapshots: Sequence[Snapshot] = (),
         name: str = "",
     ) -> bool:
         """Continue a job from its most advanced state, see `continued_snapshot`. An ended job waits like a new one.
 
         Args:
             steps: `Snapshot.finished_steps` of the client's snapshot; -1 if it has none.
-            sent: that snapshot, one for each server; empty if the client has not sent it yet.
+            uploaded_snapshots: that snapshot, one for each server; empty if the client has not sent it yet.
             name: used if the server does not know the job.
 
         Returns:
@@ -163,26 +171,26 @@ class JobQueue:
         if manager.lacks_state and (controller := self._current(job_id)) is not None and steps >= 0:
             # A server has lost its part, so only the client's snapshot can help.
             check_same_problem(controller.submitted, job)
-            if not sent:
+            if not uploaded_snapshots:
                 return False
-            _checked_continuation(sent[0], job)
+            _checked_continuation(uploaded_snapshots[0], job)
             self._check_owner(job_id, caller)
             # Without a job, the next attempt to lead the followers succeeds. This job then waits like any other.
             manager.forget_job()
             await manager.followers.wait_briefly()
         async with self._lock:
             self._check_owner(job_id, caller)
-            return await self._resume(job_id, job, caller, steps, sent, name)
+            return await self._resume(job_id, job, caller, steps, uploaded_snapshots, name)
 
     def _new_record(self, job_id: str, job: Job, caller: Caller, name: str) -> JobRecord:
         controller = self._manager.controller
         self._manager.quotas.check_job(caller.key.name, job)
-        return self._list.new_record(
+        return self._job_list.new_record(
             job_id, job, caller, name, "" if controller is None or controller.engine.ended else controller.job_id
         )
 
     async def _resume(
-        self, job_id: str, job: Job, caller: Caller, steps: int, sent: Sequence[Snapshot], name: str
+        self, job_id: str, job: Job, caller: Caller, steps: int, uploaded_snapshots: Sequence[Snapshot], name: str
     ) -> bool:
         manager = self._manager
         manager.followers.check()
@@ -197,44 +205,44 @@ class JobQueue:
                 return True
         await self._yield_to_next_job(job_id)
         controller = self._current(job_id)
-        is_waiting = self._list.is_waiting(job_id)
+        is_waiting = self._job_list.is_waiting(job_id)
         if controller is None:
-            stored = await (self._list.snapshots(job_id) if is_waiting else manager.earlier.snapshots(job_id))
+            stored = await (self._job_list.snapshots(job_id) if is_waiting else manager.earlier_jobs.snapshots(job_id))
             local = next(iter(stored), None)
         else:
             stored = []
             local = await manager.persistence.last_snapshot(controller)
         if local is None and steps < 0:
             # The client submits the job next.
-            manager.earlier.forget(job_id)
+            manager.earlier_jobs.forget(job_id)
             return False
-        first = None if local is None else _checked_continuation(local, job)
-        if first is not None and first.finished_steps >= steps:
-            sent = stored
-        elif sent:
-            first = replace(_checked_continuation(sent[0], job), job_id=job_id)
+        initial_snapshot = None if local is None else _checked_continuation(local, job)
+        if initial_snapshot is not None and initial_snapshot.finished_steps >= steps:
+            uploaded_snapshots = stored
+        elif uploaded_snapshots:
+            initial_snapshot = replace(_checked_continuation(uploaded_snapshots[0], job), job_id=job_id)
         else:
             return False
-        if is_waiting and first is local:
+        if is_waiting and initial_snapshot is local:
             return True
-        if controller is None and _is_done(local) and _is_done(first) and self._is_known_as_done(job_id):
-            # Clients can read its result among the earlier jobs.
+        if controller is None and _is_done(local) and _is_done(initial_snapshot) and self._is_known_as_done(job_id):
+            # Nothing needs to run: clients can read the saved result through `EarlierJobs`.
             return True
         record = self._new_record(job_id, job, caller, name)
-        if self._list.get(job_id) is None:
-            await manager.earlier.remove(job_id)
-        first = replace(first, submitted_by=record.submitted_by)
+        if self._job_list.get(job_id) is None:
+            await manager.earlier_jobs.remove(job_id)
+        initial_snapshot = replace(initial_snapshot, submitted_by=record.submitted_by)
         if controller is None:
-            await self._admit(record, first, sent, caller)
+            await self._admit(record, initial_snapshot, uploaded_snapshots, caller)
         else:
-            await manager.restart(first, sent, record)
-            _log_request(record, first, caller)
-            _log_start(record, first)
+            await manager.restart(initial_snapshot, uploaded_snapshots, record)
+            _log_request(record, initial_snapshot, caller)
+            _log_start(record, initial_snapshot)
         return True
 
     def _is_known_as_done(self, job_id: str) -> bool:
-        end = self._list.end_of(job_id)
-        return end is not None and end.status == "done" and not self._list.is_waiting(job_id)
+        end = self._job_list.end_of(job_id)
+        return end is not None and end.status == "done" and not self._job_list.is_waiting(job_id)
 
     def _current(self, job_id: str) -> RunningJob | None:
         controller = self._manager.controller
@@ -246,44 +254,51 @@ class JobQueue:
 
     async def _yield_to_next_job(self, job_id: str) -> None:
         """If a job has just ended and wants to run again, start the next one, so that it cannot jump the queue."""
-        while self._current(job_id) is not None and not self._is_running and self._list.waiting:
+        while self._current(job_id) is not None and not self._is_running and self._job_list.waiting:
             await self._manager.until_free()
             await self._start_next()
 
-    async def _admit(self, record: JobRecord, first: Snapshot, sent: Sequence[Snapshot], caller: Caller) -> None:
-        """Start a job if the server is free, and otherwise let it wait."""
+    async def _admit(
+        self, record: JobRecord, initial_snapshot: Snapshot, uploaded_snapshots: Sequence[Snapshot], caller: Caller
+    ) -> None:
+        """Start a job if the server is free; otherwise enqueue it."""
         manager = self._manager
-        manager.kinds.check_job(first.current_job)
-        if not self._list.waiting:
+        manager.kinds.check_job(initial_snapshot.current_job)
+        if not self._job_list.waiting:
             # If a client takes long to fetch the last result, this job waits like any other.
             reasons_to_wait = () if self._current(record.job_id) else (Busy,)
             with suppress(*reasons_to_wait):
                 await manager.until_free()
                 if not self._is_running:
-                    await manager.start(manager.kinds.new_controller(first, record), first, sent, record)
-                    _log_request(record, first, caller)
-                    _log_start(record, first)
+                    await manager.save_and_activate(
+                        manager.kinds.new_controller(initial_snapshot, record),
+                        initial_snapshot,
+                        uploaded_snapshots,
+                        record,
+                    )
+                    _log_request(record, initial_snapshot, caller)
+                    _log_start(record, initial_snapshot)
                     return
         if self._current(record.job_id):
             raise Busy(f"{self._describe_next()}, and this job cannot wait for its turn: start it again later")
-        nbytes = sum(piece.nbytes for each in (first, *sent[1:]) for piece in each.pieces(""))
+        nbytes = sum(piece.nbytes for each in (initial_snapshot, *uploaded_snapshots[1:]) for piece in each.pieces(""))
         manager.quotas.check_waiting(record, nbytes)
         try:
-            await self._list.add_waiting(record, [first, *sent[1:]])
+            await self._job_list.add_waiting(record, [initial_snapshot, *uploaded_snapshots[1:]])
         except StateError as error:
             raise StateError(f"the server takes no new job, because it cannot save one: {error}") from None
-        manager.earlier.reload(record.job_id)
-        _log_request(record, first, caller)
-        manager.publish_change()
+        manager.earlier_jobs.invalidate(record.job_id)
+        _log_request(record, initial_snapshot, caller)
+        manager.on_job_changed()
 
     def advance(self) -> None:
         """Start the next job soon, if one is waiting and none is running."""
-        is_advancing = self._advancing is not None and not self._advancing.done()
-        if not is_advancing and not self._is_running and not self._is_closed and self._list.waiting:
-            self._advancing = asyncio.create_task(self._advance())
+        is_advancing = self._advance_task is not None and not self._advance_task.done()
+        if not is_advancing and not self._is_running and not self._is_closed and self._job_list.waiting:
+            self._advance_task = asyncio.create_task(self._advance())
 
     async def _advance(self) -> None:
-        while self._list.waiting and not self._is_running:
+        while self._job_list.waiting and not self._is_running:
             try:
                 self._manager.followers.check()
                 await self._manager.until_free()
@@ -298,27 +313,27 @@ class JobQueue:
                 if obstacle != self.obstacle:
                     self.obstacle = obstacle
                     log.warning("the next job cannot start yet: %s", obstacle, exc_info=not is_expected)
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_INTERVAL_S)
         self.obstacle = ""
 
     async def _start_next(self) -> None:
         """Start the first waiting job, unless one is running. If the job itself is at fault, it fails instead."""
-        if not self._list.waiting:
+        if not self._job_list.waiting:
             return
         manager = self._manager
-        record = self._list.waiting[0]
+        record = self._job_list.waiting[0]
         # These errors are not the job's fault, and may be temporary.
         temporary_errors: tuple[type[Exception], ...] = Busy, NotReady, Unreachable
         try:
-            snapshots = await self._list.snapshots(record.job_id)
-            # If a follower was lost meanwhile, the last job continues.
+            snapshots = await self._job_list.snapshots(record.job_id)
+            # Check again: losing a follower during the read may have rolled the previous job back into training.
             manager.followers.check()
             if self._is_running:
                 return
             manager.kinds.check_job(snapshots[0].current_job)
             controller = manager.kinds.new_controller(snapshots[0], record)
             temporary_errors = (ParamserverError, OSError)
-            await manager.start(controller, snapshots[0], snapshots, record)
+            await manager.save_and_activate(controller, snapshots[0], snapshots, record)
         except Exception as error:
             if isinstance(error, temporary_errors) and not isinstance(error, JobError):
                 raise
@@ -337,12 +352,12 @@ class JobQueue:
         _log_start(record, snapshots[0])
 
     async def _end_waiting(self, record: JobRecord, end: JobOutcome, stopped_by: Caller | None = None) -> None:
-        await self._list.end_waiting(record.job_id, end)
+        await self._job_list.end_waiting(record.job_id, end)
         if stopped_by is not None:
             log_event("job_stopped", record, "was stopped", stopped_by)
         log_end(record, end)
         self._manager.quotas.remove_old()
-        self._manager.publish_change()
+        self._manager.on_job_changed()
 
     async def prioritize(self, job_id: str, caller: Caller) -> None:
         """Move a waiting job to the front of the queue.
@@ -352,12 +367,12 @@ class JobQueue:
             StateError: if the new order cannot be written to disk.
         """
         async with self._lock:
-            if (record := self._list.get(job_id)) is None or not record.waiting:
+            if (record := self._job_list.get(job_id)) is None or not record.waiting:
                 name = repr(job_id) if record is None else record.name
                 raise NotReady(f"job {name} is not waiting: `paramserver jobs` shows the queue")
-            await self._list.move_to_front(job_id)
+            await self._job_list.move_to_front(job_id)
         log_event("job_changed", record, "was moved to the front of the queue", caller)
-        self._manager.publish_change()
+        self._manager.on_job_changed()
 
     async def stop(self, reason: str, caller: Caller = _ADMIN, interrupt: bool = False, job_id: str = "") -> int:
         """End a waiting job or the running one, and return the version of its parameters.
@@ -366,16 +381,16 @@ class JobQueue:
             NotReady: if the job is neither waiting nor running.
             StateError: if the job is waiting, and its end cannot be written to disk. It then keeps waiting.
         """
-        if self._list.is_waiting(job_id):
+        if self._job_list.is_waiting(job_id):
             async with self._lock:
-                if (record := self._list.owned(job_id, caller.key)) is not None and record.waiting:
+                if (record := self._job_list.check_access(job_id, caller.key)) is not None and record.waiting:
                     await self._end_waiting(record, JobOutcome("stopped", _why_stopped(reason, caller, record)), caller)
                     return 0
         controller = self._current(job_id) if job_id else self._manager.controller
         if (
             controller is None
             or controller.engine.ended
-            or (record := self._list.owned(controller.job_id, caller.key)) is None
+            or (record := self._job_list.check_access(controller.job_id, caller.key)) is None
         ):
             raise NotReady("no job is running")
         return await self.stop_running(controller, record, reason, caller, interrupt)
@@ -387,7 +402,7 @@ class JobQueue:
         log_event("job_stopped", record, "was stopped", caller)
         controller.feed(ev.StopRequested(_why_stopped(reason, caller, record), "interrupt" if interrupt else "request"))
         await controller.inbox.until_handled()
-        self._manager.publish_change()
+        self._manager.on_job_changed()
         return controller.engine.version
 
     def held(self) -> asyncio.Lock:
@@ -396,7 +411,7 @@ class JobQueue:
 
     def why_waiting(self, job_id: str) -> str:
         """Describe what a waiting job waits for."""
-        ahead = [record.job_id for record in self._list.waiting].index(job_id)
+        ahead = [record.job_id for record in self._job_list.waiting].index(job_id)
         place = {0: "it is next", 1: "1 other job waits before it"}.get(ahead, f"{ahead} other jobs wait before it")
         cause = self._describe_next() if self._is_running else self.obstacle
         return f"{cause}; {place}" if cause else place
@@ -404,7 +419,7 @@ class JobQueue:
     def _describe_next(self) -> str:
         """Describe the running job, or else the one that is about to start."""
         controller = self._manager.controller
-        if controller is None or controller.engine.ended or (record := self._list.get(controller.job_id)) is None:
+        if controller is None or controller.engine.ended or (record := self._job_list.get(controller.job_id)) is None:
             return "other jobs are waiting"
         record = with_progress(record, controller)
         owner = f" of {record.submitted_by}" if record.submitted_by else ""
@@ -412,12 +427,12 @@ class JobQueue:
         return f"job {record.name}{owner} is running, at step {record.steps}{total}"
 
     async def close(self) -> None:
-        """Start no further job. One that is just being started is not interrupted."""
+        """Stop starting jobs, without interrupting a start that is in progress."""
         self._is_closed = True
         async with self._lock:
-            if self._advancing is not None:
-                self._advancing.cancel()
-                await asyncio.wait([self._advancing])
+            if self._advance_task is not None:
+                self._advance_task.cancel()
+                await asyncio.wait([self._advance_task])
 
 
 def _why_stopped(reason: str, caller: Caller, record: JobRecord) -> str:
@@ -427,13 +442,25 @@ def _why_stopped(reason: str, caller: Caller, record: JobRecord) -> str:
     return f"{reason} ({caller.user})" if caller.user and caller.user != record.submitted_by else reason
 
 
-def _log_request(record: JobRecord, first: Snapshot, caller: Caller) -> None:
-    action = "was submitted" if first.engine is None else f"was resumed at version {first.version}"
-    log_event("job_submitted" if first.engine is None else "job_resumed", record, action, caller, model=record.model)
+def _log_request(record: JobRecord, initial_snapshot: Snapshot, caller: Caller) -> None:
+    action = (
+        "was submitted" if initial_snapshot.engine is None else f"was resumed at version {initial_snapshot.version}"
+    )
+    log_event(
+        "job_submitted" if initial_snapshot.engine is None else "job_resumed",
+        record,
+        action,
+        caller,
+        model=record.model,
+    )
 
 
-def _log_start(record: JobRecord, first: Snapshot) -> None:
-    log_event("job_started", record, "has started" + (f" at version {first.version}" if first.version else ""))
+def _log_start(record: JobRecord, initial_snapshot: Snapshot) -> None:
+    log_event(
+        "job_started",
+        record,
+        "has started" + (f" at version {initial_snapshot.version}" if initial_snapshot.version else ""),
+    )
 
 
 def _checked_continuation(snapshot: Snapshot, job: Job) -> Snapshot:

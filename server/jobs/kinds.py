@@ -64,16 +64,16 @@ class JobKinds:
         Raises:
             ParamserverError: if it may not, if its rank is taken, or if its key has exceeded a limit.
         """
-        if join.HasField("loop") and self.job_list.owned(join.loop.job_id, key, computes=True) is None:
+        if join.HasField("loop") and self.job_list.check_access(join.loop.job_id, key, computes=True) is None:
             raise Unreachable("the server does not have the job of this process yet")
         if join.program:
-            self.job_list.owned(join.program, key, computes=True)
+            self.job_list.check_access(join.program, key, computes=True)
             self.programs.claim_rank(join)
-        # All processes of a script bring the same blocks, and the job keeps one copy.
+        # Charge each block only once: all processes of a script send the same blocks, and the job keeps one copy.
         block_sizes = {name: len(name) + len(value) for name, value in join.loop.blocks.items()}
         for name, size in block_sizes.items():
-            self.quotas.remember(key.name, ("block", name), size)
-        self.quotas.remember(key.name, ("join", join.worker), join.ByteSize() - sum(block_sizes.values()))
+            self.quotas.charge_memory(key.name, ("block", name), size)
+        self.quotas.charge_memory(key.name, ("join", join.worker), join.ByteSize() - sum(block_sizes.values()))
 
     def new_controller(self, start: Snapshot, record: JobRecord | None = None) -> RunningJob:
         """Return a controller that continues from a snapshot. Without `record`, the job is restored from the list.
@@ -99,15 +99,15 @@ class JobKinds:
         return controller
 
 
-def as_training(job: RunningJob) -> Controller:
+def as_training(controller: RunningJob) -> Controller:
     """Return a job as a training job, for a request that only such a job supports.
 
     Raises:
         RequestError: if it is a script, whose processes all need the same sums.
     """
-    if not isinstance(job, Controller):
-        raise RequestError(f"job {job.job_id} is a script, which always runs in plain sync")
-    return job
+    if not isinstance(controller, Controller):
+        raise RequestError(f"job {controller.job_id} is a script, which always runs in plain sync")
+    return controller
 
 
 def exit_status_of(current: RunningJob | None, job_id: str) -> int:
@@ -115,6 +115,6 @@ def exit_status_of(current: RunningJob | None, job_id: str) -> int:
     return current.exit_status if isinstance(current, ScriptController) and current.job_id == job_id else 0
 
 
-def shows_output(job: RunningJob, process: str) -> bool:
+def shows_output(controller: RunningJob, process: str) -> bool:
     """Return whether a job's owner sees the output of a process by default. A script shows only one process."""
-    return not isinstance(job, ScriptController) or process == job.processes.shown
+    return not isinstance(controller, ScriptController) or process == controller.processes.shown

@@ -1,6 +1,6 @@
 """What each key may use of a server's disk, queue and memory, and which finished jobs keep their files.
 
-Every limit belongs to one key, so nobody's jobs can push out those of another. The numbers are in `wire.limits`.
+All limits are per key, so one user's jobs cannot evict another user's. The numbers are in `wire.limits`.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from pathlib import Path
 
 from paramserver.server.jobs.job_list import JobList
 from paramserver.server.script.saved_state import RunIdentity
-from paramserver.server.storage.job_files import UNCLAIMED_S, JobFiles
+from paramserver.server.storage.job_files import UNCLAIMED_FILE_TTL_S, JobFiles
 from paramserver.server.storage.job_output import Outputs
 from paramserver.server.storage.job_records import JobRecord, waiting_name
-from paramserver.server.storage.loop_states import LOOPS, LoopStates
+from paramserver.server.storage.loop_states import LOOPS_FOLDER, LoopStates
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.wire import limits
 from paramserver.wire.errors import Busy, JobError
@@ -29,7 +29,7 @@ from paramserver.wire.security.named_keys import ROOT
 log = logging.getLogger(__name__)
 
 #: An unclaimed file counts as at least this many bytes, which limits the number of such files.
-_SMALLEST_FILE = 300_000
+_MIN_CHARGED_FILE_BYTES = 300_000
 
 
 class Quotas:
@@ -55,11 +55,11 @@ class Quotas:
         self._outputs = outputs
         self.quota = quota
         #: Whether each job keeps its files, as of the last `remove_old`. A start with lower limits removes none.
-        self.keeps = {each.job_id: True for each in jobs.records}
+        self.retention_by_job = {each.job_id: True for each in jobs.records}
         #: For each key, the names that it has used during this job with their sizes.
         self._names = defaultdict[str, dict[int, int]](dict)
         #: For each key, the sum of the sizes in `_names`.
-        self._remembered = Counter[str]()
+        self._charged_bytes = Counter[str]()
         self._publish()
 
     def _check_room(self, key: str, nbytes: int, subject: str, used_bytes: int = 0) -> None:
@@ -101,11 +101,11 @@ class Quotas:
         self.remove_old()
         if key == ROOT:
             return
-        files = self._files.unclaimed((each for each in self._jobs.records if self.keeps[each.job_id]), key)
-        if sum(max(_size([file]), _SMALLEST_FILE) for file in files) + nbytes > limits.UNCLAIMED_BYTES:
+        files = self._files.unclaimed((each for each in self._jobs.records if self.retention_by_job[each.job_id]), key)
+        if sum(max(_size([file]), _MIN_CHARGED_FILE_BYTES) for file in files) + nbytes > limits.UNCLAIMED_BYTES:
             raise Busy(
                 f"the key {key} has uploaded too many files for jobs that it has not submitted. The server removes "
-                f"them after {UNCLAIMED_S / 60:g} minutes: try again then"
+                f"them after {UNCLAIMED_FILE_TTL_S / 60:g} minutes: try again then"
             )
         self._check_room(key, nbytes, "the files of the job", _size(files))
 
@@ -121,8 +121,8 @@ class Quotas:
             )
         self._check_room(record.key, nbytes, "the job")
 
-    def remember(self, key: str, name: object, nbytes: int = 0) -> None:
-        """Count the name of a worker, a process or a block, for which the server keeps `nbytes` until the next job.
+    def charge_memory(self, key: str, name: object, nbytes: int = 0) -> None:
+        """Charge a key for a worker, process or block, for which the server keeps `nbytes` until the next job.
 
         Raises:
             Busy: if the key has used too many names.
@@ -132,61 +132,63 @@ class Quotas:
         names = self._names[key]
         size = limits.NAME_BYTES + nbytes
         if (added := size - names.get(hash(name), 0)) > 0:
-            if self._remembered[key] + added > limits.REMEMBERED_BYTES:
+            if self._charged_bytes[key] + added > limits.REMEMBERED_BYTES:
                 raise Busy(
                     f"the key {key} has named {len(names):,} workers and processes during this job, and the server has "
                     "no room for more: give each machine its own key"
                 )
             names[hash(name)] = size
-            self._remembered[key] += added
+            self._charged_bytes[key] += added
 
-    def forget_names(self) -> None:
-        """Reset the count of names for the next job."""
+    def reset_memory_charges(self) -> None:
+        """Reset every key's memory charges for the next job."""
         self._names.clear()
-        self._remembered.clear()
+        self._charged_bytes.clear()
 
     def remove_old(self) -> None:
         """Remove the results, files and output of each key's oldest jobs. Disk errors are ignored."""
         records = self._jobs.records
         max_jobs = KEPT_JOBS if self._directory is None else self._directory.kept_jobs
-        kept_before = self.keeps
+        kept_before = self.retention_by_job
         counts = Counter[tuple[str, int]]()
         used = Counter[str]()
-        self.keeps = {
+        self.retention_by_job = {
             record.job_id: bool(record.waiting) or record.job_id == self._jobs.current_id for record in records
         }
         finished = [
-            record for record in records if not self.keeps[record.job_id] and kept_before.get(record.job_id, True)
+            record
+            for record in records
+            if not self.retention_by_job[record.job_id] and kept_before.get(record.job_id, True)
         ]
-        finished = sorted(finished, key=lambda record: record.worth)[::-1]
+        finished = sorted(finished, key=lambda record: record.retention_priority)[::-1]
         numbered = []
         for record, size in zip(finished, self._sizes(finished), strict=True):
-            counts[record.key, record.worth] += 1
-            numbered.append((record, size, counts[record.key, record.worth]))
+            counts[record.key, record.retention_priority] += 1
+            numbered.append((record, size, counts[record.key, record.retention_priority]))
         # Each key's newest result stays, whatever its size.
         newest = {record.key: record for record in reversed(finished)}
         # Very large results get only the room that is left, so that one job cannot push out all others.
         for record, size, number in sorted(numbered, key=lambda entry: entry[1] > self.quota / 2):
             fits = record is newest[record.key] or used[record.key] + size <= self.quota
             if fits and number <= max_jobs:
-                self.keeps[record.job_id] = True
+                self.retention_by_job[record.job_id] = True
                 used[record.key] += size
             elif record.steps and self._directory is not None:
                 limit = f"--keep-jobs {max_jobs}" if fits else f"--quota {self.quota / 1e9:g}"
                 log.info(
                     "the result of job %s of the key %s is not kept, because of %s", record.name, record.key, limit
                 )
-        self._files.keep_only(record for record in records if self.keeps[record.job_id])
-        removed = {(record.key, record.job_id) for record in records if not self.keeps[record.job_id]}
+        self._files.keep_only(record for record in records if self.retention_by_job[record.job_id])
+        removed = {(record.key, record.job_id) for record in records if not self.retention_by_job[record.job_id]}
         self._states.remove(lambda state: (state.run.key, state.run.job_id) in removed)
         self._publish()
         if self._directory is not None:
             self._directory.remove_old()
 
     def _publish(self) -> None:
-        self._outputs.keep_only({job_id for job_id, is_kept in self.keeps.items() if is_kept})
+        self._outputs.keep_only({job_id for job_id, is_kept in self.retention_by_job.items() if is_kept})
         if self._directory is not None:
-            self._directory.keeps = self.keeps
+            self._directory.retention_by_job = self.retention_by_job
 
     def _sizes(self, records: list[JobRecord]) -> list[int]:
         """Return the bytes that each job has on disk, apart from the snapshots of the running one; 0 for `ROOT`."""
@@ -208,5 +210,5 @@ def _size(files: Iterable[Path | None]) -> int:
     total = 0
     for file in filter(None, files):
         with suppress(OSError):
-            total += file.stat().st_size * (limits.DESCRIPTION_WEIGHT if file.match(f"{LOOPS}/*.json") else 1)
+            total += file.stat().st_size * (limits.DESCRIPTION_WEIGHT if file.match(f"{LOOPS_FOLDER}/*.json") else 1)
     return total

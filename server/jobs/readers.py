@@ -10,13 +10,13 @@ from contextlib import contextmanager, suppress
 from paramserver.wire.errors import Busy
 
 #: Seconds that a client has to request the parameters after the job ends, and the longest it may pause while reading.
-GRACE_S = 2.0
+READ_GRACE_S = 2.0
 
 #: After this many seconds, only clients that are reading the parameters hold the next job back.
-LONGEST_S = 5.0
+MAX_WAIT_S = 5.0
 
 #: Maximum number of clients to wait for after their streams have ended.
-MAX_ENDED = 1000
+MAX_ENDED_STREAMS = 1000
 
 
 class Readers:
@@ -26,14 +26,14 @@ class Readers:
         #: Open streams, with the time of the last message of each.
         self._open: dict[object, float] = {}
         #: End times of streams whose clients may still request the parameters, oldest first.
-        self._ended: deque[float] = deque(maxlen=MAX_ENDED)
+        self._ended: deque[float] = deque(maxlen=MAX_ENDED_STREAMS)
         self._stream_ended = asyncio.Event()
         self._pulls = 0
         #: When a job began whose client has not appeared yet; None once it has.
         self._expected_at: float | None = None
 
-    def expect(self) -> None:
-        """Count the client of a job that begins now. A short job can end before its client starts to watch it."""
+    def reserve_result(self) -> None:
+        """Hold a starting job's result for its client, because a short job can end before the client watches it."""
         self._expected_at = _now()
 
     @contextmanager
@@ -64,26 +64,29 @@ class Readers:
         """Wait until no client needs the job. Clients that have stopped reading do not count.
 
         Raises:
-            Busy: if a client still reads the parameters after `LONGEST_S`.
+            Busy: if a client still reads the parameters after `MAX_WAIT_S`.
         """
         began = _now()
         while (until := self._needed_until(began)) > _now():
-            if _now() >= began + LONGEST_S:
+            if _now() >= began + MAX_WAIT_S:
                 if not self._pulls:
-                    # Otherwise a viewer could hold up all jobs, by watching the same one again and again.
+                    # Stop waiting for watchers, or a viewer could block the queue by watching the job repeatedly.
                     return
                 raise Busy(f"job {job_id} is over, but a client still reads its result")
             self._stream_ended.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(min(until, began + LONGEST_S)):
+                async with asyncio.timeout_at(min(until, began + MAX_WAIT_S)):
                     await self._stream_ended.wait()
 
     def _needed_until(self, began: float) -> float:
-        """Return when the last client counts as gone if all stay idle; open streams get `GRACE_S` from `began`."""
-        while self._ended and self._ended[0] + GRACE_S <= _now():
+        """Return when the last client counts as gone if all stay idle; open streams get `READ_GRACE_S` from `began`."""
+        while self._ended and self._ended[0] + READ_GRACE_S <= _now():
             self._ended.popleft()
         times = [*self._ended, *(max(began, last) for last in self._open.values())]
-        return max(times if self._expected_at is None else [*times, self._expected_at], default=-GRACE_S) + GRACE_S
+        return (
+            max(times if self._expected_at is None else [*times, self._expected_at], default=-READ_GRACE_S)
+            + READ_GRACE_S
+        )
 
     @contextmanager
     def _reading(self) -> Iterator[Callable[[], None]]:

@@ -42,7 +42,7 @@ class BackupService(rpc.BackupServiceServicer):
         async with AbortOnError(context), AsyncExitStack() as opened:
             async with AsyncExitStack() as held:
                 if isinstance(jobs, JobManager):
-                    await held.enter_async_context(jobs.common_state())
+                    await held.enter_async_context(jobs.pin_snapshot())
                     streams += [_follower_stream(remote.address) for remote in jobs.followers.remotes]
                 elif not request.is_from_coordinator:
                     raise RequestError(f"this is {jobs.place}: name the coordinator (partition 0) instead")

@@ -58,7 +58,7 @@ class ControlService(rpc.ControlServiceServicer):
     def _owned(self, context: Context, job_id: str) -> str:
         """Return the id of a job after checking that the caller may control it. An empty id means the current job."""
         job_id = job_id or ("" if self._jobs.controller is None else self._jobs.controller.job_id)
-        self._jobs.job_list.owned(job_id, identity_of(context))
+        self._jobs.job_list.check_access(job_id, identity_of(context))
         return job_id
 
     def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
@@ -135,7 +135,7 @@ class ControlService(rpc.ControlServiceServicer):
         while (message := await next_message(others, meter)) is not None:
             receiver.add(message.chunk)
             self._jobs.check_state(key, receiver.nbytes)
-        return await completed(asyncio.get_running_loop().run_in_executor(None, receiver.snapshots))
+        return await completed(asyncio.get_running_loop().run_in_executor(None, receiver.finish))
 
     async def ReadSnapshot(
         self, request: pb.ReadSnapshotRequest, context: Context

@@ -37,7 +37,7 @@ class FileService(rpc.FileServiceServicer):
         async with AbortOnError(context), self._uploading[key.name]:
             job_id, data = await _receive(requests, context)
             job_id = jobs.job_list.id_of(job_id)
-            record = jobs.job_list.writable(job_id, key)
+            record = jobs.job_list.check_write_access(job_id, key)
             owner = key.name if record is None else record.key
             file = jobs.files.path(owner, job_id, "project")
             is_frozen = self._is_running(job_id) or jobs.job_list.is_waiting(job_id)
@@ -54,7 +54,9 @@ class FileService(rpc.FileServiceServicer):
         key = identity_of(context)
         async with AbortOnError(context), self._uploading[key.name]:
             job_id, data = await _receive(requests, context)
-            if (record := jobs.job_list.owned(job_id, key, computes=True)) is None or not self._is_running(job_id):
+            if (record := jobs.job_list.check_access(job_id, key, computes=True)) is None or not self._is_running(
+                job_id
+            ):
                 raise NotAllowed(f"job {job_id} is not running, so it cannot return files")
             file = jobs.files.path(record.key, job_id, "returned")
             await _write(file, data, replace=True)
@@ -67,7 +69,7 @@ class FileService(rpc.FileServiceServicer):
         async with AbortOnError(context):
             job_id = self._jobs.job_list.id_of(request.job_id)
             is_running = self._is_running(job_id)
-            if (record := self._jobs.job_list.owned(job_id, identity_of(context), computes=is_running)) is None:
+            if (record := self._jobs.job_list.check_access(job_id, identity_of(context), computes=is_running)) is None:
                 raise NotReady(f"the server does not know job {job_id}: `paramserver jobs` lists all jobs")
             try:
                 path = self._jobs.files.path(record.key, job_id, "returned" if request.returned else "project")

@@ -116,14 +116,14 @@ class PartitionService(rpc.PartitionServiceServicer):
         """Stream the flat vector or a table as of a capture, or a snapshot."""
         if request.finished_job_id:
             async with AbortOnError(context):
-                snapshot = await self._follower.finished(request.finished_job_id)
+                snapshot = await self._follower.read_finished(request.finished_job_id)
             if snapshot is None:
                 return
             for part in chunks(snapshot, self._follower.place.partition):
                 yield pb.ReadResponse(chunk=part)
             return
         runner = self._follower.runner
-        copied = None if runner is None else await runner.captured(request.number)
+        copied = None if runner is None else await runner.read_capture(request.number)
         table = request.table if request.HasField("table") else -1
         if isinstance(copied, Snapshot):
             for part in chunks(copied, self._follower.place.partition):
@@ -143,7 +143,7 @@ class PartitionService(rpc.PartitionServiceServicer):
 
     async def _beat(self) -> None:
         while True:
-            self._follower.beat()
+            self._follower.send_heartbeat()
             await asyncio.sleep(BEAT_EVERY_S)
 
 

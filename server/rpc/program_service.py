@@ -68,4 +68,4 @@ class ProgramService(rpc.ProgramServiceServicer):
                     yield pb.ReadProgramResponse(chunk=chunk)
             if program.tables and not self._jobs.keeps_results:
                 # The caller may want rows next, which the next job would destroy.
-                self._jobs.readers.expect()
+                self._jobs.readers.reserve_result()

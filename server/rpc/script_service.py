@@ -53,9 +53,9 @@ class ScriptService(rpc.ScriptServiceServicer):
             controller = self._job(request.caller)
             caller = request.caller
             key = identity_of(context)
-            self._jobs.job_list.owned(controller.job_id, key, computes=True)
-            self._jobs.quotas.remember(key.name, ("process", caller.process))
-            self._jobs.quotas.remember(key.name, ("block", request.block), len(request.value))
+            self._jobs.job_list.check_access(controller.job_id, key, computes=True)
+            self._jobs.quotas.charge_memory(key.name, ("process", caller.process))
+            self._jobs.quotas.charge_memory(key.name, ("block", request.block), len(request.value))
             controller.watch.note_waiting(caller.process, controller.clock())
             if not request.is_done:
                 return pb.RunBlockResponse(value=controller.blocks.enter(caller.process, caller.loop, request.block))
@@ -70,7 +70,9 @@ class ScriptService(rpc.ScriptServiceServicer):
             messages = aiter(requests)
             began = time.monotonic()
             offer = await _next(messages)
-            self._jobs.quotas.remember(identity_of(context).name, ("offer", offer.caller.process), offer.ByteSize())
+            self._jobs.quotas.charge_memory(
+                identity_of(context).name, ("offer", offer.caller.process), offer.ByteSize()
+            )
             while True:
                 controller = self._controller_for(offer.caller, context)
                 answer = controller.answer_offer(offer)

@@ -64,7 +64,7 @@ def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool
         workers = [_idle_worker(session) for session in jobs.sessions.values()]
         return pb.StatusResponse(
             state=pb.JOB_STATE_IDLE,
-            reason=jobs.waits_for or "no job was submitted",
+            reason=jobs.wait_reason or "no job was submitted",
             workers=workers,
             partitions=jobs.partitions(),
             refusals=jobs.refusals.values(),
@@ -72,7 +72,7 @@ def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool
             waiting_jobs=len(jobs.job_list.waiting),
         )
     reply = describe_job(controller, with_data)
-    reply.reason = reply.reason or jobs.waits_for
+    reply.reason = reply.reason or jobs.wait_reason
     reply.waiting_jobs = len(jobs.job_list.waiting)
     if (record := jobs.job_list.get(controller.job_id)) is not None:
         reply.name = record.name
@@ -120,7 +120,7 @@ def summarise(jobs: JobManager, record: JobRecord) -> pb.JobSummary:
     elif (controller := jobs.controller) is not None and record.job_id == controller.job_id:
         record = with_progress(record, controller)
         state = controller.phase
-        reason = controller.engine.reason or jobs.waits_for
+        reason = controller.engine.reason or jobs.wait_reason
     else:
         state, reason, *_ = record.end or ("failed", "the server has no snapshot of it")
     fields = {name: value for name, value in record if name not in ("waiting", "end", "job_json")}

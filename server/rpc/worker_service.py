@@ -60,7 +60,7 @@ class WorkerService(rpc.WorkerServiceServicer):
             if len(dict(sizes)) < len(sizes):
                 raise RequestError(f"worker {request.worker!r} reports two processes with the same name")
             for name, size in {("", 0), *sizes, *((each.process, 0) for each in request.output)}:
-                jobs.quotas.remember(key.name, (request.worker, request.host, name), size)
+                jobs.quotas.charge_memory(key.name, (request.worker, request.host, name), size)
         if controller is not None and not key.computes_for(controller.owner):
             controller = None
         if request.output and self._may_print(request.job_id, key):

@@ -22,14 +22,14 @@ from paramserver.system.new_files import PRIVATE, atomically
 from paramserver.system.temporary import TemporaryFolder
 
 #: Files that belong to no job are kept this long, because their job may be about to be submitted.
-UNCLAIMED_S = 600.0
+UNCLAIMED_FILE_TTL_S = 600.0
 
 
 class JobFiles:
     """Names and removes the files. `state` is the state directory, if the server has one."""
 
-    def __init__(self, state: Path | None) -> None:
-        self._folder = None if state is None else state / "files"
+    def __init__(self, state_path: Path | None) -> None:
+        self._folder = None if state_path is None else state_path / "files"
         self._temporary: TemporaryFolder | None = None
 
     def path(self, key: str, job_id: str, kind: str) -> Path:
@@ -51,7 +51,10 @@ class JobFiles:
         """Remove the files of all other jobs, except recent uploads whose job may still be submitted."""
         for file in self.unclaimed(records):
             with suppress(OSError):
-                if file.suffix in (".returned", ".fetched") or time.time() - file.stat().st_mtime > UNCLAIMED_S:
+                if (
+                    file.suffix in (".returned", ".fetched")
+                    or time.time() - file.stat().st_mtime > UNCLAIMED_FILE_TTL_S
+                ):
                     file.unlink()
 
 

@@ -23,19 +23,19 @@ from google.protobuf.message import DecodeError
 from paramserver.v1 import paramserver_pb2 as pb
 
 #: Size limit for a job's shown output. Its hidden output has a separate limit of the same size.
-KEPT_BYTES = 1 << 21
+MAX_OUTPUT_BYTES = 1 << 21
 
 #: Maximum number of losses, and of validations, in the curve of a job that has ended.
-KEPT_POINTS = 300
+MAX_CURVE_POINTS = 300
 
 #: An answer ends with the piece that reaches this size.
-_ANSWER_BYTES = 1 << 19
+_RESPONSE_TARGET_BYTES = 1 << 19
 
 #: Maximum number of jobs whose output stays in memory if it is also on disk.
 _JOBS_IN_MEMORY = 16
 
 #: Maximum number of notices that are remembered to recognise repeats.
-_KNOWN_NOTICES = 1000
+_MAX_TRACKED_NOTICES = 1000
 
 
 class _Piece(NamedTuple):
@@ -64,9 +64,9 @@ class JobOutput:
         self._pieces = {True: deque[_Piece](), False: deque[_Piece]()}
         self._sizes = {True: 0, False: 0}
         #: The bytes that were appended since the file was last rewritten.
-        self._written = 0
+        self._appended_bytes = 0
         #: The last number that each worker has reported.
-        self._reported: dict[str, int] = {}
+        self._last_reported_numbers: dict[str, int] = {}
         #: The notices of processes so far, with their attempts.
         self._notices: set[tuple[float, bytes]] = set()
         self._was_shown: dict[str, bool] = {}
@@ -75,8 +75,8 @@ class JobOutput:
             return
         with suppress(OSError):
             for line in file.read_bytes().splitlines():
-                self._written += len(line)
-                # A crash or a full disk leaves half a line.
+                self._appended_bytes += len(line)
+                # Skip truncated lines, which a crash or a full disk can leave.
                 with suppress(ValueError, TypeError):
                     self._keep(_Piece(*json.loads(line)))
 
@@ -84,12 +84,12 @@ class JobOutput:
         """Add the pieces of a report that are new. If several processes have the same notice, it is kept once."""
         new = []
         for output in report.output:
-            if output.number <= self._reported.get(report.worker, 0):
+            if output.number <= self._last_reported_numbers.get(report.worker, 0):
                 continue
             if output.stream == pb.Output.STREAM_NOTICE and output.process:
                 if (notice := (report.attempt, hashlib.sha256(output.data).digest())) in self._notices:
                     continue
-                if len(self._notices) < _KNOWN_NOTICES:
+                if len(self._notices) < _MAX_TRACKED_NOTICES:
                     self._notices.add(notice)
             new.append(output)
         self.add(new, shows, report.worker)
@@ -99,7 +99,7 @@ class JobOutput:
         pieces = []
         mode = "a"
         for output in outputs:
-            # With the clock, numbers increase after a restart even if the file is lost.
+            # Derive the number from the clock, so that it increases across restarts even if the file is lost.
             number = max(self.newest + 1, time.time_ns() // 1000)
             data = output.data.decode("latin-1")
             is_shown = output.stream == pb.Output.STREAM_NOTICE or shows(output.process)
@@ -107,29 +107,29 @@ class JobOutput:
             self._keep(pieces[-1])
         if self._file is None:
             return
-        if self._written > 2 * KEPT_BYTES:
+        if self._appended_bytes > 2 * MAX_OUTPUT_BYTES:
             pieces = [*heapq.merge(*self._pieces.values())]
             mode = "w"
-            self._written = 0
+            self._appended_bytes = 0
         with suppress(OSError):
             self._file.parent.mkdir(mode=0o700, exist_ok=True)
             if mode == "w":
-                # A backup may be reading the old file.
+                # Unlink instead of overwriting, because a backup may be reading the old file.
                 self._file.unlink(missing_ok=True)
             with self._file.open(mode, encoding="ascii") as file:
                 written = file.write("".join(f"\n{json.dumps(each)}" for each in pieces))
             if mode == "a":
-                self._written += written
+                self._appended_bytes += written
 
     def _keep(self, piece: _Piece) -> None:
         self.newest = piece.number
-        self._reported[piece.worker] = piece.reported
+        self._last_reported_numbers[piece.worker] = piece.reported
         if piece.stream != pb.Output.STREAM_NOTICE:
             self._was_shown[piece.process] = piece.is_shown
         self._sizes[piece.is_shown] += piece.size
         pieces = self._pieces[piece.is_shown]
         pieces.append(piece)
-        while self._sizes[piece.is_shown] > KEPT_BYTES:
+        while self._sizes[piece.is_shown] > MAX_OUTPUT_BYTES:
             self._sizes[piece.is_shown] -= pieces.popleft().size
 
     def was_shown(self, process: str) -> bool:
@@ -147,15 +147,15 @@ class JobOutput:
             data = piece.data.encode("latin-1")
             yield pb.Output(number=piece.number, process=piece.process, stream=piece.stream, data=data)
             size += piece.size
-            if size >= _ANSWER_BYTES:
+            if size >= _RESPONSE_TARGET_BYTES:
                 return
 
 
 class Outputs:
     """The output of the jobs that the server keeps. `state` is its state directory, if it has one."""
 
-    def __init__(self, state: Path | None) -> None:
-        self._folder = None if state is None else state / "output"
+    def __init__(self, state_path: Path | None) -> None:
+        self._folder = None if state_path is None else state_path / "output"
         self._job_ids: set[str] = set()
         #: The output that is in memory, the most recently used last.
         self._jobs: dict[str, JobOutput] = {}
@@ -188,7 +188,7 @@ class Outputs:
         if (file := self.file(job_id, "curve")) is not None:
             with suppress(OSError):
                 file.parent.mkdir(mode=0o700, exist_ok=True)
-                # A backup may be reading the old file.
+                # Unlink instead of overwriting, because a backup may be reading the old file.
                 file.unlink(missing_ok=True)
                 with file.open("wb") as opened:
                     opened.write(curve.SerializeToString())

@@ -19,7 +19,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.wire.errors import Busy, StateError
 
-RECORDS = "jobs.json"
+RECORDS_FILE = "jobs.json"
 
 
 class JobOutcome(NamedTuple):
@@ -59,8 +59,8 @@ class JobRecord(BaseModel, frozen=True):
     loss: float | None = None
 
     @property
-    def worth(self) -> int:
-        """2 if the job has trained, 1 if it has only begun, else 0. A job never pushes out one of a higher worth."""
+    def retention_priority(self) -> int:
+        """2 if the job has trained, 1 if it has only started, else 0. A job never evicts a higher-priority job."""
         if self.steps:
             return 2
         return 1 if self.started_at > 0 else 0
@@ -87,7 +87,7 @@ class JobRecords:
         """
         if self._directory is None:
             return []
-        file = self._directory.path / RECORDS
+        file = self._directory.path / RECORDS_FILE
         if not file.exists():
             return []
         try:
@@ -110,7 +110,7 @@ class JobRecords:
         if self._directory is None or (text := _LIST.dump_json(records, indent=1)) == self._written:
             return
         self._written = None
-        self._directory.write_file(RECORDS, [memoryview(text)])
+        self._directory.write_file(RECORDS_FILE, [memoryview(text)])
         self._written = text
         # A leftover file does no harm, and the next call tries again.
         with suppress(OSError):

@@ -65,7 +65,7 @@ class KeyList:
         raise NotAllowed(f"the key {holder.name} (role {holder.role}) {problem}: ask an admin for a new key")
 
     def next_number(self) -> int:
-        """Return the id for a new key. The clock keeps it apart from those of other servers and of a lost list."""
+        """Return a new key id. It is time-based to avoid collisions with ids from other servers or a lost list."""
         return max(time.time_ns(), self._newest() + 1)
 
     def _newest(self) -> int:

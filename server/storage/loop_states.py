@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice, choose
-from paramserver.server.storage.state_directory import KEPT
+from paramserver.server.storage.state_directory import KEPT_SNAPSHOTS
 from paramserver.system.disk import sync_folder
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.system.new_files import PRIVATE, atomically
@@ -28,7 +28,7 @@ from paramserver.wire.errors import NotReady
 log = logging.getLogger(__name__)
 
 #: The name of the folder.
-LOOPS = "loops"
+LOOPS_FOLDER = "loops"
 
 CHUNK_BYTES = 1 << 20
 
@@ -42,7 +42,7 @@ class LoopStates:
     """
 
     def __init__(self, state: Path | None, kept_jobs: int) -> None:
-        self._folder = None if state is None else state / LOOPS
+        self._folder = None if state is None else state / LOOPS_FOLDER
         self._temporary: TemporaryFolder | None = None
         self._kept_jobs = kept_jobs
         #: The states by their serial numbers, the oldest first.
@@ -150,7 +150,7 @@ class LoopStates:
         return error
 
     def _obsolete(self, serial: int, run: RunIdentity) -> list[int]:
-        """Return the states that a new one makes needless. One that is only in memory replaces none on disk."""
+        """Return the serials that a new state supersedes. An unwritten state never supersedes a state on disk."""
         earlier = {number: state.run for number, state in self._states.items() if number < serial}
         same_key = {number: other for number, other in earlier.items() if other.key == run.key}
         same_loop = [
@@ -163,7 +163,7 @@ class LoopStates:
         if serial not in self._unwritten:
             jobs = [*dict.fromkeys([run.job_id, *(other.job_id for other in reversed(same_key.values()))])]
             obsolete.update(number for number, other in same_key.items() if other.job_id in jobs[self._kept_jobs :])
-            obsolete.update([number for number in same_loop if number not in obsolete][: 1 - KEPT])
+            obsolete.update([number for number in same_loop if number not in obsolete][: 1 - KEPT_SNAPSHOTS])
         return sorted(obsolete)
 
     async def until_written(self) -> None:

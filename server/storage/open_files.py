@@ -58,7 +58,7 @@ class OpenFiles:
         raise StateError(f"another program keeps changing files in {self._path}: make it write somewhere else")
 
     def _list(self) -> dict[str, tuple[int, int]]:
-        # The operator may keep the key in this directory.
+        # Exclude the server's key files, which the operator may keep in this directory.
         keys = [file.stat() for file in (key_file(), old_key_file()) if os.path.exists(file)]
         files = (each for each in _walk(str(self._path)) if not any(os.path.samestat(each[1], key) for key in keys))
         return {name: (stat.st_ino, stat.st_size) for name, stat in files}
@@ -67,7 +67,7 @@ class OpenFiles:
         for name, _ in self._opened.items() - listing.items():
             self._files.pop(name).close()
             del self._opened[name]
-        # Snapshots and new connections need descriptors too.
+        # Leave a quarter of the file descriptors for snapshots and new connections.
         highest = raise_descriptor_limit() * 3 // 4
         for name in listing.keys() - self._opened.keys():
             with suppress(FileNotFoundError):

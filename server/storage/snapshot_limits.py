@@ -18,8 +18,8 @@ from paramserver.wire.statistics.message_size import check_statistics
 from paramserver.wire.tensors.layout import Layout
 
 #: These fields may hold any number, even NaN. All other numbers are counts or times.
-_ANY_NUMBER = {"loss", "value", "best_loss", "best_losses", "test", "best_test", "denominator", "scale", "keys"}
-_ANY_NUMBER |= {"labels", "label_mean", "label_deviation", "weight", "features"}
+_UNBOUNDED_FIELDS = {"loss", "value", "best_loss", "best_losses", "test", "best_test", "denominator", "scale", "keys"}
+_UNBOUNDED_FIELDS |= {"labels", "label_mean", "label_deviation", "weight", "features"}
 
 #: The schema of a job and `snapshot_transfer` check these fields.
 _CHECKED_ELSEWHERE = {"job", "train", "elapsed_s", "optimizer_state"}
@@ -32,7 +32,7 @@ def check_header(data: bytes, partitions: int | None) -> None:
         StateError: if it is not. A malformed header can raise any error.
     """
     _check_limit(int.from_bytes(data[:8], "little"), limits.SNAPSHOT_HEADER, "bytes in its header")
-    record = _small_json(_small_json(header_of(data))["__metadata__"]["snapshot"])
+    record = _parse_bounded_json(_parse_bounded_json(header_of(data))["__metadata__"]["snapshot"])
     _check_limit(len(json.dumps([record["job"], record["train"]])), limits.JOB_TEXT, "characters in its job")
     _check_limit(len(record["validations"]), limits.MAX_ENTRIES, "validations")
     engine = record["engine"]
@@ -46,7 +46,7 @@ def check_header(data: bytes, partitions: int | None) -> None:
         raise StateError(f"it is for {saved!r:.20} servers, not for {partitions}")
 
 
-def _small_json(text: str) -> Any:
+def _parse_bounded_json(text: str) -> Any:
     _check_limit(sum(map(text.count, ",[{")), limits.SNAPSHOT_VALUES, "values in its header")
     return json.loads(text)
 
@@ -76,11 +76,11 @@ def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
         if is_count and not 0 <= value <= limits.MAX_COUNT:
             raise StateError(f"{place} is {value!r:.40}; a number from 0 to {limits.MAX_COUNT:,} is expected")
     elif isinstance(value, str):
-        # This fails for text that no message can hold.
+        # Reject text that cannot be encoded as UTF-8, because no message could carry it.
         value.encode()
     elif isinstance(value, np.ndarray):
         if value.dtype.kind != "f" and value.size:
-            # The rows of an earlier job have negative versions.
+            # Check the magnitude, because rows inherited from an earlier job have negative versions.
             _check(max(int(value.max()), -int(value.min())), path, is_count)
     elif isinstance(value, Layout):
         _check(value.whole.tensors, path)
@@ -93,12 +93,12 @@ def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
     else:
         for name in _fields(value):
             if name not in _CHECKED_ELSEWHERE:
-                _check(getattr(value, name), (*path, name), name not in _ANY_NUMBER)
+                _check(getattr(value, name), (*path, name), name not in _UNBOUNDED_FIELDS)
 
 
 def _check_size(value: object, place: str) -> None:
     if isinstance(value, str):
-        # A reason may have a name added to it.
+        # Allow twice the usual length, because a name may have been appended to a reason.
         _check_limit(len(value), 2 * limits.TEXT, f"characters in {place}")
     elif isinstance(value, Sequence):
         _check_limit(len(value), limits.MAX_ENTRIES, f"entries in {place}")

@@ -12,7 +12,7 @@ import numpy as np
 from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.storage.snapshot_limits import check_header, check_values
 from paramserver.snapshots.parameters import Contents, Parameters
-from paramserver.snapshots.snapshot import HISTORY_COLUMNS, Snapshot, array_forms, belongs_to, parse
+from paramserver.snapshots.snapshot import HISTORY_COLUMNS, Snapshot, array_signatures, parse, versions_compatible
 from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
@@ -23,7 +23,7 @@ from paramserver.wire.tensors.embeddings import Table, check_tables
 from paramserver.wire.tensors.partitions import partition_layouts
 
 #: Keys of the train section that `SetPolicy` changes.
-_SWITCHED = {"mode", "backup_workers", "staleness", "max_delay"}
+_POLICY_KEYS = {"mode", "backup_workers", "staleness", "max_delay"}
 
 
 def max_bytes() -> int:
@@ -32,10 +32,10 @@ def max_bytes() -> int:
 
 
 class SnapshotReceiver:
-    """Collects the chunks of the snapshots of `count` servers, which arrive in the order of their partitions."""
+    """Collects snapshot chunks from `count` servers, which arrive in partition order."""
 
-    def __init__(self, count: int, first: int = 0) -> None:
-        self._partitions = range(first, first + count)
+    def __init__(self, count: int, first_partition: int = 0) -> None:
+        self._partitions = range(first_partition, first_partition + count)
         self._limit = max_bytes()
         self._complete: list[bytes] = []
         self._data = io.BytesIO()
@@ -65,8 +65,8 @@ class SnapshotReceiver:
             self._data = io.BytesIO()
             self._digest = hashlib.sha256()
 
-    def snapshots(self) -> list[Snapshot]:
-        """Return the snapshots in order, after checking that their contents fit together. Call this only once.
+    def finish(self) -> list[Snapshot]:
+        """Parse, validate and return the snapshots in order. This consumes the buffers, so call it only once.
 
         Raises:
             StateError: if one is missing or invalid.
@@ -78,14 +78,14 @@ class SnapshotReceiver:
             for partition in self._partitions:
                 check_header(self._complete[0], None if self._partitions.start else len(self._partitions))
                 part = parse(self._complete.pop(0))
-                # Followers get the job from the coordinator, so their parts must fit that one.
+                # Validate each follower's snapshot against the coordinator's job, which is the job that it will run.
                 parsed.append(replace(part, job=parsed[0].job, train=parsed[0].train) if parsed else part)
                 _check(parsed[-1], partition)
             _check_same_version(parsed)
         except ParamserverError as error:
             raise StateError(f"the snapshot is invalid: {error}") from None
         except Exception as error:
-            # Its header is JSON from a peer, so any value can have any type.
+            # Catch everything: the header is untrusted JSON, so any value can have any type.
             raise StateError(f"the snapshot is invalid: {error!r}") from None
         return parsed
 
@@ -107,8 +107,8 @@ def _check(snapshot: Snapshot, partition: int) -> None:
     _require(len(snapshot.secret) == (32 if has_secret else 0), "its secret does not fit the job")
     if snapshot.train is not None:
         Job.from_dict(job.model_dump() | {"train": snapshot.train.model_dump()})
-        # A follower's policy has the length that the coordinator had when it was set.
-        ignored = _SWITCHED | ({*LENGTH_KEYS} if partition else set())
+        # Ignore the job-length keys on followers, whose copy of them may be out of date.
+        ignored = _POLICY_KEYS | ({*LENGTH_KEYS} if partition else set())
         is_same = snapshot.train.model_dump(exclude=ignored) == job.train.model_dump(exclude=ignored)
         _require(is_same, "its policy differs from the job in keys that cannot be switched")
     _require(len(state.shards) == job.data.shards, f"it has {len(state.shards)} shards, its job {job.data.shards}")
@@ -126,8 +126,10 @@ def _check(snapshot: Snapshot, partition: int) -> None:
     _require(all(state.staleness.values()), "it lists a staleness that no gradient had")
     _require(all(len(each) == 4 for each in snapshot.platforms), "a platform is incomplete")
     if (moments := snapshot.moments) is not None:
-        forms = {(each.shape, each.dtype.name) for each in (moments.mean, moments.m2)}
-        _require(forms == {((moments.mean.size,), "float64")}, "its means and deviations do not fit together")
+        shapes_and_dtypes = {(each.shape, each.dtype.name) for each in (moments.mean, moments.m2)}
+        _require(
+            shapes_and_dtypes == {((moments.mean.size,), "float64")}, "its means and deviations do not fit together"
+        )
     _check_history(snapshot)
 
 
@@ -139,7 +141,7 @@ def _check_history(snapshot: Snapshot) -> None:
     seconds = history["seconds"]
     _require(all(column.shape == (steps.size,) for column in history.values()), "its history is incomplete")
     _require(np.all(np.abs(seconds) <= MAX_COUNT), "a time in its history is out of bounds")
-    # Clients ask for the entries after the last one that they have.
+    # Steps and versions must be strictly increasing, because clients use them as cursors.
     versions = np.array([each.version for each in snapshot.validations])
     for counts, last in ((steps, snapshot.finished_steps), (versions, snapshot.version)):
         _require(np.all(counts[:-1] < counts[1:]) and np.all(counts <= last), "its history is out of order")
@@ -159,7 +161,10 @@ def _check_parameters(parameters: Parameters, job: Job, partition: int) -> None:
     # `Store.restore` checks the state of a user's optimizer, once its code is loaded.
     if not is_custom(job.optimizer.name):
         fresh = make_optimizer(job.optimizer, False).init(layout.size, layout.dtype)._asdict()
-        _require(array_forms(parameters.optimizer_state) == array_forms(fresh), "its optimizer's state does not fit")
+        _require(
+            array_signatures(parameters.optimizer_state) == array_signatures(fresh),
+            "its optimizer's state does not fit",
+        )
         for name, contents in parameters.tables.items():
             _require(contents.state.keys() == fresh.keys(), f"the optimizer's state of table {name!r} does not fit")
 
@@ -186,5 +191,5 @@ def _check_same_version(snapshots: Sequence[Snapshot]) -> None:
         assert other.parameters is not None
         _require(other.parameters.layout.whole.tensors == first.parameters.layout.whole.tensors, "its layouts differ")
         _require(_tables_of(other.parameters) == _tables_of(first.parameters), "its tables differ")
-        is_same = other.job_id == first.job_id and belongs_to(other.version, first.version, first.job)
+        is_same = other.job_id == first.job_id and versions_compatible(other.version, first.version, first.job)
         _require(is_same, f"it mixes versions {first.version} and {other.version}, or different jobs")

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.server.storage.fresh_start import check_fresh_start
-from paramserver.server.storage.marker import MARKER, marker_text, read_marker
+from paramserver.server.storage.marker import MARKER_FILE, marker_text, read_marker
 from paramserver.server.storage.wal_reader import reach, remove_segments, segments
 from paramserver.snapshots.files import (
     read_snapshot,
@@ -46,14 +46,14 @@ from paramserver.wire.limits import KEPT_JOBS
 log = logging.getLogger(__name__)
 
 #: Number of snapshots kept per job.
-KEPT = 2
+KEPT_SNAPSHOTS = 2
 
 #: Number of lease terms reserved for each server start. Each range lies above all earlier ones.
 TERMS_PER_START = 1 << 32
 
 
-FINISHED = "finished"
-PARTIAL = "snapshot.partial"
+FINISHED_FOLDER = "finished"
+PARTIAL_FILE = "snapshot.partial"
 _HOW_TO_ABANDON = (
     "to abandon this job and keep the others, move the directory's *.safetensors and *.log files elsewhere"
 )
@@ -68,7 +68,7 @@ class Saved(NamedTuple):
     theta_sha256: str
 
 
-class Reach(NamedTuple):
+class RestorableRange(NamedTuple):
     """A snapshot that can be restored, and the last version that replaying the write-ahead log reaches from it."""
 
     job_id: str
@@ -93,7 +93,7 @@ class StateDirectory:
         self.path = path
         self.kept_jobs = kept_jobs
         #: Whether the result of each job stays, see `Quotas`. Of all other jobs, the last `kept_jobs` stay.
-        self.keeps: Mapping[str, bool] = {}
+        self.retention_by_job: Mapping[str, bool] = {}
         #: The job of each file in `finished/` that was read.
         self._finished_ids: dict[Path, str] = {}
         with as_state_error(self.path):
@@ -109,10 +109,10 @@ class StateDirectory:
         #: The job that the files belong to, and their tag.
         self._job_id = ""
         self.tag = _new_tag("", 0)
-        #: The cached result of `reaches`, and the names and sizes of all files when it was computed.
-        self._reaches: list[Reach] = []
+        #: The cached result of `restorable_ranges`, and the names and sizes of all files when it was computed.
+        self._reaches: list[RestorableRange] = []
         self._listing: list[tuple[str, int]] | None = None
-        #: Snapshots that `reaches` could not read, and why.
+        #: Snapshots that `restorable_ranges` could not read, and why.
         self._damaged: dict[Path, str] = {}
         self._newest: Snapshot | None = None
         try:
@@ -133,7 +133,7 @@ class StateDirectory:
         Raises:
             StateError: see `save`.
         """
-        # A job that continues has not finished.
+        # Archive the previous result, unless this snapshot continues the same job.
         if snapshot.job_id != self._job_id or snapshot.parameters is None:
             self._archive()
         return self._begin(snapshot)
@@ -158,7 +158,7 @@ class StateDirectory:
             StateError: if it cannot be written. Earlier snapshots stay.
             JobError: see `Snapshot.pieces`.
         """
-        partial = self.path / PARTIAL
+        partial = self.path / PARTIAL_FILE
         theta = snapshot.theta_sha256
         with self._writing:
             try:
@@ -178,7 +178,7 @@ class StateDirectory:
             older = [path for path in self._intact if tag_of(path) == tag]
             if common is not None:
                 older = [path for path in older if self._versions.get(path, common + 1) <= common][-1:]
-            self._intact = [*older, file][-KEPT:]
+            self._intact = [*older, file][-KEPT_SNAPSHOTS:]
             self._versions = {path: version for path, version in self._versions.items() if path in self._intact}
             self._versions[file] = snapshot.version
             self._remove_others()
@@ -217,7 +217,7 @@ class StateDirectory:
             newest = self._intact[-1] if self._intact else None
             if newest is None or not self._versions.get(newest):
                 return
-            folder = self.path / FINISHED
+            folder = self.path / FINISHED_FOLDER
             try:
                 folder.mkdir(mode=0o700, exist_ok=True)
                 # Link instead of moving, because the file must stay in place until the new job has a snapshot. The link
@@ -235,7 +235,7 @@ class StateDirectory:
         ids = {}
         results = dict[str, list[Path]]()
         with suppress(OSError):
-            for file in snapshot_files(self.path / FINISHED):
+            for file in snapshot_files(self.path / FINISHED_FOLDER):
                 job_id = file.name
                 with suppress(StateError):
                     job_id = ids[file] = self._finished_ids.get(file) or read_metadata(file)["job_id"]
@@ -244,17 +244,17 @@ class StateDirectory:
         return results
 
     def remove_old(self) -> None:
-        """Remove the results that are no longer kept, see `keeps`. A file that cannot be removed does no harm."""
+        """Remove the results that are no longer retained; see `retention_by_job`. Disk errors are ignored."""
         results = self.results()
-        others = [job_id for job_id in results if job_id not in self.keeps][-self.kept_jobs :]
+        others = [job_id for job_id in results if job_id not in self.retention_by_job][-self.kept_jobs :]
         for job_id, files in results.items():
-            for file in files[:-KEPT] if self.keeps.get(job_id, job_id in others) else files:
+            for file in files[:-KEPT_SNAPSHOTS] if self.retention_by_job.get(job_id, job_id in others) else files:
                 with suppress(OSError):
                     file.unlink()
 
     def finished(self) -> Iterator[tuple[Path, dict[str, Any]]]:
         """Yield the last snapshot of each earlier job, the oldest first, with the result of `read_metadata`."""
-        folder = self.path / FINISHED
+        folder = self.path / FINISHED_FOLDER
         if not folder.is_dir():
             return
         for file in snapshot_files(folder):
@@ -273,7 +273,7 @@ class StateDirectory:
             if files := self.results().get(job_id):
                 for file in files:
                     file.unlink()
-                disk.sync_folder(self.path / FINISHED)
+                disk.sync_folder(self.path / FINISHED_FOLDER)
 
     def read_finished(self, job_id: str) -> Snapshot | None:
         """Return the last snapshot of an earlier job; None if there is none, or it is damaged.
@@ -281,7 +281,7 @@ class StateDirectory:
         Raises:
             StateError: if a newer program has written it.
         """
-        # A job that was continued can have finished several times.
+        # Try the newest file first: a resumed job can have finished several times.
         files = self.results().get(job_id, [])
         for snapshot, fault in map(read_snapshot, reversed(files)):
             if snapshot is not None:
@@ -309,7 +309,7 @@ class StateDirectory:
         self._newest = None
         return newest
 
-    def reaches(self) -> list[Reach]:
+    def restorable_ranges(self) -> list[RestorableRange]:
         """Return the versions that can be restored, the newest snapshot first.
 
         Files are read one at a time. They are read again only if one of them has changed.
@@ -320,10 +320,10 @@ class StateDirectory:
         with as_state_error(self.path):
             files = sorted((file.name, file.stat().st_size) for file in self.path.iterdir())
         if files != self._listing:
-            newest_first: list[Reach] = []
+            newest_first: list[RestorableRange] = []
             self._damaged = {}
             for file in reversed(self._intact):
-                self._add_reach(file, newest_first)
+                self._add_restorable_range(file, newest_first)
             self._reaches = newest_first
             self._listing = files
         if not self._reaches:
@@ -331,7 +331,7 @@ class StateDirectory:
             check_fresh_start(self.path, self.tag, self._damaged)
         return self._reaches
 
-    def _add_reach(self, file: Path, reaches: list[Reach]) -> None:
+    def _add_restorable_range(self, file: Path, reaches: list[RestorableRange]) -> None:
         # A separate function, so that each snapshot is freed before the next one is read.
         snapshot, fault = read_snapshot(file)
         if snapshot is None:
@@ -340,7 +340,7 @@ class StateDirectory:
         elif snapshot.engine is not None:
             self._versions[file] = version = snapshot.version
             last = reach(version, segments(self.path, self.tag), is_newest=not reaches)
-            reaches.append(Reach(snapshot.job_id, snapshot.engine.phase, version, last))
+            reaches.append(RestorableRange(snapshot.job_id, snapshot.engine.phase, version, last))
 
     def newest(self, until: int) -> Snapshot | None:
         """Return the newest undamaged snapshot up to a version of θ; None if there is none."""
@@ -404,7 +404,7 @@ class StateDirectory:
         files = snapshot_files(self.path)
         if not files:
             return None
-        # Snapshots of an earlier job remain if the server died before it removed them.
+        # Use only the newest tag: an earlier job's snapshots remain if the server died before removing them.
         self.tag = tag_of(files[-1])
         files = [file for file in files if tag_of(file) == self.tag]
         damaged: dict[Path, str] = {}
@@ -439,28 +439,28 @@ class StateDirectory:
     def _open(self) -> int:
         """Lock and read the directory, and record this start; return the number of earlier starts."""
         lock_folder(self._lock, self.path)
-        marker = self.path / MARKER
-        # A server that died during its first start leaves a partial file.
-        names = {entry.name for entry in self.path.iterdir()} - {f"{MARKER}.partial", disk.FOLDER_LOCK}
-        if names and MARKER not in names:
+        marker = self.path / MARKER_FILE
+        # Ignore a partial marker, which a crash during the first start leaves behind.
+        names = {entry.name for entry in self.path.iterdir()} - {f"{MARKER_FILE}.partial", disk.FOLDER_LOCK}
+        if names and MARKER_FILE not in names:
             raise StateError(
-                f"state directory {self.path}: holds {min(names)!r} and no {MARKER}, so it is not a state "
+                f"state directory {self.path}: holds {min(names)!r} and no {MARKER_FILE}, so it is not a state "
                 "directory; name one that is empty or does not exist"
             )
         starts = read_marker(marker) if names else 0
         self._serial = max((int(file.name[:10]) for file in snapshot_files(self.path)), default=0)
         self._newest = self._load()
         if not names:
-            # Some file systems have no permissions.
+            # Ignore errors, because some file systems have no permissions.
             with suppress(OSError):
                 make_private(self.path)
         text = marker_text(starts + 1).encode()
         try:
-            self.write_file(MARKER, [memoryview(text)])
+            self.write_file(MARKER_FILE, [memoryview(text)])
         except StateError:
             if not names:
                 raise
-            # On a full disk, the file's own block can still be written. The text fits in one sector, so it stays whole.
+            # Overwrite in place, which works on a full disk. The text fits in one sector, so the write cannot be torn.
             with marker.open("r+b", buffering=0) as file:
                 file.write(text)
                 os.fsync(file.fileno())
@@ -517,7 +517,7 @@ def _make(path: Path) -> None:
 
 def _new_tag(job_id: str, serial: int, before: str = "") -> str:
     tag = hashlib.sha256(f"{serial} {job_id}".encode()).hexdigest()[:8]
-    # A member can search for an id that gives the last job's tag, and with it that job's log.
+    # Never reuse the previous tag: a member could craft a colliding job id to inherit the previous job's log.
     return tag if tag != before else _new_tag(job_id, serial + 1, before)
 
 

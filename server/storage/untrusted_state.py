@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from paramserver.server.storage.marker import MARKER
-from paramserver.server.storage.state_directory import PARTIAL, StateDirectory, as_state_error, lock_folder
+from paramserver.server.storage.marker import MARKER_FILE
+from paramserver.server.storage.state_directory import PARTIAL_FILE, StateDirectory, as_state_error, lock_folder
 from paramserver.server.storage.wal_reader import policy_of, segments, with_policy
 from paramserver.snapshots.files import SNAPSHOT_NAME, read_snapshot, snapshot_files, tag_of
 from paramserver.snapshots.snapshot import Snapshot
@@ -19,7 +19,9 @@ from paramserver.wire.job.schema import TrainSection
 
 #: Entries that cannot make a server run code: snapshots and logs (after `rewrite`), the directories of several servers,
 #: and the states of scripts, which hold only values.
-_HARMLESS = re.compile(rf"{SNAPSHOT_NAME.pattern}|[0-9a-f-]+\.log|{MARKER}|{disk.FOLDER_LOCK}|server-\d+|loops")
+_HARMLESS_NAMES = re.compile(
+    rf"{SNAPSHOT_NAME.pattern}|[0-9a-f-]+\.log|{MARKER_FILE}|{disk.FOLDER_LOCK}|server-\d+|loops"
+)
 
 
 def rewrite(
@@ -36,7 +38,7 @@ def rewrite(
     if not (files := snapshot_files(path) if path.is_dir() else []):
         return
     tag = tag_of(files[-1])
-    partial = path / PARTIAL
+    partial = path / PARTIAL_FILE
     with _locked(path) as folder:
         snapshots = {file: snapshot for file in files if tag_of(file) == tag and (snapshot := read_snapshot(file)[0])}
         # The newest comes first, so that an error describes it. Nothing is written until all are accepted.
@@ -54,7 +56,7 @@ def rewrite(
             os.fsync(folder)
 
 
-def keep_only_snapshots(path: Path, harmless: re.Pattern[str] = _HARMLESS) -> None:
+def keep_only_snapshots(path: Path, harmless: re.Pattern[str] = _HARMLESS_NAMES) -> None:
     """Remove all but the last job's snapshots and log from a state directory that somebody else may have written.
 
     Waiting jobs, their files and named keys could make a server or its workers run code. `harmless` matches what stays.
@@ -62,8 +64,8 @@ def keep_only_snapshots(path: Path, harmless: re.Pattern[str] = _HARMLESS) -> No
     Raises:
         StateError: if a server uses the directory, or a file cannot be removed.
     """
-    # `path` may be a link to any folder. A server refuses a folder without this file.
-    if not (path / MARKER).exists():
+    # Leave a folder without the marker alone: `path` may link anywhere, and a server would refuse it anyway.
+    if not (path / MARKER_FILE).exists():
         return
     with _locked(path):
         for entry in path.iterdir():

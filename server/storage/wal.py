@@ -43,9 +43,9 @@ SEGMENT_BYTES = 256 << 20
 SEGMENT_SNAPSHOTS = 8
 
 #: Workers wait if the disk is this many versions behind.
-AHEAD_VERSIONS = 1024
+MAX_LAG_VERSIONS = 1024
 #: Workers wait if the disk is this many bytes behind.
-AHEAD_BYTES = 64 << 20
+MAX_LAG_BYTES = 64 << 20
 
 #: If no message is waiting, a group is written this long after its first gradient. A sync costs as much processor
 #: time as writing six gradients of 40 kB.
@@ -84,7 +84,7 @@ class WriteAheadLog:
     def __init__(
         self, logged: LoggedJob, directory: StateDirectory, others: int = 0, linger_s: float = LINGER_S
     ) -> None:
-        self._logged = logged
+        self._logged_job = logged
         self._directory = directory
         self._linger_s = linger_s
         #: Called when a snapshot should be taken as soon as possible.
@@ -94,8 +94,8 @@ class WriteAheadLog:
         self._writer = WalWriter(directory, logged.engine.version)
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="log")
         #: Deferred messages in order, each with the version that it waits for. Work may overtake promises, see `defer`.
-        self._work: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
-        self._promises: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
+        self._deferred_work: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
+        self._deferred_promises: deque[tuple[int, Deliver, Sequence[Message]]] = deque()
         self._pending: list[Entry] = []
         #: Triggers the write of the pending entries; None if there are none, or while the previous group is written.
         self._timer: asyncio.Handle | None = None
@@ -103,7 +103,7 @@ class WriteAheadLog:
         self._is_due = False
         self._writing = False
         #: Number of callers that wait until everything pending is written.
-        self._waiting = 0
+        self._waiter_count = 0
         #: Version that is durable on each server, this one first.
         self._on_disk = [logged.engine.version] * (1 + others)
         #: Why each server cannot write; empty if it can.
@@ -113,7 +113,7 @@ class WriteAheadLog:
         #: The newest version that must be durable before it is announced. Versions made in rounds are exempt.
         self._promised = logged.engine.version
         #: Number of versions that θ may be ahead of the disk while work is given out.
-        self._ahead = AHEAD_VERSIONS
+        self._max_lag = MAX_LAG_VERSIONS
         #: No version from this one onwards is durable until it has a snapshot; None if no snapshot is missing.
         self._missing_base: int | None = None
         #: Gradients are being logged; False in sync mode, before the first θ, and after a failure.
@@ -121,7 +121,7 @@ class WriteAheadLog:
         self._closed = False
         self._segment_id = b""
         #: Bytes of gradients in the newest segment.
-        self._bytes = 0
+        self._segment_bytes = 0
         self._changed = asyncio.Event()
         if self._needs_log:
             # The recovered state is already on disk.
@@ -156,11 +156,11 @@ class WriteAheadLog:
     @property
     def _in_rounds(self) -> bool:
         """Whether gradients need no log, because their rounds are computed again after a crash."""
-        return self._logged.job.train.mode == "sync"
+        return self._logged_job.job.train.mode == "sync"
 
     @property
     def _needs_log(self) -> bool:
-        return self._logged.engine.phase == "train" and not self._in_rounds
+        return self._logged_job.engine.phase == "train" and not self._in_rounds
 
     def append(self, update: Apply, elapsed_s: float, store: Store) -> None:
         """Log the gradient of an update. Its values must not change until they are on disk."""
@@ -173,15 +173,15 @@ class WriteAheadLog:
         pieces = [piece.data.cast("B") for piece in store.incoming.held[header.node].blocks if piece.size]
         record = Record(update.version, update.step, elapsed_s, header, pieces, update.global_squared_norm)
         size = record.nbytes
-        # The log is useless without the snapshot from which the segment starts.
+        # Record nothing as durable until the segment's base snapshot exists, because replay needs that snapshot.
         durable = self._on_disk[0] if self._missing_base is None else 0
         # Encode here, because the writer thread would compete for the GIL.
         self._add_frame(record.version, encode(self._segment_id, record, durable), size)
-        self._ahead = min(AHEAD_VERSIONS, AHEAD_BYTES // max(1, size))
-        before = self._bytes
-        self._bytes += size
+        self._max_lag = min(MAX_LAG_VERSIONS, MAX_LAG_BYTES // max(1, size))
+        before = self._segment_bytes
+        self._segment_bytes += size
         limit = max(SEGMENT_BYTES, SEGMENT_SNAPSHOTS * store.theta.nbytes)
-        if before <= limit < self._bytes:
+        if before <= limit < self._segment_bytes:
             self.request_snapshot()
 
     def defer(self, deliver: Deliver, messages: Sequence[Message], is_promise: bool) -> bool:
@@ -189,8 +189,8 @@ class WriteAheadLog:
 
         A promise must stay true after a crash. Any other message waits only if the disk is far behind.
         """
-        needed = self._promised - (0 if is_promise or self.error else self._ahead)
-        held = self._promises if is_promise else self._work
+        needed = self._promised - (0 if is_promise or self.error else self._max_lag)
+        held = self._deferred_promises if is_promise else self._deferred_work
         if not held and needed <= self.durable:
             return False
         held.append((needed, deliver, messages))
@@ -208,7 +208,7 @@ class WriteAheadLog:
         if self.durable < version:
             raise StateError(f"version {version} of θ is not safe: {self.error}")
 
-    def reported(self, partition: int, durable: int, error: str) -> None:
+    def on_follower_progress(self, partition: int, durable: int, error: str) -> None:
         """Record the state of another server's log."""
         if error and error != self._errors[partition]:
             log.error("partition %d: %s; training waits for the disk", partition, error)
@@ -268,25 +268,25 @@ class WriteAheadLog:
         self._writer.close()
 
     def _begin_segment(self, continues: bool) -> None:
-        version = self._logged.engine.version
+        version = self._logged_job.engine.version
         self._active = True
-        self._bytes = 0
+        self._segment_bytes = 0
         self._errors[0] = ""
         self._segment_id = os.urandom(SEGMENT_ID_BYTES)
         if not continues:
             self._missing_base = version
             self._promised = max(self._promised, version)
-        self._add(NewSegment(version, self._logged.job.train, continues, self._segment_id))
+        self._add(NewSegment(version, self._logged_job.job.train, continues, self._segment_id))
 
     async def _write_while(self, condition: Callable[[], bool]) -> None:
         """Wait while a condition holds, and write pending entries without delay meanwhile."""
-        self._waiting += 1
+        self._waiter_count += 1
         self._schedule()
         try:
             while condition():
                 await self._changed.wait()
         finally:
-            self._waiting -= 1
+            self._waiter_count -= 1
 
     def _add_frame(self, version: int, pieces: list[bytes | memoryview], nbytes: int) -> None:
         """Append a gradient to the pending ones, so that the thread has one entry for all of them."""
@@ -300,7 +300,7 @@ class WriteAheadLog:
         self._schedule()
 
     def _add(self, entry: Entry) -> None:
-        # A snapshot begun before `close` may end after it.
+        # Drop entries after `close`, which come from a snapshot that was still being written.
         if not self._closed:
             self._pending.append(entry)
             self._schedule()
@@ -310,7 +310,7 @@ class WriteAheadLog:
         if self._writing or not self._pending or self._is_due:
             return
         last = self._pending[-1]
-        is_awaited = self._waiting or self._work or self._promises
+        is_awaited = self._waiter_count or self._deferred_work or self._deferred_promises
         if is_awaited or not isinstance(last, Frames) or last.nbytes >= LINGER_BYTES:
             if self._timer is not None:
                 self._timer.cancel()
@@ -342,7 +342,7 @@ class WriteAheadLog:
         durable = self.durable
         if self._outage is not None and not self.error and (durable > self._outage[2] or durable >= self._promised):
             self._outage = None
-        for held in (self._work, self._promises):
+        for held in (self._deferred_work, self._deferred_promises):
             while held and held[0][0] <= durable:
                 _, deliver, messages = held.popleft()
                 deliver(messages)
@@ -360,7 +360,7 @@ class WriteAheadLog:
         self._errors[0] = f"the log cannot be written: {error.strerror}"
         self._pending = [entry for entry in self._pending if isinstance(entry, SnapshotSaved)]
         reason = f"the log in {self._directory.path} cannot be written: {error.strerror}"
-        # The status shows how long training has waited. A line for every attempt would flood stderr.
+        # Log only the start of an outage, to avoid flooding stderr. The status shows how long it has lasted.
         if self._outage is None:
             log.error("%s; training waits for the disk", reason)
         self._record_outage(reason)

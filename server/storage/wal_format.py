@@ -28,8 +28,8 @@ FORMAT = 1
 SEGMENT_ID_BYTES = 8
 
 _HEADER = struct.Struct(f"<{SEGMENT_ID_BYTES}sQQQQI")
-_CHECK_BYTES = 4
-HEADER_BYTES = _HEADER.size + _CHECK_BYTES
+_CRC_BYTES = 4
+HEADER_BYTES = _HEADER.size + _CRC_BYTES
 
 #: Number of bytes read at a time when searching for the next frame after damaged bytes.
 _CHUNK_BYTES = 1 << 16
@@ -100,7 +100,7 @@ def opening(name: SegmentName, train: TrainSection, durable: int) -> list[bytes 
 
 def encode(segment_id: bytes, record: Record, durable: int) -> list[bytes | memoryview]:
     """Return the pieces of a record's frame; the values are not copied."""
-    # Sums exist only in rounds, which are not logged.
+    # Omit the header's last field, `rest`: summed gradients occur only in sync rounds, which are not logged.
     head = _json([record.step, record.elapsed_s, record.squares, *record.header[:-1]]).encode()
     return _frame(segment_id, record.version, durable, head, record.values)
 
@@ -121,36 +121,36 @@ def frames(file: BinaryIO, segment_id: bytes) -> Iterator[Frame]:
     Raises:
         OSError: if the file cannot be read.
     """
-    at = 0
+    position = 0
     while True:
-        file.seek(at)
+        file.seek(position)
         header = file.read(HEADER_BYTES)
         if len(header) < HEADER_BYTES:
             return
-        if not header.startswith(segment_id) or _check(header[: _HEADER.size]) != header[_HEADER.size :]:
-            at = _find(file, segment_id, at + 1)
+        if not header.startswith(segment_id) or _header_crc(header[: _HEADER.size]) != header[_HEADER.size :]:
+            position = _find(file, segment_id, position + 1)
             continue
         _, version, durable, head_bytes, value_bytes, body_crc = _HEADER.unpack_from(header)
         body = file.read(head_bytes + value_bytes)
         is_intact = len(body) == head_bytes + value_bytes and zlib.crc32(body) == body_crc
         yield Frame(version, durable, body[:head_bytes] if is_intact else b"", memoryview(body)[head_bytes:])
         # The header is undamaged, so the next frame begins after the body, even if the body is damaged.
-        at += HEADER_BYTES + head_bytes + value_bytes
+        position += HEADER_BYTES + head_bytes + value_bytes
 
 
-def _find(file: BinaryIO, segment_id: bytes, at: int) -> int:
+def _find(file: BinaryIO, segment_id: bytes, position: int) -> int:
     """Return the next position of the segment id, or the end of the file."""
-    file.seek(at)
+    file.seek(position)
     window = b""
     while chunk := file.read(_CHUNK_BYTES):
         window += chunk
         if (offset := window.find(segment_id)) >= 0:
-            return at + offset
-        # The id may span two chunks.
+            return position + offset
+        # Keep the tail of the window, because the id may span two chunks.
         searched = max(0, len(window) - len(segment_id) + 1)
-        at = at + searched
+        position = position + searched
         window = window[searched:]
-    return at + len(window)
+    return position + len(window)
 
 
 def read_record(frame: Frame) -> Record:
@@ -173,8 +173,8 @@ def _frame(
         body_crc = zlib.crc32(piece, body_crc)
         length += piece.nbytes
     header = _HEADER.pack(segment_id, version, durable, len(head), length, body_crc)
-    return [header + _check(header) + head, *values]
+    return [header + _header_crc(header) + head, *values]
 
 
-def _check(header: bytes | memoryview) -> bytes:
-    return zlib.crc32(header).to_bytes(_CHECK_BYTES, "little")
+def _header_crc(header: bytes | memoryview) -> bytes:
+    return zlib.crc32(header).to_bytes(_CRC_BYTES, "little")

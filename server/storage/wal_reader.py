@@ -23,18 +23,18 @@ from paramserver.wire.errors import StateError
 from paramserver.wire.job.schema import TrainSection
 
 
-def segments(folder: Path, job: str) -> list[tuple[SegmentName, Path]]:
+def segments(folder: Path, tag: str) -> list[tuple[SegmentName, Path]]:
     """Return a job's segments in order."""
     names = ((SegmentName.parse(file.name), file) for file in folder.iterdir())
-    return sorted((name, file) for name, file in names if name is not None and name.job == job)
+    return sorted((name, file) for name, file in names if name is not None and name.job == tag)
 
 
-def remove_segments(folder: Path, but_of: str = "") -> None:
-    """Remove all logs except that of the job `but_of`. A leftover file does no harm, since no job has its tag."""
+def remove_segments(folder: Path, except_tag: str = "") -> None:
+    """Remove all logs except that of the job `except_tag`. A leftover file does no harm, since no job has its tag."""
     with suppress(OSError):
         for file in folder.iterdir():
             name = SegmentName.parse(file.name)
-            if name is not None and name.job != but_of:
+            if name is not None and name.job != except_tag:
                 with suppress(OSError):
                     file.unlink()
 

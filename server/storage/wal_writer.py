@@ -16,7 +16,7 @@ from paramserver.system.new_files import PRIVATE
 from paramserver.wire.job.schema import TrainSection
 
 #: Maximum number of buffers per system call, which is below the limit of every system.
-_BUFFERS = 512
+_MAX_BUFFERS_PER_WRITE = 512
 
 
 class NewSegment(NamedTuple):
@@ -156,8 +156,8 @@ class WalWriter:
 
 
 def _write_all(file: int, buffers: list[bytes | memoryview]) -> None:
-    for start in range(0, len(buffers), _BUFFERS):
-        rest = buffers[start : start + _BUFFERS]
+    for start in range(0, len(buffers), _MAX_BUFFERS_PER_WRITE):
+        rest = buffers[start : start + _MAX_BUFFERS_PER_WRITE]
         while rest:
             count = disk.write_buffers(file, rest)
             if count == sum(map(len, rest)):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 
-from paramserver.server.storage.loop_states import LOOPS
+from paramserver.server.storage.loop_states import LOOPS_FOLDER
 from paramserver.torch.loop.state.digest import digest
 from paramserver.torch.loop.state.state_file import loads
 from paramserver.training.client import Client
@@ -63,7 +63,7 @@ def _launch(options: Sequence[str], run: Path, on_step: Callable[[int, dict[str,
             launcher.terminate()
     if launcher.returncode:
         raise JobFailed(f"the run in {run} has ended with status {launcher.returncode}")
-    record = max((run / STATE_FOLDER / LOOPS).glob("*.json"))
+    record = max((run / STATE_FOLDER / LOOPS_FOLDER).glob("*.json"))
     state = loads(record.with_name(f"{record.name.partition('-')[0]}.safetensors").read_bytes())
     return json.loads(record.read_bytes())["round"], digest(state).hex()
 

@@ -176,7 +176,7 @@ class OneLoop:
             await server.start([peer.address for peer in self.servers[1:]] if server is self.servers[0] else [])
         try:
             async with asyncio.timeout(DEADLINE_S):
-                while self.jobs.waits_for:
+                while self.jobs.wait_reason:
                     await asyncio.sleep(0.002)
                 for identity in workers:
                     self._start(identity)

@@ -17,7 +17,7 @@ from tests.support.workloads.counting import ONE, connect, count, in_thread, tot
 IMPATIENT_SERVER = """
 import runpy
 from paramserver.server.jobs.programs import program_workers
-program_workers.ABANDONED_S = 0.5
+program_workers.ABANDON_TIMEOUT_S = 0.5
 runpy.run_module("paramserver.server", run_name="__main__")
 """
 

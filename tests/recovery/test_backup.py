@@ -17,7 +17,7 @@ import pytest
 
 from paramserver import Client
 from paramserver.client.connection.backup import back_up
-from paramserver.server.jobs.durability.recovery import newest_common
+from paramserver.server.jobs.durability.recovery import newest_common_version
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -54,8 +54,8 @@ def restorable_version(backup: Path) -> int:
     ranges = []
     for state in states_in(backup):
         with closing(StateDirectory(state)) as directory:
-            ranges.append([(reach.version, reach.last) for reach in directory.reaches()])
-    return newest_common(ranges) or 0
+            ranges.append([(reach.version, reach.last) for reach in directory.restorable_ranges()])
+    return newest_common_version(ranges) or 0
 
 
 def move_home(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:

@@ -286,7 +286,7 @@ def test_a_snapshot_that_a_follower_rejects_does_not_block_the_queue(cluster: Cl
         receiver = SnapshotReceiver(2)
         for reply in admin.stub.ReadSnapshot(pb.ReadSnapshotRequest()):
             receiver.add(reply.chunk)
-        return [replace(each, job_id="sent") for each in receiver.snapshots()]
+        return [replace(each, job_id="sent") for each in receiver.finish()]
 
     def resume(*parts: Snapshot) -> None:
         first = pb.ResumeRequest(job=pb.SubmitRequest(job_id="sent", job_json=json.dumps(short(train__steps=3))))

@@ -485,7 +485,7 @@ MUTATIONS = (
     ),
     Mutation(
         "roll back to the end of one server's log",
-        "server.jobs.durability.rollback:newest_common",
+        "server.jobs.durability.rollback:newest_common_version",
         "if all(any(",
         "if any(any(",
         LOGGED_SERVERS,
@@ -493,7 +493,7 @@ MUTATIONS = (
     ),
     Mutation(
         "roll back using only snapshots",
-        "server.storage.state_directory:StateDirectory._add_reach",
+        "server.storage.state_directory:StateDirectory._add_restorable_range",
         "reach(version, segments(self.path, self.tag), is_newest=not reaches)",
         "version",
         LOGGED_SERVERS,
@@ -590,7 +590,7 @@ MUTATIONS = (
     ),
     Mutation(
         "roll back to a version that some servers lack",
-        "server.jobs.durability.rollback:newest_common",
+        "server.jobs.durability.rollback:newest_common_version",
         "if all(any(",
         "if any(any(",
         SERVERS,
@@ -652,7 +652,7 @@ MUTATIONS = (
     Mutation(
         "forget the policy when the job restarts from scratch",
         "server.jobs.durability.rollback:find_restore_point",
-        "train=job.job.train",
+        "train=controller.job.train",
         "train=None",
         RESTARTS_FROM_SCRATCH,
         seed=34,

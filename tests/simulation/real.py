@@ -44,7 +44,7 @@ WATCH_EVERY_S = 2.0
 BEAT_EVERY_S = 3.0
 
 #: The simulated jobs are short.
-AHEAD_VERSIONS = 3
+MAX_LAG_VERSIONS = 3
 
 
 @cache
@@ -148,7 +148,7 @@ def surroundings(
         # Shared memory belongs to the kernel, which is not simulated.
         put(sharing, "AVAILABLE", False)
         put(control, "WATCH_EVERY_S", WATCH_EVERY_S)
-        put(log, "AHEAD_VERSIONS", AHEAD_VERSIONS)
+        put(log, "MAX_LAG_VERSIONS", MAX_LAG_VERSIONS)
         for module in (store, training):
             put(module, "CHUNK_BYTES", chunk_bytes)
         # Compiled forms give the same bits, and take seconds to compile.

@@ -40,7 +40,7 @@ from tests.simulation.loop import Clock, Process
 from tests.simulation.network import Context, Network
 from tests.simulation.oracle import Oracle, Undecided, Violation
 from tests.simulation.program import LedgerProgram
-from tests.simulation.real import AHEAD_VERSIONS, surroundings
+from tests.simulation.real import MAX_LAG_VERSIONS, surroundings
 from tests.simulation.scenario import Fault, Focus, Scenario, draw, focus_of
 from tests.simulation.situations import Situations
 
@@ -184,7 +184,7 @@ class World:
     @property
     def _has_nothing_in_common(self) -> bool:
         is_corrupted = any(oracle.corrupted for oracle in self.oracles.values())
-        return is_corrupted and self._jobs is not None and "nothing was deleted" in self._jobs.waits_for
+        return is_corrupted and self._jobs is not None and "nothing was deleted" in self._jobs.wait_reason
 
     def _end(self) -> None:
         """Kill servers once more, to check that a reported end is durable."""
@@ -219,7 +219,7 @@ class World:
             return "the server has no job"
         engine = self._jobs.controller.engine
         waits = "; ".join(wait.reason for wait in engine.waits(self.clock.now))
-        waits += self._jobs.waits_for
+        waits += self._jobs.wait_reason
         return f"phase {engine.phase}, clocks {engine.clocks}, version {engine.version}; {waits}"
 
     # The servers.
@@ -246,7 +246,7 @@ class World:
 
     def server_ended(self, host: Host) -> None:
         jobs = host.decides
-        if jobs is not None and jobs.controller is not None and jobs.followers.is_open and not self._disk_failed:
+        if jobs is not None and jobs.controller is not None and jobs.followers.all_connected and not self._disk_failed:
             run = jobs.controller
             if run.engine.phase in ("train", "done", "stopped"):
                 self.oracles[run.job_id].promise_version(run.engine.version)
@@ -344,11 +344,11 @@ class World:
             return
         self.situations.look(host.number, jobs)
         for session in jobs.sessions.values():
-            if len(session._outbox) > MAX_QUEUED_ANSWERS + AHEAD_VERSIONS:
+            if len(session._outbox) > MAX_QUEUED_ANSWERS + MAX_LAG_VERSIONS:
                 raise Violation(f"{len(session._outbox)} answers wait for worker {session.name}")
         if isinstance(jobs, JobManager):
             self._look_at_lead(jobs)
-            if not jobs.followers.is_open:
+            if not jobs.followers.all_connected:
                 # The servers are still agreeing on where the next run begins.
                 return
         run = _current(jobs)
@@ -364,7 +364,9 @@ class World:
         if isinstance(jobs, Follower):
             first = self._jobs
             # Until the servers agree on where to begin, the coordinator still has the previous run.
-            is_led = isinstance(first, JobManager) and first.followers.is_open and first.cluster == jobs.cluster != b""
+            is_led = (
+                isinstance(first, JobManager) and first.followers.all_connected and first.cluster == jobs.cluster != b""
+            )
             if (
                 is_led
                 and first is not None
@@ -375,8 +377,8 @@ class World:
             return
         if isinstance(run.wal, WriteAheadLog) and run.job.train.mode != "sync":
             behind = run.wal._promised - run.wal.durable
-            if behind > AHEAD_VERSIONS + len(engine.shards):
-                raise Violation(f"training is {behind} versions ahead of the disk, allowed are {AHEAD_VERSIONS}")
+            if behind > MAX_LAG_VERSIONS + len(engine.shards):
+                raise Violation(f"training is {behind} versions ahead of the disk, allowed are {MAX_LAG_VERSIONS}")
         if len(engine.barrier.arrived) > len(engine.shards):
             raise Violation(f"{len(engine.barrier.arrived)} gradients are in a round of {len(engine.shards)} shards")
         if self._switch_in_round and engine.barrier.arrived:
@@ -384,7 +386,7 @@ class World:
             self._by_client(self._switch(number))
 
     def _look_at_lead(self, jobs: JobManager) -> None:
-        if jobs.followers.is_open and jobs.cluster != self._led:
+        if jobs.followers.all_connected and jobs.cluster != self._led:
             self._led = jobs.cluster
             self._leads += 1
             self.tell(f"all servers are connected{self._describe_run(self._first)}")

@@ -16,7 +16,7 @@ def test_a_worker_reconnects_to_all_servers_when_it_loses_a_follower(monkeypatch
             servers = Servers(3)
             monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
             try:
-                while not servers.coordinator.followers.is_open:
+                while not servers.coordinator.followers.all_connected:
                     await asyncio.sleep(0.001)
                 worker = asyncio.create_task(servers.work("w", at_once))
                 servers.workers = {"w": worker}

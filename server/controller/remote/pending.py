@@ -111,7 +111,7 @@ class PendingTensors:
             case "logged":
                 # There is no log while the servers roll back to an earlier version.
                 if wal is not None:
-                    wal.reported(remote.partition, report.logged.safe, report.logged.error)
+                    wal.on_follower_progress(remote.partition, report.logged.safe, report.logged.error)
             case "initialised":
                 self.uninitialised.discard(remote.partition)
                 self._remote_layouts.add(report.initialised.layout_digest)

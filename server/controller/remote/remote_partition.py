@@ -193,7 +193,7 @@ class RemotePartition:
             receiver.add(reply.chunk)
         if not receiver.nbytes:
             return None
-        return (await asyncio.get_running_loop().run_in_executor(None, receiver.snapshots))[0]
+        return (await asyncio.get_running_loop().run_in_executor(None, receiver.finish))[0]
 
     def read(self, number: int, table: int | None = None) -> AsyncIterator[pb.ReadResponse]:
         """Stream what the follower has copied for a capture: its flat vector, one of its tables, or a snapshot."""

@@ -20,10 +20,10 @@ from paramserver.wire.job.schema import Job
 log = logging.getLogger(__name__)
 
 #: Seconds between write attempts while training waits for the disk.
-RETRY_S = 1.0
+RETRY_INTERVAL_S = 1.0
 
 #: Phases that begin with a snapshot, of the first or the last θ.
-_MILESTONES = ("train", "done", "stopped")
+_MILESTONE_PHASES = ("train", "done", "stopped")
 
 
 class Checkpointer:
@@ -62,7 +62,7 @@ class Checkpointer:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot")
         #: The snapshot that was started last, until its outcome is recorded.
         self._pending: asyncio.Future[Saved] | None = None
-        self._saving_on_request = asyncio.Lock()
+        self._manual_save_lock = asyncio.Lock()
         #: Held while this server writes its part. Until then, all servers keep their snapshots of `_common_version`.
         self.completing = asyncio.Lock()
         self._phase = controller.engine.phase
@@ -83,7 +83,7 @@ class Checkpointer:
         """Take a snapshot if the job has reached a milestone or has a new policy."""
         phase = self._controller.engine.phase
         job = self._controller.job
-        if (phase != self._phase and phase in _MILESTONES) or job is not self._job:
+        if (phase != self._phase and phase in _MILESTONE_PHASES) or job is not self._job:
             self._start_snapshot()
         self._phase = phase
         self._job = job
@@ -95,15 +95,15 @@ class Checkpointer:
             NotReady: if there are no parameters yet.
             StateError: if it cannot be written.
         """
-        if self._controller.engine.phase not in _MILESTONES:
+        if self._controller.engine.phase not in _MILESTONE_PHASES:
             raise NotReady(f"the job is in its {self._controller.engine.phase} phase: there is nothing to save")
         # Snapshots are taken one at a time, because each holds a copy of θ.
-        async with self._saving_on_request:
+        async with self._manual_save_lock:
             await self.until_idle()
             try:
                 return await asyncio.shield(self._start_snapshot())
             except Exception as error:
-                raise StateError(why_no_snapshot(error)) from error
+                raise StateError(describe_snapshot_error(error)) from error
 
     async def until_idle(self) -> None:
         """Wait until no snapshot is being written. The last one may have failed, see `error`."""
@@ -201,13 +201,13 @@ class Checkpointer:
 
     def _request(self) -> None:
         if self._requested is None:
-            delay_s = RETRY_S if self._wal is not None and self._wal.error else 0.0
+            delay_s = RETRY_INTERVAL_S if self._wal is not None and self._wal.error else 0.0
             self._requested = asyncio.get_running_loop().call_later(delay_s, self._on_request)
 
     def _on_request(self) -> None:
         self._requested = None
-        if self._controller.engine.phase not in _MILESTONES:
-            # A snapshot of a failed job has no parameters, and would replace snapshots that do.
+        if self._controller.engine.phase not in _MILESTONE_PHASES:
+            # Never snapshot a failed job: the snapshot would have no parameters, and would replace usable ones.
             return
         if self._pending is None:
             self._start_snapshot()
@@ -219,7 +219,7 @@ class Checkpointer:
         return self._controller.engine.version, self._controller.engine.phase, self._controller.job
 
     def _is_due(self) -> bool:
-        return self._controller.engine.phase in _MILESTONES and self._saved_state != self._state
+        return self._controller.engine.phase in _MILESTONE_PHASES and self._saved_state != self._state
 
     def _start_snapshot(self) -> asyncio.Future[Saved]:
         if self._pending is not None:
@@ -233,7 +233,7 @@ class Checkpointer:
     def _copy(self) -> tuple[Snapshot, list[Answer]]:
         """Copy this server's state, and tell the others to save theirs."""
         if self._controller.engine.phase == "failed":
-            # A snapshot of a failed job has no parameters, and would replace snapshots that do.
+            # Never snapshot a failed job: the snapshot would have no parameters, and would replace usable ones.
             raise StateError("the job has failed; its earlier snapshots stay")
         snapshot = self._controller.snapshot()
         self._saved_state = self._state
@@ -250,7 +250,7 @@ class Checkpointer:
         async with self.completing:
             saved = await loop.run_in_executor(self._thread, self._directory.save, snapshot, self._common_version)
         self._common_version = None if snapshot.engine is None else snapshot.version
-        # The hash of a part is not that of θ.
+        # With followers, omit the hash, because it covers only this server's partition of θ.
         return saved._replace(theta_sha256="") if answers else saved
 
     def _describe_effect(self) -> str:
@@ -265,7 +265,7 @@ class Checkpointer:
             return
         error = done.exception()
         if error is not None:
-            reason = why_no_snapshot(error)
+            reason = describe_snapshot_error(error)
             is_new_reason = reason != self.error
             if not self.error:
                 self._failing_since = time.monotonic()
@@ -276,11 +276,12 @@ class Checkpointer:
             self._timer = self._start_timer()
             if self._wal is not None:
                 self._wal.snapshot_failed(self.error)
-            # The status shows how long snapshots have been failing. A line for every attempt would fill the log.
+            # Log each new reason only once, to avoid flooding the log. The status shows how long the failure has
+            # lasted.
             if is_new_reason:
                 log.error("%s%s", reason, self._describe_effect())
             if isinstance(error, JobError):
-                # No later attempt would succeed, and the next job waits for this one to be saved.
+                # Fail the job: no retry can succeed, and an unsaved job blocks the queue.
                 self._controller.feed(ev.Unusable(str(error), "job"))
         else:
             # Logging every snapshot at INFO would drown out the other lines.
@@ -303,6 +304,6 @@ class Checkpointer:
             self._request()
 
 
-def why_no_snapshot(error: BaseException) -> str:
+def describe_snapshot_error(error: BaseException) -> str:
     """Return the message for an error that has prevented a snapshot."""
     return str(error) if isinstance(error, StateError) else f"no snapshot: {type(error).__name__}: {error}"

@@ -56,7 +56,7 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     cause, reason = _why_over(job, state, parameters, total) or ("", "")
     state = state.model_copy(update={"total_steps": total, "cause": cause, "reason": reason})
     if not reason:
-        return _training_again(snapshot, state, parameters)
+        return _undo_job_end(snapshot, state, parameters)
     is_scored = not job.is_scored_by_workers or state.validation.version == state.version
     is_done = state.phase == "done" or is_scored
     return replace(snapshot, engine=state.model_copy(update={"phase": "done" if is_done else "train"}))
@@ -177,7 +177,7 @@ def _why_over(job: Job, state: EngineState, parameters: Parameters, total: int) 
     return None
 
 
-def _training_again(snapshot: Snapshot, state: EngineState, parameters: Parameters) -> Snapshot:
+def _undo_job_end(snapshot: Snapshot, state: EngineState, parameters: Parameters) -> Snapshot:
     """Undo what the end of the job has done to a snapshot."""
     validation = state.validation
     validations = snapshot.validations
@@ -192,6 +192,7 @@ def _training_again(snapshot: Snapshot, state: EngineState, parameters: Paramete
         parameters = replace(parameters, theta=np.asarray(trial, parameters.layout.dtype))
         version = version - 1
     state = state.model_copy(update={"phase": "train", "version": version, "validation": validation})
-    # A private job that was done has erased its secret. Its further steps are new, so any secret serves for them.
+    # Generate a new secret if a finished private job has erased its own. Any secret will do, because no step is
+    # repeated.
     secret = snapshot.secret or new_secret(snapshot.job)
     return replace(snapshot, engine=state, parameters=parameters, validations=validations, secret=secret)

@@ -30,7 +30,7 @@ class Persistence:
 
     Args:
         directory: the state directory; None if nothing survives the process.
-        load: loads the user's methods that jobs name.
+        load: loads the user-defined classes, such as optimizers, that jobs refer to.
         current: returns the current job.
     """
 
@@ -47,7 +47,7 @@ class Persistence:
             LoopStates(None, KEPT_JOBS) if directory is None else LoopStates(directory.path, directory.kept_jobs)
         )
 
-    def save_submission(self, first: Snapshot, record: JobRecord, job_list: JobList) -> None:
+    def save_submission(self, initial_snapshot: Snapshot, record: JobRecord, job_list: JobList) -> None:
         """Write a new job to the state directory. It replaces the previous job there.
 
         Raises:
@@ -58,29 +58,29 @@ class Persistence:
         # Blocking is harmless here: no job is running, so no worker has to wait.
         try:
             job_list.prepare_start(record, self._current())
-            if first.job.server.durability == "none":
+            if initial_snapshot.job.server.durability == "none":
                 self._directory.clear()
                 remove_segments(self._directory.path)
             else:
-                self._directory.begin(first)
+                self._directory.begin(initial_snapshot)
         except StateError as error:
             raise StateError(f"the server takes no new job, because it cannot save one: {error}") from None
 
-    def begin(self, job: RunningJob) -> None:
+    def begin(self, controller: RunningJob) -> None:
         """Start saving a job that has just become the current one."""
         self.checkpointer = None
         directory = self._directory
-        if directory is None or job.job.server.durability == "none":
+        if directory is None or controller.job.server.durability == "none":
             log.warning("durability is %s", self.describe())
             return
-        remove_segments(directory.path, but_of=directory.tag)
-        if not isinstance(job, Controller):
-            self.checkpointer = Checkpointer(job, directory, wal=None, remotes=(), common_version=None)
+        remove_segments(directory.path, except_tag=directory.tag)
+        if not isinstance(controller, Controller):
+            self.checkpointer = Checkpointer(controller, directory, wal=None, remotes=(), common_version=None)
             return
-        if job.job.server.durability == "log":
-            job.wal = WriteAheadLog(job, directory, len(job.remotes))
-        common_version = None if job.store is None else job.engine.version
-        self.checkpointer = Checkpointer(job, directory, job.wal, job.remotes, common_version)
+        if controller.job.server.durability == "log":
+            controller.wal = WriteAheadLog(controller, directory, len(controller.remotes))
+        common_version = None if controller.store is None else controller.engine.version
+        self.checkpointer = Checkpointer(controller, directory, controller.wal, controller.remotes, common_version)
 
     @asynccontextmanager
     async def replacing_job(self) -> AsyncIterator[None]:
@@ -89,8 +89,8 @@ class Persistence:
         Raises:
             StateError: if the current job cannot be saved.
         """
-        job = self._current()
-        # The last snapshot of this job must not overwrite the first of the next one.
+        controller = self._current()
+        # Detach the checkpointer, so that a late snapshot of this job cannot overwrite the next job's first snapshot.
         checkpointer = self.checkpointer
         self.checkpointer = None
         if checkpointer is None:
@@ -101,7 +101,7 @@ class Persistence:
             yield
         except BaseException:
             # The job stays the current one, but the followers may have left it already.
-            if job is not None and job.inbox.closed_by is None:
+            if controller is not None and controller.inbox.closed_by is None:
                 checkpointer.resume()
                 self.checkpointer = checkpointer
             else:
@@ -127,10 +127,10 @@ class Persistence:
             NotReady: if there are no parameters.
             StateError: if the server keeps no snapshots of the job, or cannot write one.
         """
-        job = self._current()
-        if job is None:
+        controller = self._current()
+        if controller is None:
             raise NotReady("no job was submitted")
-        if job.state_saver is not None:
+        if controller.state_saver is not None:
             raise StateError(f"a script saves its state by itself, also when it is stopped: {self.describe()}")
         if self.checkpointer is None:
             raise StateError(f"durability is {self.describe()}")
@@ -138,9 +138,9 @@ class Persistence:
 
     async def save_before_stop(self, stopped_by: str = "") -> None:
         """Let the workers upload their state, if the job has one there; see `WorkerStateSaver.save_before_stop`."""
-        job = self._current()
-        if job is not None and job.state_saver is not None:
-            await job.state_saver.save_before_stop(stopped_by)
+        controller = self._current()
+        if controller is not None and controller.state_saver is not None:
+            await controller.state_saver.save_before_stop(stopped_by)
 
     @asynccontextmanager
     async def holding_snapshot(self) -> AsyncIterator[None]:
@@ -155,21 +155,21 @@ class Persistence:
     @property
     def saver(self) -> Checkpointer | WorkerStateSaver | None:
         """The object that saves the progress of the current job; None if it is not saved."""
-        job = self._current()
-        if job is not None and job.state_saver is not None:
-            return job.state_saver
+        controller = self._current()
+        if controller is not None and controller.state_saver is not None:
+            return controller.state_saver
         return self.checkpointer
 
     def describe(self) -> str:
         """Describe what survives the end of this process."""
         if self.checkpointer is not None and self.saver is not None:
             return self.saver.describe()
-        job = self._current()
-        if job is None:
+        controller = self._current()
+        if controller is None:
             return ""
         if self._directory is None:
             why = "the server has no state directory (--state)"
-        elif job.job.server.durability == "none":
+        elif controller.job.server.durability == "none":
             why = "as the job asks for"
         else:
             why = "its files were removed for the next job"
@@ -181,15 +181,15 @@ class Persistence:
         Raises:
             Unreachable: if a follower is lost, since all servers then return to an earlier version.
         """
-        job = self._current()
-        if job is not None and not is_given_up(job):
-            # The last event may be only partly handled.
-            await job.inbox.until_handled()
+        controller = self._current()
+        if controller is not None and not is_given_up(controller):
+            # Wait for the last event, which may be only partly handled.
+            await controller.inbox.until_handled()
         if self.checkpointer is not None:
             await self.checkpointer.until_idle()
         await self.loop_states.until_written()
-        if isinstance(job, Controller) and not is_given_up(job):
-            _check_remotes(job)
+        if isinstance(controller, Controller) and not is_given_up(controller):
+            _check_remotes(controller)
 
     async def until_saved(self, change: str) -> None:
         """Wait until a change to a durable job is on disk; `change` describes it in the error message.
@@ -204,28 +204,28 @@ class Persistence:
                 "can be written, `paramserver checkpoint` saves it"
             )
 
-    async def last_snapshot(self, job: RunningJob) -> Snapshot:
+    async def last_snapshot(self, controller: RunningJob) -> Snapshot:
         """Return the state from which the current job can continue, which may be its beginning."""
-        if is_given_up(job):
-            return Snapshot.first(job.job_id, job.submitted)
-        snapshot = await job.inbox.between_events(job.snapshot)
-        if snapshot.engine is not None or job.engine.phase != "failed" or not isinstance(job, Controller):
+        if is_given_up(controller):
+            return Snapshot.first(controller.job_id, controller.submitted)
+        snapshot = await controller.inbox.between_events(controller.snapshot)
+        if snapshot.engine is not None or controller.engine.phase != "failed" or not isinstance(controller, Controller):
             return snapshot
-        # The failure may have corrupted θ in memory.
+        # Read the state from disk, because the failure may have corrupted θ in memory.
         await self.until_idle()
-        if job.wal is not None:
-            await job.wal.until_written()
-        saved = await asyncio.get_running_loop().run_in_executor(None, self._read_newest, job)
+        if controller.wal is not None:
+            await controller.wal.until_written()
+        saved = await asyncio.get_running_loop().run_in_executor(None, self._read_newest, controller)
         return saved or snapshot
 
-    def _read_newest(self, job: Controller) -> Snapshot | None:
+    def _read_newest(self, controller: Controller) -> Snapshot | None:
         if self._directory is None:
             return None
-        snapshot = self._directory.newest(job.engine.version)
-        if snapshot is None or snapshot.job_id != job.job_id:
+        snapshot = self._directory.newest(controller.engine.version)
+        if snapshot is None or snapshot.job_id != controller.job_id:
             return None
-        # The logs of other servers may be shorter.
-        until = None if job.wal is None else max(snapshot.version, job.wal.durable)
+        # Replay only up to the version that is durable everywhere, because the followers' logs may be shorter.
+        until = None if controller.wal is None else max(snapshot.version, controller.wal.durable)
         return replay_log(self._directory, snapshot, self._load, until)
 
     async def close(self) -> None:
@@ -237,10 +237,10 @@ class Persistence:
         await self.loop_states.close()
 
 
-def _check_remotes(job: Controller) -> None:
+def _check_remotes(controller: Controller) -> None:
     """Raise the error with which a follower was lost, if one was."""
-    if job.inbox.closed_by is not None:
-        raise job.inbox.closed_by
-    for remote in job.remotes:
+    if controller.inbox.closed_by is not None:
+        raise controller.inbox.closed_by
+    for remote in controller.remotes:
         if remote.broken.done():
             remote.broken.result()

@@ -20,14 +20,14 @@ from paramserver.wire.job.schema import TrainSection
 log = logging.getLogger(__name__)
 
 
-def newest_common(reaches: Sequence[Sequence[tuple[int, int]]]) -> int | None:
+def newest_common_version(ranges_by_server: Sequence[Sequence[tuple[int, int]]]) -> int | None:
     """Return the newest version that every server can restore; None if there is none.
 
-    `reaches` lists, for each server, the ranges of versions that it can restore from its snapshots and logs.
+    `ranges_by_server` lists, for each server, the ranges of versions that it can restore from its snapshots and logs.
     """
-    ends = {end for ranges in reaches for pair in ranges for end in pair}
+    ends = {end for ranges in ranges_by_server for pair in ranges for end in pair}
     for version in sorted(ends, reverse=True):
-        if all(any(first <= version <= last for first, last in ranges) for ranges in reaches):
+        if all(any(first <= version <= last for first, last in ranges) for ranges in ranges_by_server):
             return version
     return None
 

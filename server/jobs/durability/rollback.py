@@ -11,9 +11,9 @@ from typing import NamedTuple
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.running_job import RunningJob
 from paramserver.server.engine import events as ev
-from paramserver.server.jobs.durability.recovery import newest_common, read_version
+from paramserver.server.jobs.durability.recovery import newest_common_version, read_version
 from paramserver.server.jobs.followers import Followers
-from paramserver.server.storage.state_directory import Reach, StateDirectory
+from paramserver.server.storage.state_directory import RestorableRange, StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
@@ -38,17 +38,17 @@ class RestorePoint(NamedTuple):
 
 
 async def find_restore_point(
-    job: RunningJob,
+    controller: RunningJob,
     directory: StateDirectory | None,
     followers: Followers,
-    followings: Sequence[pb.Following],
+    follower_states: Sequence[pb.Following],
     load: Loader,
 ) -> RestorePoint | None:
     """Return the newest state of a job that all servers can restore. If it cannot continue, give it up and return None.
 
     Args:
         directory: where this server has saved the job; None if the job is not durable.
-        followings: what each follower can restore.
+        follower_states: what each follower can restore.
 
     Raises:
         MissingState: if a server has lost its state.
@@ -58,54 +58,60 @@ async def find_restore_point(
     local = []
     if directory is not None:
         # In a thread, since reading large snapshots takes seconds.
-        local = [reach for reach in await loop.run_in_executor(None, directory.reaches) if reach.job_id == job.job_id]
+        local = [
+            reach
+            for reach in await loop.run_in_executor(None, directory.restorable_ranges)
+            if reach.job_id == controller.job_id
+        ]
     ranges = [[(reach.version, reach.last) for reach in local]]
-    ranges += [_restorable_ranges(following, job) for following in followings]
-    version = newest_common(ranges)
-    if version is None and not _may_start_again(job, directory is not None, followers, local, ranges):
+    ranges += [_restorable_ranges(follower_state, controller) for follower_state in follower_states]
+    version = newest_common_version(ranges)
+    if version is None and not _may_start_again(controller, directory is not None, followers, local, ranges):
         return None
     # Keep a policy change that was made before the first θ.
-    beginning = Snapshot(job.job_id, job.submitted, train=job.job.train, submitted_by=job.submitted_by)
+    beginning = Snapshot(
+        controller.job_id, controller.submitted, train=controller.job.train, submitted_by=controller.submitted_by
+    )
     if directory is None or version is None:
         return RestorePoint(version, beginning, beginning)
     return RestorePoint(version, await loop.run_in_executor(None, read_version, directory, version, load), beginning)
 
 
 def _may_start_again(
-    job: RunningJob,
+    controller: RunningJob,
     is_durable: bool,
     followers: Followers,
-    local: Sequence[Reach],
+    local: Sequence[RestorableRange],
     ranges: Sequence[Sequence[tuple[int, int]]],
 ) -> bool:
-    """Decide on a job of which the servers have no common version. If it cannot start again, give it up."""
-    assert isinstance(job, Controller), "only a training job can have followers"
+    """Return whether a job with no common version may restart from scratch. If not, abandon the job."""
+    assert isinstance(controller, Controller), "only a training job can have followers"
     # This server writes last, so each of its snapshots once existed on all servers. If the end of the job was not
     # announced, it may not have been saved anywhere.
     is_end_saved = bool(local) and local[0].phase != "train"
-    if job.engine.phase == "failed" or (job.engine.ended and is_end_saved):
-        reason = followers.describe_missing(job.job_id, ranges)
-        log.error("job %s has ended, but its parameters cannot be read: %s", job.job_id, reason)
-        job.inbox.close(NotReady(reason))
+    if controller.engine.phase == "failed" or (controller.engine.ended and is_end_saved):
+        reason = followers.describe_missing(controller.job_id, ranges)
+        log.error("job %s has ended, but its parameters cannot be read: %s", controller.job_id, reason)
+        controller.inbox.close(NotReady(reason))
         return False
-    if job.engine.phase not in ("train", "done", "stopped"):
+    if controller.engine.phase not in ("train", "done", "stopped"):
         return True
     if not is_durable:
-        reason = f"{followers.why_not_open}; nothing of the job is kept, so it cannot continue"
-        job.engine.handle(ev.Broken(reason), time.monotonic())
-        job.inbox.close(NotReady(f"the parameters of job {job.job_id} are gone with a server"))
+        reason = f"{followers.why_not_connected}; nothing of the job is kept, so it cannot continue"
+        controller.engine.handle(ev.Broken(reason), time.monotonic())
+        controller.inbox.close(NotReady(f"the parameters of job {controller.job_id} are gone with a server"))
         return False
     if local:
-        raise MissingState(followers.describe_missing(job.job_id, ranges))
-    log.warning("job %s starts again: no snapshot of it was on the disks of all servers yet", job.job_id)
+        raise MissingState(followers.describe_missing(controller.job_id, ranges))
+    log.warning("job %s starts again: no snapshot of it was on the disks of all servers yet", controller.job_id)
     return True
 
 
-def _restorable_ranges(following: pb.Following, job: RunningJob) -> list[tuple[int, int]]:
+def _restorable_ranges(follower_state: pb.Following, controller: RunningJob) -> list[tuple[int, int]]:
     """Return the ranges of a job's versions that a follower can restore."""
     # Jobs are compared by id, since servers of different releases may write the same job with different keys.
-    if following.job_id != job.job_id:
+    if follower_state.job_id != controller.job_id:
         return []
-    # At the end of a line search, only the coordinator's version advances once more; see `belongs_to`.
-    extra = 1 if job.job.optimizer.uses_line_search else 0
-    return [(first, last + extra) for first, last in zip(following.versions, following.reaches, strict=True)]
+    # At the end of a line search, only the coordinator's version advances once more; see `versions_compatible`.
+    extra = 1 if controller.job.optimizer.uses_line_search else 0
+    return [(first, last + extra) for first, last in zip(follower_state.versions, follower_state.reaches, strict=True)]

@@ -21,7 +21,7 @@ from paramserver.wire.job.program_section import PROGRAM
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.ownership import KeyIdentity
 
-_NEW_NAME = "To start a new run, choose another name"
+_NEW_NAME_ADVICE = "To start a new run, choose another name"
 
 
 class ProgramProgress(NamedTuple):
@@ -44,7 +44,7 @@ class ProgramJobs:
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
         #: Held from the search for a name until the job is created or changed. Taken before the queue's lock.
-        self._deciding = asyncio.Lock()
+        self._decision_lock = asyncio.Lock()
 
     async def open(self, name: str, job: Job | None, caller: Caller, finished_ok: bool) -> tuple[str, Job]:
         """Create, join or extend the job with a name, and return its id and its settings. Without `job`, only join.
@@ -58,7 +58,7 @@ class ProgramJobs:
             raise RequestError("the job needs a name")
         if job is not None:
             self._check(job)
-        async with self._deciding:
+        async with self._decision_lock:
             self._jobs.followers.check()
             if not self._exists(name):
                 return await self._create(name, job, caller)
@@ -109,10 +109,10 @@ class ProgramJobs:
         differing = differing_arguments(saved, job)
         has_ended = self._end_of(record.job_id) is not None
         is_longer = len(differing) == 1 and (job.train.steps or 0) > (saved.train.steps or 0)
-        # If workers are training with fewer steps, one of the two numbers is a mistake.
+        # Refuse to extend a job that has active workers: one of the two step counts must be a mistake.
         if not is_longer or (not has_ended and self._jobs.programs.has_active_workers(record.job_id)):
             state = "has already ended, and had" if has_ended else "exists with"
-            advice = _NEW_NAME if has_ended else f"To join it, use its settings. {_NEW_NAME}"
+            advice = _NEW_NAME_ADVICE if has_ended else f"To join it, use its settings. {_NEW_NAME_ADVICE}"
             listed = "; ".join(differing)
             raise RequestError(f"job {record.name} {state} other settings. In your call, {listed}. {advice}")
         if caller.key.role == "worker":
@@ -132,7 +132,7 @@ class ProgramJobs:
         if await self._jobs.queue.resume(record.job_id, job, caller):
             return
         if record.steps or not self._jobs.keeps_results:
-            raise RequestError(f"job {record.name} cannot continue: the server no longer has its θ. {_NEW_NAME}")
+            raise RequestError(f"job {record.name} cannot continue: the server no longer has its θ. {_NEW_NAME_ADVICE}")
         # The job never had parameters, so nothing is lost if it starts from the beginning.
         await self._jobs.queue.submit(record.job_id, job, caller)
 
@@ -144,8 +144,8 @@ class ProgramJobs:
         to_continue = "increase steps" if end.status == "done" else f"run `paramserver resume {name}` first"
         to_accept = "" if end.status == "failed" else ". To get its result without training, pass finished_ok=True"
         raise RequestError(
-            f"job {record.name} has already ended ({end.status}: {end.reason}). {_NEW_NAME}. To continue this one, "
-            f"{to_continue}{to_accept}"
+            f"job {record.name} has already ended ({end.status}: {end.reason}). {_NEW_NAME_ADVICE}. "
+            f"To continue this one, {to_continue}{to_accept}"
         )
 
     def record_of(self, job: str, key: KeyIdentity) -> JobRecord:
@@ -156,7 +156,7 @@ class ProgramJobs:
             RequestError: if the key may not compute for it, or it is not that of a program.
         """
         job_list = self._jobs.job_list
-        record = job_list.owned(job_list.id_of(job), key, computes=True)
+        record = job_list.check_access(job_list.id_of(job), key, computes=True)
         if record is None:
             names = [each.name for each in job_list.records if len(each.name) <= 32]
             hint = did_you_mean(job[:40], names[-100:]) or "."
@@ -211,7 +211,7 @@ class ProgramJobs:
         jobs = self._jobs
         jobs.followers.check()
         if self._is_abandoned(job_id):
-            async with self._deciding:
+            async with self._decision_lock:
                 await self._resume_if_abandoned(job_id)
         if self._end_of(job_id) is not None and jobs.job_list.current_id == job_id:
             await jobs.persistence.until_idle()
@@ -219,7 +219,7 @@ class ProgramJobs:
             if jobs.persistence.saver is not None and jobs.persistence.saver.disk_error and not is_failed:
                 return ProgramProgress("train", f"the server to save the result: {jobs.persistence.saver.disk_error}")
         if (controller := self.running(job_id)) is not None:
-            return ProgramProgress(controller.phase, _awaited_by(controller), tuple(controller.engine.clocks))
+            return ProgramProgress(controller.phase, _describe_wait(controller), tuple(controller.engine.clocks))
         if (end := self._end_of(job_id)) is None:
             return ProgramProgress("waiting", self._describe_running_job())
         clocks: tuple[int, ...] = ()
@@ -234,7 +234,9 @@ class ProgramJobs:
             return f"its turn: {self._jobs.queue.obstacle or 'the previous job is ending'}"
         text = f"job {record.name}, because the server runs one job at a time."
         if controller.job.program is not None and not self._jobs.programs.has_streams(record.job_id):
-            text += f" That job is paused after {self._jobs.programs.patience_s(controller):g} s without a worker."
+            text += (
+                f" That job is paused after {self._jobs.programs.abandon_timeout_s(controller):g} s without a worker."
+            )
         return f"{text} To end it now: paramserver stop {shlex.quote(record.name)}"
 
     async def stop(self, record: JobRecord, reason: str, caller: Caller, leaving_rank: int | None) -> bool:
@@ -250,7 +252,7 @@ class ProgramJobs:
         return self._end_of(record.job_id) is not None
 
 
-def _awaited_by(controller: Controller) -> str:
+def _describe_wait(controller: Controller) -> str:
     engine = controller.engine
     if controller.wal is not None and controller.wal.error:
         return f"the server's disk: {controller.wal.error}"

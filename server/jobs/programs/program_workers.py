@@ -16,15 +16,15 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, Unreachable
 
 #: A program's job is paused for a waiting job after this many seconds without a worker.
-ABANDONED_S = 60.0
+ABANDON_TIMEOUT_S = 60.0
 
-#: Replaces `ABANDONED_S` until the first update, before which most new programs crash.
-UNUSED_S = 10.0
+#: Replaces `ABANDON_TIMEOUT_S` until the first update, before which most new programs crash.
+STARTUP_ABANDON_TIMEOUT_S = 10.0
 
 #: After the end of a job, its workers have this many seconds to read the result before the next job may start.
-RESULT_S = 10.0
+RESULT_READ_GRACE_S = 10.0
 
-_POLL_S = 0.01
+_POLL_INTERVAL_S = 0.01
 
 
 class SessionRegistry(Protocol):
@@ -50,18 +50,18 @@ class ProgramWorkers:
         #: When a worker of the current job was last present, or else when the job began.
         self._present_at = time.monotonic()
         #: The ranks that have left the loop of the current job early, and have not returned.
-        self._departed: set[int] = set()
+        self._departed_ranks: set[int] = set()
 
     def begin_job(self) -> None:
         """Forget the workers of the previous job."""
-        self._departed.clear()
+        self._departed_ranks.clear()
         self.note_presence()
 
     def depart(self, controller: RunningJob, rank: int) -> bool:
         """Note that a rank leaves the running job early, and return whether the job can no longer finish."""
         if rank < controller.job.data.shards:
-            self._departed.add(rank)
-        return is_blocked(controller.job, len(self._departed))
+            self._departed_ranks.add(rank)
+        return is_blocked(controller.job, len(self._departed_ranks))
 
     def note_presence(self) -> None:
         """Restart the time after which the current job counts as abandoned."""
@@ -91,7 +91,7 @@ class ProgramWorkers:
             Unreachable: if that process is silent. Its machine may be gone, so the new worker tries again.
         """
         if join.program == self._manager.job_list.current_id:
-            self._departed.difference_update(join.accepts)
+            self._departed_ranks.difference_update(join.accepts)
         holder = self.holder_of(join.program, join.accepts[0]) if join.accepts else None
         if holder is None or holder.name == join.worker:
             return
@@ -108,24 +108,30 @@ class ProgramWorkers:
         worker = None if controller is None else controller.engine.workers.get(session.name)
         return worker is not None and time.monotonic() > worker.last_seen + SILENCE_THRESHOLD_S
 
-    def patience_s(self, controller: RunningJob) -> float:
+    def abandon_timeout_s(self, controller: RunningJob) -> float:
         """Return how long a job may have no worker while another job is waiting."""
-        return ABANDONED_S if controller.engine.version or self.sessions_of(controller.job_id) else UNUSED_S
+        return (
+            ABANDON_TIMEOUT_S
+            if controller.engine.version or self.sessions_of(controller.job_id)
+            else STARTUP_ABANDON_TIMEOUT_S
+        )
 
     def stop_if_abandoned(self, controller: RunningJob) -> None:
         """Stop a program's job that has no workers and holds up another job. Call this about once a second."""
         if controller.job.program is None or self.has_streams(controller.job_id):
             self.note_presence()
-        elif self._manager.job_list.waiting and time.monotonic() > self._present_at + self.patience_s(controller):
-            reason = f"it had no worker for {self.patience_s(controller):g} s, and another job was waiting"
+        elif self._manager.job_list.waiting and time.monotonic() > self._present_at + self.abandon_timeout_s(
+            controller
+        ):
+            reason = f"it had no worker for {self.abandon_timeout_s(controller):g} s, and another job was waiting"
             controller.feed(ev.StopRequested(reason, "abandoned"))
 
     async def until_gone(self, controller: RunningJob) -> None:
         """Give the workers of a job that has ended some time to read its result."""
-        deadline = controller.engine.ended_at + RESULT_S
+        deadline = controller.engine.ended_at + RESULT_READ_GRACE_S
         is_abandoned = controller.engine.cause == "abandoned"
         while self.sessions_of(controller.job_id) and not is_abandoned and time.monotonic() < deadline:
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         for session in self.sessions_of(controller.job_id):
             if session.is_unary:
                 self._manager.leave(session, "the job has ended")

@@ -65,7 +65,7 @@ class ShardRecord(BaseModel):
 class EngineState(BaseModel):
     """The engine's state at one version of θ; `Engine.state` writes it and `Engine.restored` reads it.
 
-    It leaves out the open round, whose gradients are computed again with the same bits.
+    It omits the open round, whose gradients are recomputed with bitwise identical results.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
@@ -75,7 +75,7 @@ class EngineState(BaseModel):
     reason: str
     cause: Cause = ""
     version: int
-    #: An error for each invalid entry would take a thousand times the memory of its JSON.
+    #: Validation stops at the first error: one error per invalid entry would take a thousand times the JSON's memory.
     shards: tuple[ShardRecord, ...] = Field(fail_fast=True)
     total_steps: int
     #: Followers leave this field and the next ones at their defaults.

@@ -15,13 +15,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from paramserver.snapshots.snapshot import Snapshot, belongs_to, parse, read_metadata
+from paramserver.snapshots.snapshot import Snapshot, parse, read_metadata, versions_compatible
 from paramserver.wire.errors import StateError
 
 log = logging.getLogger(__name__)
 
-#: A server may replace its snapshots while they are read.
-_ATTEMPTS = 5
+#: Reads are retried, because a running server may replace its snapshots at any time.
+_MAX_READ_ATTEMPTS = 5
 
 SNAPSHOT_NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
 
@@ -29,7 +29,7 @@ SNAPSHOT_NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
 def read_snapshot(file: Path) -> tuple[Snapshot | None, str]:
     """Return the snapshot, or None and what is wrong with the file."""
     try:
-        # In a list, so that `parse` can get the only reference.
+        # Hold the bytes in a list, so that `parse` gets the only reference and can free them early.
         data = [file.read_bytes()]
     except OSError as error:
         return None, f"snapshot {file}: {error.strerror}"
@@ -70,7 +70,9 @@ def newest_state(path: Path, partitions: int) -> list[Snapshot]:
         snapshots = [snapshot]
         for folder in others:
             parts = (part for part in _newest_first(folder) if part.job_id == snapshot.job_id)
-            snapshots += islice((part for part in parts if belongs_to(part.version, snapshot.version, snapshot.job)), 1)
+            snapshots += islice(
+                (part for part in parts if versions_compatible(part.version, snapshot.version, snapshot.job)), 1
+            )
         if len(snapshots) == partitions:
             return snapshots
     return []
@@ -92,7 +94,7 @@ def newest_snapshots(state: Path) -> list[Snapshot]:
     Raises:
         StateError: if a newer program has written a snapshot.
     """
-    for _ in range(_ATTEMPTS):
+    for _ in range(_MAX_READ_ATTEMPTS):
         with suppress(OSError):
             if snapshots := newest_state(state, stored_partitions(state)):
                 return snapshots
@@ -108,7 +110,7 @@ def stored_partitions(state: Path) -> int:
     """Return the number of servers whose state the folder holds, even if the directory of one is missing."""
     for metadata in _metadata(state):
         return int(metadata["job"].get("server", {}).get("partitions", 1))
-    # The last server starts first, and so is the first to have a directory.
+    # Fall back on the highest directory number. The last server starts first, so its directory is created first.
     numbers = (folder.name.removeprefix("server-") for folder in state.glob("server-*"))
     return 1 + max((int(number) for number in numbers if number.isdecimal()), default=0)
 

@@ -33,7 +33,7 @@ def with_partitions(job: Job, partitions: int) -> Job:
     return Job.from_dict(sections | {"server": sections.get("server", {}) | {"partitions": partitions}})
 
 
-def check_divisible(job: Job, option: str) -> None:
+def check_partitionable(job: Job, option: str) -> None:
     """Check that a job can run on several servers, as `option` asks.
 
     Raises:
@@ -62,12 +62,13 @@ def repartition(snapshots: Sequence[Snapshot], partitions: int) -> list[Snapshot
     assert len(stored) == first.job.server.partitions
     job = with_partitions(first.job, partitions)
     state = first.engine
-    whole = _joined(stored)
+    whole = _merge_parameters(stored)
     if whole.best is None and state.validation.best_version:
         # As after a restart at which the servers' parts of the best θ do not match, see `Validation.forget_best`.
         state = state.model_copy(update={"validation": state.validation.without_best()})
     coordinator, *others = (
-        _part(whole, job, number, layout) for number, layout in enumerate(partition_layouts(whole.layout, job))
+        _extract_partition(whole, job, number, layout)
+        for number, layout in enumerate(partition_layouts(whole.layout, job))
     )
     followers = (Snapshot(first.job_id, job, _follower_state(state, job), each, train=first.train) for each in others)
     return [replace(first, job=job, engine=state, parameters=coordinator), *followers]
@@ -77,30 +78,30 @@ def _follower_state(state: EngineState, job: Job) -> EngineState:
     return EngineState(
         phase="train" if state.phase == "train" else "done",
         reason=state.reason,
-        # Followers never get the last version of a line search, see `belongs_to`.
+        # Followers never get the last version of a line search, see `versions_compatible`.
         version=min(state.version, state.finished_steps) if job.optimizer.uses_line_search else state.version,
         shards=state.shards,
         total_steps=state.total_steps,
     )
 
 
-def _joined(parts: Sequence[Parameters]) -> Parameters:
+def _merge_parameters(parts: Sequence[Parameters]) -> Parameters:
     """Return the parameters that a single server would hold."""
     first = parts[0]
-    # A server without a range may still have scalars in its state.
+    # Skip servers with an empty range, whose optimizer state may still hold scalars.
     states = [part.optimizer_state for part in parts if part.layout.size] or [first.optimizer_state]
     return Parameters(
         first.layout.whole,
         np.concatenate([part.theta for part in parts]),
-        _concatenated(states),
-        _joined_tables([part.tables for part in parts]),
-        _joined_best(first.best, parts),
-        _joined_best(first.former_best, parts),
+        _concatenate_states(states),
+        _merge_tables([part.tables for part in parts]),
+        _merge_best(first.best, parts),
+        _merge_best(first.former_best, parts),
     )
 
 
-def _joined_best(first: Frozen | None, parts: Sequence[Parameters]) -> Frozen | None:
-    """Return all of the θ of which the first server keeps `first`; None if another server lacks its part.
+def _merge_best(first: Frozen | None, parts: Sequence[Parameters]) -> Frozen | None:
+    """Assemble the full θ at the version of `first`, the coordinator's part; None if any part is missing.
 
     When a job becomes longer, only the first server's snapshot returns to its former best θ, so parts go by version.
     """
@@ -111,17 +112,17 @@ def _joined_best(first: Frozen | None, parts: Sequence[Parameters]) -> Frozen | 
         return None
     same = [each[first.version] for each in by_version]
     theta = np.concatenate([each.theta for each in same])
-    return Frozen(first.version, theta, _joined_tables([each.tables for each in same]))
+    return Frozen(first.version, theta, _merge_tables([each.tables for each in same]))
 
 
-def _joined_tables(parts: Sequence[Mapping[str, Contents]]) -> dict[str, Contents]:
+def _merge_tables(parts: Sequence[Mapping[str, Contents]]) -> dict[str, Contents]:
     def joined(shares: list[Contents]) -> Contents:
         touched = [share.touched for share in shares if share.touched is not None]
         return Contents(
             shares[0].table,
             np.concatenate([share.keys for share in shares]),
             np.concatenate([share.rows for share in shares]),
-            _concatenated([share.state for share in shares]),
+            _concatenate_states([share.state for share in shares]),
             np.concatenate(touched) if touched else None,
             sum(share.removed for share in shares),
         )
@@ -129,15 +130,15 @@ def _joined_tables(parts: Sequence[Mapping[str, Contents]]) -> dict[str, Content
     return {name: joined([part[name] for part in parts]) for name in parts[0]}
 
 
-def _concatenated(states: Sequence[Mapping[str, Array]]) -> dict[str, Array]:
+def _concatenate_states(states: Sequence[Mapping[str, Array]]) -> dict[str, Array]:
     return {name: np.concatenate([state[name] for state in states]) for name in states[0]}
 
 
-def _part(whole: Parameters, job: Job, partition: int, layout: Layout) -> Parameters:
+def _extract_partition(whole: Parameters, job: Job, partition: int, layout: Layout) -> Parameters:
     """Return the parameters of one server, whose range of θ is `layout`."""
 
     def tables(of: Mapping[str, Contents]) -> dict[str, Contents]:
-        return {name: _share(contents, partition, job.server.partitions) for name, contents in of.items()}
+        return {name: _extract_table_rows(contents, partition, job.server.partitions) for name, contents in of.items()}
 
     def best(of: Frozen | None) -> Frozen | None:
         return None if of is None else Frozen(of.version, layout.part_of(of.theta), tables(of.tables))
@@ -155,7 +156,7 @@ def _part(whole: Parameters, job: Job, partition: int, layout: Layout) -> Parame
     return Parameters(layout, theta, state, tables(whole.tables), best(whole.best), best(whole.former_best))
 
 
-def _share(contents: Contents, partition: int, partitions: int) -> Contents:
+def _extract_table_rows(contents: Contents, partition: int, partitions: int) -> Contents:
     """Return the rows of a table that belong to one server. The first server counts all that were removed so far."""
     indices = np.flatnonzero(partition_of(contents.keys, partitions) == partition)
     return Contents(

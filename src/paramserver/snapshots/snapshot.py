@@ -36,9 +36,9 @@ from paramserver.wire.tensors.partitions import partition_layouts
 #: Incremented whenever older releases can no longer read what this one writes.
 FORMAT = 1
 
-_MALFORMED = ValueError, KeyError, TypeError, RecursionError, StopIteration, ParseError
+_PARSE_ERRORS = ValueError, KeyError, TypeError, RecursionError, StopIteration, ParseError
 
-_CODES = {np.dtype("<f4"): "F32", np.dtype("<f8"): "F64", np.dtype("<u8"): "U64", np.dtype("<i8"): "I64"}
+_DTYPE_CODES = {np.dtype("<f4"): "F32", np.dtype("<f8"): "F64", np.dtype("<u8"): "U64", np.dtype("<i8"): "I64"}
 
 #: The columns of the loss history, with their type codes in the modules `array` and `numpy`.
 HISTORY_COLUMNS = {"step": "Q", "version": "Q", "loss": "d", "samples": "Q", "seconds": "d"}
@@ -116,7 +116,7 @@ class Snapshot:
             start = end
             end = end + array.nbytes
             header[name] = {
-                "dtype": _CODES[array.dtype.newbyteorder("<")],
+                "dtype": _DTYPE_CODES[array.dtype.newbyteorder("<")],
                 "shape": list(array.shape),
                 "data_offsets": [start, end],
             }
@@ -209,7 +209,7 @@ def parse(data: bytes | memoryview) -> Snapshot:
         arrays = load(data)
         metadata = json.loads(header_of(data))["__metadata__"]
         written = int(metadata["format"])
-    except (SafetensorError, AttributeError, *_MALFORMED) as error:
+    except (SafetensorError, AttributeError, *_PARSE_ERRORS) as error:
         raise StateError(f"not a snapshot: {error!r}") from None
     del data
     release_free_memory()
@@ -217,26 +217,26 @@ def parse(data: bytes | memoryview) -> Snapshot:
         raise StateError(f"has format {written}, this program reads up to format {FORMAT}; use a newer one")
     try:
         snapshot = _from_record(json.loads(metadata["snapshot"]), arrays)
-        if differing := array_forms(arrays) ^ array_forms(snapshot._arrays()):
+        if differing := array_signatures(arrays) ^ array_signatures(snapshot._arrays()):
             raise ValueError(f"the array {min(differing)[0]!r} does not fit the job")
     except JobError as error:
         raise StateError(
             f"this version of paramserver cannot read its job: {error}; start the version that wrote it, or a newer one"
         ) from None
     except ValidationError as error:
-        # Describing thousands of faults takes far more memory than the file.
+        # Report only the count if there are many errors: formatting thousands takes far more memory than the file.
         faults = error if error.error_count() <= 10 else f"{error.error_count():,} values are wrong"
         raise StateError(f"a snapshot that this program cannot read: {faults}") from None
-    except _MALFORMED as error:
+    except _PARSE_ERRORS as error:
         raise StateError(f"a snapshot that this program cannot read: {error}") from error
     del arrays
     release_free_memory()
     return snapshot
 
 
-def array_forms(arrays: Mapping[str, Array]) -> set[tuple[str, str, tuple[int, ...]]]:
+def array_signatures(arrays: Mapping[str, Array]) -> set[tuple[str, str, tuple[int, ...]]]:
     """Return the name, type and shape of each array. A type that no snapshot has raises `KeyError`."""
-    return {(name, _CODES[array.dtype], array.shape) for name, array in arrays.items()}
+    return {(name, _DTYPE_CODES[array.dtype], array.shape) for name, array in arrays.items()}
 
 
 def read_metadata(file: Path) -> dict[str, Any]:
@@ -249,12 +249,12 @@ def read_metadata(file: Path) -> dict[str, Any]:
         with safe_open(file, "numpy") as opened:
             record = json.loads(opened.metadata()["snapshot"])
         return {key: record[key] for key in ("job_id", "job", "engine")}
-    except (OSError, SafetensorError, *_MALFORMED) as error:
+    except (OSError, SafetensorError, *_PARSE_ERRORS) as error:
         raise StateError(f"{file} cannot be read: {error}") from None
 
 
 def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapshot:
-    # The library returns the arrays in a random order.
+    # Sort by name, because safetensors returns the arrays in arbitrary order.
     groups = defaultdict[str, dict[str, Array]](dict)
     for name in sorted(arrays):
         group, _, last = name.rpartition("/")
@@ -307,8 +307,8 @@ def _contents(table: Table, arrays: Mapping[str, Array], state: Mapping[str, Arr
     return Contents(table, arrays["keys"], arrays["rows"], state, arrays.get("touched"), removed)
 
 
-def belongs_to(follower_version: int, version: int, job: Job) -> bool:
-    """Return whether a follower's version of θ belongs to the coordinator's.
+def versions_compatible(follower_version: int, version: int, job: Job) -> bool:
+    """Return whether a follower's version of θ is compatible with the coordinator's `version`.
 
     Followers keep no search state, so they are not told about the search's last version, which restores the best θ.
     """

@@ -21,7 +21,7 @@ from paramserver.models.embeddings import declared_tables
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.models.loading.model_names import load_model, method_loader
-from paramserver.snapshots.repartition import check_divisible, with_partitions
+from paramserver.snapshots.repartition import check_partitionable, with_partitions
 from paramserver.system.cores import usable_cores
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.training.client import Client
@@ -156,7 +156,7 @@ def _new_server_attempt(
     check_job_name(name)
     job = arguments.for_remote_workers()
     if isinstance(server, RayCluster) and server.servers > 1:
-        check_divisible(job, "server_per_machine")
+        check_partitionable(job, "server_per_machine")
         job = with_partitions(job, server.servers).in_folder(job.folder)
     if job.data.test:
         check_model(job, arguments.access)

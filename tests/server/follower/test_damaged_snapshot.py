@@ -36,7 +36,7 @@ def test_a_damaged_snapshot_is_not_mistaken_for_a_missing_one(
         servers = Servers(2, tmp_path)
         monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
         try:
-            await until(lambda: servers.coordinator.followers.is_open)
+            await until(lambda: servers.coordinator.followers.all_connected)
             await servers.coordinator.queue.submit("job", Job.from_dict(tables))
             servers.workers = {"a": asyncio.create_task(servers.work("a", at_once))}
             controller = servers.coordinator.controller
@@ -54,7 +54,7 @@ def test_a_damaged_snapshot_is_not_mistaken_for_a_missing_one(
             # When a server is lost, the others check their snapshots again.
             for call in servers._calls[0]:
                 call.cancel()
-            await until(lambda: f"snapshot {newest} is damaged" in servers.coordinator.waits_for)
+            await until(lambda: f"snapshot {newest} is damaged" in servers.coordinator.wait_reason)
         finally:
             await servers.close()
         # A restarted server refuses on its own.

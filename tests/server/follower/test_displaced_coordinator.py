@@ -20,7 +20,7 @@ def test_a_coordinator_retakes_the_lead_after_a_late_message_from_its_predecesso
             monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
             follower = servers._jobs[1]
             try:
-                while not servers.coordinator.followers.is_open:
+                while not servers.coordinator.followers.all_connected:
                     await asyncio.sleep(0.001)
                 before = servers.coordinator.cluster
                 # A dead coordinator's message arrives after that of its replacement.
@@ -31,7 +31,7 @@ def test_a_coordinator_retakes_the_lead_after_a_late_message_from_its_predecesso
                 assert (await late.read()).HasField("following")
                 assert follower.cluster == b"late"
                 late.cancel()
-                while servers.coordinator.cluster == before or not servers.coordinator.followers.is_open:
+                while servers.coordinator.cluster == before or not servers.coordinator.followers.all_connected:
                     await asyncio.sleep(0.001)
                 assert follower.cluster == servers.coordinator.cluster
             finally:

@@ -32,7 +32,7 @@ def test_a_follower_without_memory_does_not_block_later_snapshots(
         coordinator = servers.coordinator
         try:
             async with asyncio.timeout(DEADLINE_S):
-                await until(lambda: coordinator.followers.is_open)
+                await until(lambda: coordinator.followers.all_connected)
                 await coordinator.queue.submit("job", Job.from_dict(sections))
                 servers.workers = {"a": asyncio.create_task(servers.work("a", at_once))}
                 await until(lambda: coordinator.controller is not None and coordinator.controller.engine.version > 0)

@@ -12,7 +12,7 @@ import pytest
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine.events import Apply, GradientHeader
-from paramserver.server.jobs.durability.recovery import newest_common, replay_record
+from paramserver.server.jobs.durability.recovery import newest_common_version, replay_record
 from paramserver.server.partition.store import Store
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
@@ -58,7 +58,7 @@ from tests.support.storage.wal import job, opened
 def test_servers_roll_back_to_the_newest_version_that_all_can_reach(
     reaches: list[list[tuple[int, int]]], version: int | None
 ) -> None:
-    assert newest_common(reaches) == version
+    assert newest_common_version(reaches) == version
 
 
 def record(version: int, squares: float | None = None) -> Record:
@@ -153,18 +153,18 @@ def test_a_version_is_durable_when_it_is_on_all_disks(tmp_path: Path) -> None:
             log.append(Apply(version, version, (record(version).header,)), 0.0, store)
         await log.until_written()
         assert log.durable == 0
-        log.reported(1, 2, "")
+        log.on_follower_progress(1, 2, "")
         assert log.durable == 0
-        log.reported(2, 1, "")
+        log.on_follower_progress(2, 1, "")
         assert log.durable == 1
         waiting = asyncio.ensure_future(log.until_durable())
         await asyncio.sleep(0)
         assert not waiting.done()
-        log.reported(2, 2, "")
+        log.on_follower_progress(2, 2, "")
         await waiting
         assert not wanted
         # One server that cannot write delays all of them.
-        log.reported(1, 2, "the log cannot be written: full")
+        log.on_follower_progress(1, 2, "the log cannot be written: full")
         assert wanted
         log.append(Apply(3, 3, (record(3).header,)), 0.0, store)
         with pytest.raises(StateError, match="version 3 of θ is not safe: the log cannot be written: full"):
@@ -176,7 +176,7 @@ def test_a_version_is_durable_when_it_is_on_all_disks(tmp_path: Path) -> None:
 
 
 def kept(directory: StateDirectory) -> list[int]:
-    return [found.version for found in directory.reaches()]
+    return [found.version for found in directory.restorable_ranges()]
 
 
 def test_the_snapshot_that_leads_to_the_common_version_is_kept(tmp_path: Path) -> None:

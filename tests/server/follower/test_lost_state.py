@@ -45,7 +45,7 @@ class ServersWithLostState(Servers):
         self.kill(number)
 
     def says(self, *words: str) -> Callable[[], bool]:
-        return lambda: all(word in self.coordinator.waits_for for word in words)
+        return lambda: all(word in self.coordinator.wait_reason for word in words)
 
 
 @pytest.fixture
@@ -84,7 +84,7 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
         servers = ServersWithLostState(COUNT, tmp_path)
         monkeypatch.setattr("paramserver.server.jobs.followers.RemotePartition", servers.link)
         try:
-            await until(lambda: servers.coordinator.followers.is_open)
+            await until(lambda: servers.coordinator.followers.all_connected)
             await servers.coordinator.queue.submit("job", Job.from_dict(plain))
             servers.workers = {"a": asyncio.create_task(servers.work("a", compute))}
             controller = servers.coordinator.controller
@@ -107,13 +107,15 @@ def test_nothing_is_deleted_because_one_server_has_lost_its_state(
             assert len(reads) == seen
             assert files(tmp_path) == sorted(name.replace("1/", "1-away/") for name in kept)
             servers.find(1)
-            await until(lambda: servers.coordinator.followers.is_open)
+            await until(lambda: servers.coordinator.followers.all_connected)
 
             # If the coordinator lost its state, it has no job and names the servers that have one.
             servers.lose(0)
             await until(servers.says("the coordinator has no job", f"version {middle} of job job"))
             servers.find(0)
-            await until(lambda: servers.coordinator.followers.is_open and servers.coordinator.controller is not None)
+            await until(
+                lambda: servers.coordinator.followers.all_connected and servers.coordinator.controller is not None
+            )
 
             may_continue.set()
             await until(servers._ended)

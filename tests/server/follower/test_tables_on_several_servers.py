@@ -123,7 +123,7 @@ def test_status_counts_the_rows_of_all_servers(monkeypatch: pytest.MonkeyPatch) 
             total = (await servers.theta())["w.keys"].size
             run = servers.coordinator.controller
             assert run is not None
-            servers._jobs[1].beat()
+            servers._jobs[1].send_heartbeat()
             async with asyncio.timeout(30):
                 while table_rows(run)["w"] != total:
                     await asyncio.sleep(0)

@@ -12,7 +12,7 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.results import outcome_of, read_parameters
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.storage.job_records import JobOutcome
-from paramserver.server.storage.state_directory import FINISHED
+from paramserver.server.storage.state_directory import FINISHED_FOLDER
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.job.states import to_word
@@ -62,7 +62,7 @@ def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:
             await jobs.queue.submit("first", job())
             assert jobs.controller is not None
             assert jobs.controller.job_id == "last"
-        (tmp_path / FINISHED / "notes.txt").write_text("not a snapshot")
+        (tmp_path / FINISHED_FOLDER / "notes.txt").write_text("not a snapshot")
         async with serving(tmp_path) as jobs:
             assert [jobs.job_list.end_of(job_id) for job_id in ("first", "broken")] == [DONE, failed]
             controller = await jobs.find("first")
@@ -80,7 +80,7 @@ def test_a_missing_result_is_an_error_and_does_not_restart_training(tmp_path: Pa
         async with serving(state) as jobs:
             await ended(jobs, "first", job(durability=durability))
             await ended(jobs, "last", job())
-            for file in tmp_path.glob(f"*/{FINISHED}/*"):
+            for file in tmp_path.glob(f"*/{FINISHED_FOLDER}/*"):
                 file.unlink()
             for call in (jobs.find("first"), jobs.queue.submit("first", job(durability=durability))):
                 with pytest.raises(

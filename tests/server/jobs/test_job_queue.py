@@ -16,7 +16,7 @@ from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.kinds import JobKinds
 from paramserver.server.rpc.status import describe, describe_job, describe_waiting, list_jobs
-from paramserver.server.storage.job_records import RECORDS
+from paramserver.server.storage.job_records import RECORDS_FILE
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import limits
@@ -120,7 +120,7 @@ def test_a_full_disk_refuses_new_jobs_and_keeps_the_waiting_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = Disk(monkeypatch)
-    monkeypatch.setattr(job_queue, "RETRY_S", 0.01)
+    monkeypatch.setattr(job_queue, "RETRY_INTERVAL_S", 0.01)
 
     async def scenario() -> None:
         async with serving(tmp_path) as jobs:
@@ -250,12 +250,12 @@ def test_a_damaged_job_list_stops_the_server_and_results_are_readable_without_th
         async with serving(tmp_path) as jobs:
             for job_id in "ab":
                 await ended(jobs, job_id, job())
-        (tmp_path / RECORDS).write_text("[{")
+        (tmp_path / RECORDS_FILE).write_text("[{")
         directory = StateDirectory(tmp_path)
         with pytest.raises(StateError, match=r"jobs\.json cannot be read: it is damaged\. Restore it .* or delete it"):
             JobManager(directory)
         directory.close()
-        (tmp_path / RECORDS).unlink()
+        (tmp_path / RECORDS_FILE).unlink()
         async with serving(tmp_path) as jobs:
             assert states(jobs) == {"a": "done", "b": "done"}
             assert describe_job(await jobs.find("a")).version == 3
@@ -341,7 +341,7 @@ def test_a_job_that_cannot_start_for_an_unexpected_reason_fails_alone(
 def test_a_temporary_error_delays_the_next_job_and_does_not_end_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job_queue, "RETRY_S", 0.01)
+    monkeypatch.setattr(job_queue, "RETRY_INTERVAL_S", 0.01)
 
     def fail(_path: Path) -> bytes:
         raise OSError(errno.EIO, "Input/output error")

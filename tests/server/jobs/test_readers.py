@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.jobs.readers import GRACE_S, LONGEST_S, Readers
+from paramserver.server.jobs.readers import MAX_WAIT_S, READ_GRACE_S, Readers
 from paramserver.wire.errors import Busy
 
 
@@ -58,10 +58,10 @@ async def nobody(_readers: Readers) -> None:
 async def watch_and_pull(readers: Readers) -> None:
     with readers.watching():
         pass
-    await asyncio.sleep(GRACE_S / 4)
+    await asyncio.sleep(READ_GRACE_S / 4)
     with readers.pulling() as sent:
         for _ in range(10):
-            await asyncio.sleep(GRACE_S / 8)
+            await asyncio.sleep(READ_GRACE_S / 8)
             sent()
 
 
@@ -78,43 +78,43 @@ async def stop_reading(readers: Readers) -> None:
 async def read_slowly(readers: Readers) -> None:
     with readers.pulling() as sent:
         while True:
-            await asyncio.sleep(GRACE_S / 8)
+            await asyncio.sleep(READ_GRACE_S / 8)
             sent()
 
 
 def test_the_next_job_waits_only_until_the_parameters_are_read() -> None:
     assert waited_s(nobody) == 0.0
-    assert waited_s(watch_and_pull) == pytest.approx(1.5 * GRACE_S)
+    assert waited_s(watch_and_pull) == pytest.approx(1.5 * READ_GRACE_S)
 
 
 @pytest.mark.parametrize("scenario", [watch_only, stop_reading])
 def test_a_disconnected_client_does_not_delay_the_next_job(
     scenario: Callable[[Readers], Coroutine[Any, Any, None]],
 ) -> None:
-    assert waited_s(scenario) == pytest.approx(GRACE_S)
+    assert waited_s(scenario) == pytest.approx(READ_GRACE_S)
 
 
 async def watch_repeatedly(readers: Readers) -> None:
     while True:
         with readers.watching():
-            await asyncio.sleep(GRACE_S / 8)
+            await asyncio.sleep(READ_GRACE_S / 8)
 
 
 async def be_late(readers: Readers) -> None:
-    readers.expect()
-    await asyncio.sleep(GRACE_S / 2)
+    readers.reserve_result()
+    await asyncio.sleep(READ_GRACE_S / 2)
     await watch_and_pull(readers)
 
 
 def test_a_viewer_cannot_hold_up_the_next_job_for_long() -> None:
-    assert waited_s(watch_repeatedly) == pytest.approx(LONGEST_S)
+    assert waited_s(watch_repeatedly) == pytest.approx(MAX_WAIT_S)
 
 
 def test_the_next_job_waits_for_the_client_of_a_short_job_to_connect() -> None:
-    assert waited_s(be_late) == pytest.approx(2 * GRACE_S)
+    assert waited_s(be_late) == pytest.approx(2 * READ_GRACE_S)
 
 
 def test_parameters_stay_available_during_a_slow_read() -> None:
     with pytest.raises(Busy, match="job j is over, but a client still reads"):
         waited_s(read_slowly)
-    assert LONGEST_S < 10.0, "a client waits that long for an answer"
+    assert MAX_WAIT_S < 10.0, "a client waits that long for an answer"

@@ -253,7 +253,7 @@ def test_a_new_job_does_not_replace_an_unsaved_result(tmp_path: Path, disk: Disk
             assert jobs.controller.job_id == "one"
             disk.free = sys.maxsize
             await jobs.queue.submit("two", endless())
-            assert (await jobs.earlier.result("one")).outcome.status == "done"
+            assert (await jobs.earlier_jobs.result("one")).outcome.status == "done"
 
     run(scenario())
 
@@ -261,7 +261,7 @@ def test_a_new_job_does_not_replace_an_unsaved_result(tmp_path: Path, disk: Disk
 def test_a_full_disk_fills_neither_the_folder_nor_the_log(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(checkpoints, "RETRY_S", 0.001)
+    monkeypatch.setattr(checkpoints, "RETRY_INTERVAL_S", 0.001)
     attempts, take = [], checkpoints.Checkpointer._start_snapshot
 
     def count(checkpointer: checkpoints.Checkpointer) -> Any:
@@ -294,7 +294,7 @@ def test_a_job_that_fails_while_the_disk_is_full_keeps_its_parameters(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log requests snapshots until one succeeds. A snapshot of the failed job would have no parameters."""
-    monkeypatch.setattr(checkpoints, "RETRY_S", 0.001)
+    monkeypatch.setattr(checkpoints, "RETRY_INTERVAL_S", 0.001)
 
     async def scenario() -> None:
         async with serving(tmp_path / "state") as jobs:

@@ -19,7 +19,7 @@ from tests.support.storage.wal import Crashing, Logged, copy_at_once, job, logs,
 @pytest.fixture(autouse=True)
 def _wait_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a slow disk, a job would otherwise end before any of its gradients is durable."""
-    monkeypatch.setattr("paramserver.server.storage.wal.AHEAD_VERSIONS", 0)
+    monkeypatch.setattr("paramserver.server.storage.wal.MAX_LAG_VERSIONS", 0)
 
 
 def killed_early(tmp_path: Path) -> Path:
@@ -57,12 +57,12 @@ def test_a_log_without_the_snapshot_that_it_needs_is_noticed(tmp_path: Path) -> 
 def test_a_damaged_first_snapshot_is_not_mistaken_for_a_missing_one(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         directory.save(Snapshot("j", JOB))
-        assert directory.reaches() == []
+        assert directory.restorable_ranges() == []
         newest = directory.save(snapshot(7)).file
         flip(newest)
         # A running server checks again after it has lost another server.
         with pytest.raises(StateError, match="is damaged"):
-            directory.reaches()
+            directory.restorable_ranges()
     refuses(tmp_path, f"snapshot {newest} is damaged")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from paramserver.server.storage.job_output import KEPT_BYTES, JobOutput, Outputs
+from paramserver.server.storage.job_output import MAX_OUTPUT_BYTES, JobOutput, Outputs
 from paramserver.v1 import paramserver_pb2 as pb
 
 
@@ -39,8 +39,8 @@ def test_other_processes_cannot_push_out_the_main_one_or_fill_the_disk(tmp_path:
     report(output := JobOutput(file := tmp_path / "output"), 1, b"result")
     for number in range(2, 200):
         report(output, number, b"x" * 100_000, "other")
-    assert KEPT_BYTES / 2 < sum(map(len, read(output))) < KEPT_BYTES
-    assert file.stat().st_size < 5 * KEPT_BYTES
+    assert MAX_OUTPUT_BYTES / 2 < sum(map(len, read(output))) < MAX_OUTPUT_BYTES
+    assert file.stat().st_size < 5 * MAX_OUTPUT_BYTES
     assert read(JobOutput(file), with_hidden=False) == [b"result"]
     assert (output.was_shown("main"), output.was_shown("other")) == (True, False)
 

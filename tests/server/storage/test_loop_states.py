@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from paramserver.server.script.saved_state import RunIdentity, SavedState
-from paramserver.server.storage.loop_states import LOOPS, LoopStates, checksum_of
+from paramserver.server.storage.loop_states import LOOPS_FOLDER, LoopStates, checksum_of
 
 
 def run_of(job_id: str = "a", key: str = "ann", continue_from: str = "") -> RunIdentity:
@@ -45,7 +45,7 @@ def flip_a_bit(file: Path) -> None:
 def test_a_flipped_bit_leads_to_the_older_copy(tmp_path: Path) -> None:
     states = restarted(tmp_path, [(run_of(), round) for round in (1, 2, 3)])
     assert rounds(states, run_of()) == [3]
-    older, newer = sorted((tmp_path / LOOPS).glob("*.safetensors"))
+    older, newer = sorted((tmp_path / LOOPS_FOLDER).glob("*.safetensors"))
     flip_a_bit(newer)
     choice = states.find(run_of())
     assert choice.notice == "the newest saved state is damaged, so the run continues from step 2"
@@ -56,7 +56,7 @@ def test_a_flipped_bit_leads_to_the_older_copy(tmp_path: Path) -> None:
 
 def test_a_flipped_bit_in_the_description_leads_to_the_older_copy(tmp_path: Path) -> None:
     restarted(tmp_path, [(run_of(), 1), (run_of(), 2)])
-    file = max((tmp_path / LOOPS).glob("*.json"))
+    file = max((tmp_path / LOOPS_FOLDER).glob("*.json"))
     file.write_bytes(file.read_bytes().replace(b'"round": 2', b'"round": 3'))
     assert rounds(restarted(tmp_path, []), run_of()) == [1]
 
@@ -65,12 +65,12 @@ def test_each_key_keeps_the_states_of_its_last_jobs(tmp_path: Path) -> None:
     runs = [run_of(), *(run_of(job_id, "bob") for job_id in "bcd")]
     states = restarted(tmp_path, [(run, 1) for run in runs], kept_jobs=2)
     assert [rounds(states, run) for run in runs] == [[1], [], [1], [1]]
-    assert len([*(tmp_path / LOOPS).iterdir()]) == 2 * 3
+    assert len([*(tmp_path / LOOPS_FOLDER).iterdir()]) == 2 * 3
 
 
 def test_the_newest_state_stays_in_memory_while_the_disk_cannot_be_written(tmp_path: Path) -> None:
     states = restarted(tmp_path, [(run_of(), 1)])
-    folder, aside = tmp_path / LOOPS, tmp_path / "aside"
+    folder, aside = tmp_path / LOOPS_FOLDER, tmp_path / "aside"
 
     async def save() -> None:
         folder.rename(aside)
@@ -99,7 +99,7 @@ def test_saving_removes_partial_files_and_no_other_hidden_ones(tmp_path: Path) -
     (home := tmp_path / "home").mkdir()
     for name in (".bashrc", ".0000000007.safetensors.ab12", ".0000000007-cd34.json.ab12"):
         (home / name).touch()
-    (tmp_path / LOOPS).symlink_to(home)
+    (tmp_path / LOOPS_FOLDER).symlink_to(home)
     restarted(tmp_path, [(run_of(), 1)])
     assert [file.name for file in home.glob(".*")] == [".bashrc"]
 

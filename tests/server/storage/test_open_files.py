@@ -30,7 +30,7 @@ def read(folder: Path, meanwhile: Callable[[], None] = lambda: None) -> dict[str
 
 def test_later_changes_do_not_reach_the_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path, files := {"replaced": "old", "a/deleted": "old", "empty": "", "output": "old"})
-    monkeypatch.setattr(job_output, "KEPT_BYTES", 300)
+    monkeypatch.setattr(job_output, "MAX_OUTPUT_BYTES", 300)
 
     def change() -> None:
         write_text(tmp_path / "replaced", "new")

@@ -33,7 +33,7 @@ def received(*parts: pb.SnapshotChunk) -> Snapshot:
     receiver = SnapshotReceiver(1)
     for chunk in parts:
         receiver.add(chunk)
-    return receiver.snapshots()[0]
+    return receiver.finish()[0]
 
 
 def test_a_snapshot_arrives_unchanged_in_small_chunks(snapshot: Snapshot, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,7 +86,7 @@ def test_an_invalid_snapshot_is_refused_and_starts_no_job(snapshot: Snapshot, fa
         jobs = JobManager()
         try:
             sent = received(as_chunk(record, arrays))
-            return await jobs.queue.resume("j", snapshot.job, steps=sent.finished_steps, sent=[sent])
+            return await jobs.queue.resume("j", snapshot.job, steps=sent.finished_steps, uploaded_snapshots=[sent])
         except RequestError:
             return jobs.controller is not None
 

@@ -378,13 +378,13 @@ def test_snapshots_after_a_version_can_be_removed(tmp_path: Path) -> None:
     for version in (5, 7):
         directory.save(snapshot(version), common=5)
     directory.continue_from(snapshot(0), 7)
-    assert [s.version for s in directory.reaches()] == [7, 5]
+    assert [s.version for s in directory.restorable_ranges()] == [7, 5]
     directory.continue_from(snapshot(0), 5)
-    assert [s.version for s in directory.reaches()] == [5]
+    assert [s.version for s in directory.restorable_ranges()] == [5]
     directory.save(snapshot(6), common=5)
     directory.close()
     found = StateDirectory(tmp_path)
-    assert [s.version for s in found.reaches()] == [6, 5]
+    assert [s.version for s in found.restorable_ranges()] == [6, 5]
     found.close()
 
 

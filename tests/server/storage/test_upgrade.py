@@ -60,4 +60,4 @@ def test_a_job_that_is_resubmitted_under_the_same_id_starts_from_scratch(tmp_pat
         assert directory.tag == first
         directory.begin(Snapshot("j", JOB))
         assert directory.tag != first
-        assert list(directory.reaches()) == []
+        assert list(directory.restorable_ranges()) == []

@@ -47,7 +47,7 @@ from tests.support.storage.wal import (
 @pytest.fixture(autouse=True)
 def stay_close_to_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """A training that takes milliseconds would be over before the disk has answered once."""
-    monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 1)
+    monkeypatch.setattr(log_module, "MAX_LAG_VERSIONS", 1)
 
 
 def recovered_or_refused(folder: Path) -> Snapshot | str:
@@ -97,7 +97,7 @@ def test_gradients_with_denominators_are_replayed_to_the_same_bits(tmp_path: Pat
 
 
 def test_the_history_and_the_end_of_a_job_are_restored_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 0)
+    monkeypatch.setattr(log_module, "MAX_LAG_VERSIONS", 0)
     training = Crashing(tmp_path / "state", job()).finish(at_once)
     folder = next(copy for copy, safe in training.crashes if safe == SHARDS * STEPS - 1)
     found = recovered(folder)
@@ -241,7 +241,7 @@ def test_a_log_that_grows_too_long_during_a_snapshot_triggers_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_module, "SEGMENT_BYTES", 100)
-    monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 1024)
+    monkeypatch.setattr(log_module, "MAX_LAG_VERSIONS", 1024)
     training = Logged(tmp_path / "state", job())
     is_long = threading.Event()
 
@@ -358,7 +358,7 @@ def test_training_runs_ahead_of_the_disk_only_up_to_the_bound(
 ) -> None:
     training = BlockedDisk(tmp_path / "state", job())
     monkeypatch.setattr("os.fdatasync", training.sync)
-    monkeypatch.setattr(log_module, "AHEAD_VERSIONS", ahead)
+    monkeypatch.setattr(log_module, "MAX_LAG_VERSIONS", ahead)
     told = Acknowledgements(training, monkeypatch)
 
     async def scenario() -> None:
@@ -389,9 +389,9 @@ def test_training_runs_ahead_of_the_disk_only_up_to_the_bound(
 def test_a_byte_limit_also_bounds_how_far_training_runs_ahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     training = BlockedDisk(tmp_path / "state", job())
     monkeypatch.setattr("os.fdatasync", training.sync)
-    monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 1000)
+    monkeypatch.setattr(log_module, "MAX_LAG_VERSIONS", 1000)
     # A gradient has three float32, and two of them may be ahead.
-    monkeypatch.setattr(log_module, "AHEAD_BYTES", 35)
+    monkeypatch.setattr(log_module, "MAX_LAG_BYTES", 35)
 
     async def scenario() -> None:
         running = asyncio.create_task(training.train(at_once))
@@ -408,7 +408,7 @@ def test_a_byte_limit_also_bounds_how_far_training_runs_ahead(tmp_path: Path, mo
 def test_the_end_of_the_job_waits_for_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     training = BlockedDisk(tmp_path / "state", job())
     monkeypatch.setattr("os.fdatasync", training.sync)
-    monkeypatch.setattr(log_module, "AHEAD_VERSIONS", 1000)
+    monkeypatch.setattr(log_module, "MAX_LAG_VERSIONS", 1000)
     told = Acknowledgements(training, monkeypatch)
 
     async def scenario() -> None:
@@ -458,7 +458,7 @@ def test_nothing_is_acknowledged_before_the_first_snapshot_is_durable(
 def test_a_full_disk_stops_training_until_a_snapshot_can_be_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str
 ) -> None:
-    monkeypatch.setattr("paramserver.server.jobs.durability.checkpointer.RETRY_S", 0.01)
+    monkeypatch.setattr("paramserver.server.jobs.durability.checkpointer.RETRY_INTERVAL_S", 0.01)
     training = Crashing(tmp_path / "state", job())
     real, failures = getattr(os, function), []
 
@@ -498,7 +498,7 @@ def test_a_client_is_told_that_the_disk_is_full_instead_of_waiting(
         os.fsync(file)
 
     monkeypatch.setattr("os.fdatasync", sync)
-    monkeypatch.setattr("paramserver.server.jobs.durability.checkpointer.RETRY_S", 0.01)
+    monkeypatch.setattr("paramserver.server.jobs.durability.checkpointer.RETRY_INTERVAL_S", 0.01)
 
     async def scenario() -> None:
         nonlocal full

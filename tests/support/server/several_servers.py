@@ -286,7 +286,7 @@ class Servers:
 
     async def train(self, job: Job, computes: dict[str, Compute], actions: dict[int, Action]) -> None:
         """Train to the end. Each action runs once θ has reached its version."""
-        while not self.coordinator.followers.is_open:
+        while not self.coordinator.followers.all_connected:
             await asyncio.sleep(0.001)
         await self.coordinator.queue.submit("job", job)
         self.workers = {name: asyncio.create_task(self.work(name, c)) for name, c in computes.items()}
@@ -304,7 +304,9 @@ class Servers:
 
     def _ended(self) -> bool:
         run = self.coordinator.controller
-        return self.coordinator.followers.is_open and run is not None and run.phase in ("done", "failed", "stopped")
+        return (
+            self.coordinator.followers.all_connected and run is not None and run.phase in ("done", "failed", "stopped")
+        )
 
     def kill_worker(self, name: str, compute: Compute = at_once) -> None:
         """Kill a worker, and restart it under the same name."""

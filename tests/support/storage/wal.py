@@ -145,7 +145,7 @@ def kept(tmp_path: Path, count: int = 9, snapshot_at: int = 4) -> tuple[Path, di
     training = Crashing(tmp_path / "state", job(optimizer__name="sgd"), snapshot_at)
     with pytest.MonkeyPatch.context() as patch:
         # On a slow disk, the job would otherwise end before anything is durable.
-        patch.setattr(log_module, "AHEAD_VERSIONS", 0)
+        patch.setattr(log_module, "MAX_LAG_VERSIONS", 0)
         training.finish(at_once)
     folder = next(copy for copy, safe in training.crashes if safe >= count)
     safe = next(safe for copy, safe in training.crashes if copy == folder)

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from paramserver.server.controller.controller import Controller
-from paramserver.server.jobs.durability.checkpointer import why_no_snapshot
+from paramserver.server.jobs.durability.checkpointer import describe_snapshot_error
 from paramserver.server.jobs.durability.recovery import replay_log
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_reader import remove_segments, segments
@@ -67,7 +67,7 @@ class InProcessState:
             self._last_saved_state = (engine.version, engine.phase)
             self._error = ""
         except (StateError, MemoryError) as error:
-            if (reason := why_no_snapshot(error)) != self._error:
+            if (reason := describe_snapshot_error(error)) != self._error:
                 log.warning("%s; an interruption would lose the steps since the last snapshot", reason)
             self._error = reason
         self._due_at = time.monotonic() + controller.job.server.snapshot_every_s

@@ -12,7 +12,7 @@ from paramserver.launch.local.processes import START_S
 from paramserver.launch.ranks.rank import SERVERS
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
-from paramserver.snapshots.repartition import check_divisible, with_partitions
+from paramserver.snapshots.repartition import check_partitionable, with_partitions
 from paramserver.training.client import Client
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
@@ -102,7 +102,7 @@ def _check_launchable(job: Job, launch: Launch) -> None:
     if launch.server_per_machine:
         if not launch.world_size:
             raise RequestError("--server-per-machine must know how many ranks to wait for: set WORLD_SIZE")
-        check_divisible(job, "--server-per-machine")
+        check_partitionable(job, "--server-per-machine")
     elif job.server.partitions > 1:
         raise RequestError(
             f"server.partitions is {job.server.partitions}, but `paramserver launch` starts one server: remove the "

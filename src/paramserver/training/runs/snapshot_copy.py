@@ -170,7 +170,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
                 if reply.key != status.key:
                     raise JobLost(f"another key has taken the id {status.job_id}")
                 receiver.add(reply.chunk)
-            _save(self._state, receiver.snapshots())
+            _save(self._state, receiver.finish())
         except Exception as failure:
             error = from_rpc_error(failure, self._client.address) if isinstance(failure, grpc.RpcError) else failure
             self._last_copied_state = (0, "")
@@ -210,5 +210,5 @@ def _save(state: Path, snapshots: list[Snapshot]) -> None:
             remove_segments(directory.path)
             if common is not None:
                 # Called to load the versions that the files hold.
-                directory.reaches()
+                directory.restorable_ranges()
             directory.save(snapshot, common)
