@@ -113,7 +113,7 @@ class WillingFollower(Follower):
     def stop_following(self, _cluster: bytes) -> None:
         pass
 
-    def beat(self) -> None:
+    def send_heartbeat(self) -> None:
         pass
 
 
