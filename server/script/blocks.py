@@ -26,7 +26,7 @@ class Blocks:
         self._loops = loops
         self._processes = loops.processes
         self._blocks = defaultdict[str, _Block](_Block)
-        #: What the first process in each block has left for the others.
+        #: The value that the first process to finish each block has shared with the others, by block name.
         self.values: dict[str, bytes] = {}
 
     def enter(self, process: str, loop: int, name: str) -> bytes | None:
@@ -36,7 +36,8 @@ class Blocks:
             return None
         block = self._blocks[name]
         block.inside.intersection_update(running)
-        # Before the first loop, no process is the main one yet. After a loop, a new one has to take over.
+        # Record that this process has left a loop without the main role, so it cannot go first. Before the first loop
+        # there is no main process yet, and any process may go first.
         if loop and process != self._processes.main:
             self._processes.passed.add(process)
         first = self._processes.main or next((other for other in running if other not in self._processes.passed), "")

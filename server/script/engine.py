@@ -23,8 +23,8 @@ from paramserver.wire.job.schema import MAX_STEPS, Job
 from paramserver.wire.job.states import Cause, Ending
 from paramserver.wire.job.timing import Seconds
 
-#: Repeating a round costs more than waiting for a few heartbeats of this length.
-_SHORTEST_HEARTBEAT_S = 1.0
+#: Lower bound for the heartbeat interval: waiting for a few heartbeats is cheaper than repeating a round.
+_MIN_HEARTBEAT_S = 1.0
 
 #: The engine never fails a job for waiting. `ScriptWatch` decides when a script has waited too long.
 _NO_TIME_LIMIT = waiting.Outlook(absent_s=0.0, stalled_s=math.inf, without_site="")
@@ -64,7 +64,7 @@ class ScriptEngine:
         round: the round at which the loop begins or continues.
     """
 
-    #: Only the script knows the number of its steps.
+    #: A placeholder, because only the script knows how many steps it will take.
     total_steps = MAX_STEPS
     #: The job never waits for a last validation, because a script validates its model itself.
     is_finishing = False
@@ -143,7 +143,7 @@ class ScriptEngine:
             worker = self.workers[name]
             worker.begin_turn(len(shards), now)
             # A main process that misses a round has to start again, so it gets the whole lease.
-            heartbeat_s = math.inf if name == planned.main else max(_SHORTEST_HEARTBEAT_S, self._round_s)
+            heartbeat_s = math.inf if name == planned.main else max(_MIN_HEARTBEAT_S, self._round_s)
             worker.heartbeat_s = min(heartbeat_s, self.longest_heartbeat_s)
             effects.append(ev.Grant(name, self.version, tuple(work)))
         self._round_s = math.inf
@@ -180,9 +180,9 @@ class ScriptEngine:
         for broken in failures.expire_leases(self, effects, now):
             self._fail(broken, effects, now)
         if not self.ended:
-            overtaking: list[ev.Effect] = []
-            self._balance.preempt_stragglers(self.version, overtaking, now)
-            effects.extend(effect for effect in overtaking if isinstance(effect, ev.Revoke))
+            preemption_effects: list[ev.Effect] = []
+            self._balance.preempt_stragglers(self.version, preemption_effects, now)
+            effects.extend(effect for effect in preemption_effects if isinstance(effect, ev.Revoke))
 
     def _on_event_after_end(self, event: ScriptEvent) -> list[ev.Effect]:
         effects: list[ev.Effect] = []

@@ -12,7 +12,7 @@ from paramserver.server.script.saved_state import RunIdentity, SavedState, State
 from paramserver.wire.job.identity import SHARDS, differences
 
 #: How long the processes wait for each other at the start of a loop, and for the main process after a restart.
-HEAD_START_S = 5.0
+ADMISSION_WAIT_S = 5.0
 
 
 class Request(NamedTuple):
@@ -139,10 +139,10 @@ class Loops:
         last_plan: int,
     ) -> None:
         self.processes = processes
-        self._find = find
+        self._find_states = find
         self._is_alive = is_alive
         self.waiting: dict[str, Request] = {}
-        self._asked_at: dict[str, float] = {}
+        self._requested_at: dict[str, float] = {}
         #: All loops, by number.
         self.all: dict[int, LoopRecord] = {}
         self.open: LoopRecord | None = None
@@ -161,7 +161,7 @@ class Loops:
         for loop in self.all.values():
             loop.leaving = [other for other in loop.leaving if other != name]
         self.waiting[name] = request
-        self._asked_at[name] = self.processes.clock
+        self._requested_at[name] = self.processes.clock
 
     def left(self, name: str) -> None:
         """Forget a process whose stream has ended."""
@@ -197,7 +197,7 @@ class Loops:
         self.open.leaving.clear()
         if self.processes.main not in self.present:
             self.processes.replace_main("has missed a step")
-            self._name_main()
+            self._elect_main()
 
     def offer(self, offer: Offer) -> OfferAnswer | None:
         """Answer a process that offers the state of a round; None if it has to wait and ask again.
@@ -215,8 +215,8 @@ class Loops:
             return OfferAnswer(is_behind=is_last)
         self.rounds.reach(name, round)
         if name == self.processes.main:
-            # A restarted server must know that this process runs the code after the loop. Also, processes that are
-            # behind still need its sums, which it discards when it leaves the loop.
+            # Hold back the final save until the worker has confirmed the main role, which a restarted server needs to
+            # know, and until lagging processes have fetched the sums that the main process discards when it leaves.
             if is_last and (not self.processes.is_confirmed or any(map(self.rounds.is_behind, self.present))):
                 return None
             loop.upload = offer
@@ -255,13 +255,13 @@ class Loops:
 
     def decide(self) -> list[Effect]:
         """Choose a main process if there is none, and answer the processes that need not wait any longer."""
-        self._name_main()
+        self._elect_main()
         main = self.processes.main
         if not main:
             return []
         effects: list[Effect] = []
         running = {*self.processes.running()}
-        # The process that is furthest decides where the loop continues.
+        # Answer the most advanced process first, because its round determines where the loop continues.
         order = sorted(self.waiting.items(), key=lambda each: (-(each[1].round or 0), each[0] != main))
         for name, request in order:
             if name in running and (answer := self._answer(name, request, effects)) is not None:
@@ -276,10 +276,10 @@ class Loops:
                         self.processes.passed.discard(name)
         return effects
 
-    def _name_main(self) -> None:
+    def _elect_main(self) -> None:
         processes = self.processes
         last = max(self.all, default=0)
-        # New processes that ask for a later loop have skipped code that no main process has finished.
+        # Rule out new processes that ask for a later loop: they have skipped code that no main process has finished.
         processes.passed.update(
             name for name, request in self.waiting.items() if request.run.loop > last and request.round is None
         )
@@ -289,7 +289,7 @@ class Loops:
         asking = {name: self.waiting[name] for name in running if name in self.waiting}
         new = [name for name, request in asking.items() if request.round is None and request.run.loop <= last]
         if new and new[0] != processes.shown and processes.shown in running and not processes.joined:
-            new = [name for name in new if processes.clock >= self._asked_at[name] + HEAD_START_S]
+            new = [name for name in new if processes.clock >= self._requested_at[name] + ADMISSION_WAIT_S]
         ahead = sorted(
             (name for name in asking if asking[name].round is not None), key=lambda name: -(asking[name].round or 0)
         )
@@ -306,7 +306,8 @@ class Loops:
         number = request.run.loop
         loop = self.all.get(number)
         if is_main and request.round is None and loop is not None and not loop.is_shared and not self.present:
-            # The main process has restarted, perhaps because the state of an earlier start does not fit its data.
+            # Discard the loop and open it again. The main process has restarted, perhaps because the state saved by an
+            # earlier attempt does not match its data.
             del self.all[number]
             if self.open is loop:
                 self.open = None
@@ -329,7 +330,7 @@ class Loops:
         """Answer the first process that asks for a loop."""
         run = request.run
         is_main = name == self.processes.main
-        choice = self._choices[name] = self._choices.get(name) or self._find(run)
+        choice = self._choices[name] = self._choices.get(name) or self._find_states(run)
         saved = next(iter(choice.states), None)
         is_earlier = saved is not None and not saved.run.shares_attempt(run)
         if saved is not None and not is_earlier and request.round is not None and request.shards != saved.shards:
@@ -348,7 +349,7 @@ class Loops:
                 name, f"--continue-from {run.continue_from}: the server has no saved state of such a run"
             )
         planned = self.processes.planned
-        may_wait = self.processes.clock < self._asked_at[name] + HEAD_START_S
+        may_wait = self.processes.clock < self._requested_at[name] + ADMISSION_WAIT_S
         shards = request.required_shards
         if not shards:
             shards = saved.shards if saved else request.shards
@@ -357,7 +358,7 @@ class Loops:
                 return None
             shards = max(sum(planned), self.expected, 1)
         if request.round is None and may_wait and len(self.waiting) < min(shards, sum(planned)):
-            # A process that joins later skips steps, and its plain variables would differ.
+            # Wait for the other planned processes: a late joiner skips steps, so its plain variables would differ.
             return None
         return self._reopen(name, request, LoopRecord(run, shards, saved, choice=choice), effects)
 
@@ -365,7 +366,7 @@ class Loops:
         """Make a loop the open one, unless processes are training in another."""
         if self.present or (name != self.processes.main and (self.open is not None or request.round is None)):
             return None if request.round is None else Admit(name, -1, is_finished=True)
-        # The first admission closes the streams of silent processes.
+        # Carry over the unresponsive processes, so that the first admission closes their streams.
         loop.admitted = [] if self.open is None else self.open.admitted
         self.open = self.all[request.run.loop] = loop
         loop.round = -1
@@ -373,7 +374,8 @@ class Loops:
 
     def _admit_to_finished(self, name: str, choice: StateChoice) -> Admit | None:
         if name == self.processes.main and not self.processes.is_confirmed:
-            # A restarted server would not know that this process runs the code after the loop.
+            # Wait until the worker confirms the main role. Otherwise a restarted server would not know that this
+            # process runs the code after the loop.
             return None
         saved = choice.states[0]
         return Admit(name, saved.round, saved, True, choice.takes_over, choice.notice)
@@ -385,9 +387,9 @@ class Loops:
             if (
                 name != main
                 and main not in loop.admitted
-                and self.processes.clock < self._asked_at[name] + HEAD_START_S
+                and self.processes.clock < self._requested_at[name] + ADMISSION_WAIT_S
             ):
-                # This process would finish the round alone, and the main process would lose its role.
+                # Wait for the main process, which would lose its role if this process finished the round alone.
                 return None
             if (furthest := max(request.round, saved_round)) > loop.round:
                 self._begin(name, loop, furthest, effects)

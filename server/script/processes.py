@@ -8,19 +8,19 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 #: The main process is replaced if its worker is silent for this long while other workers report.
-SILENT_S = 10.0
+WORKER_TIMEOUT_S = 10.0
 
-#: Workers take this long to hear of a job, or to find a restarted server.
-SETTLE_S = 3.0
+#: The time allowed for workers to discover a job, or to reconnect to a restarted server.
+WORKER_DISCOVERY_S = 3.0
 
 #: After the main process has ended, the others get this long to end too. They may be writing the same files.
-LINGER_S = 60.0
+EXIT_GRACE_S = 60.0
 
 #: How often in a row a process is started to run the code after the loop, without reaching `join`.
 MAX_TAKEOVERS = 3
 
-#: A longer pause between any two reports counts as this much, because the server itself was then frozen or cut off.
-_MAX_PAUSE_S = 1.0
+#: Gaps between reports are capped at this length: a longer gap means that the server itself was frozen or cut off.
+_MAX_REPORT_GAP_S = 1.0
 
 
 class Process(NamedTuple):
@@ -52,7 +52,7 @@ class _Worker:
 
 
 class Processes:
-    """Keeps one process the main one, until it has run the script to its end.
+    """Ensures that one process has the main role until it has run the script to its end.
 
     The server writes none of this to disk. Workers repeat which of their processes was the main one, and so a restarted
     server finds it again.
@@ -82,7 +82,7 @@ class Processes:
         self.passed: set[str] = set()
         #: The processes of the workers that have fallen silent, by worker. They may still run.
         self.unheard: dict[str, list[str]] = {}
-        #: Seconds in which reports have arrived.
+        #: A clock, in seconds, that advances only while reports keep arriving.
         self.clock = 0.0
         #: When the last report arrived.
         self.reported_at = -math.inf
@@ -98,11 +98,11 @@ class Processes:
     ) -> None:
         """Record a worker's report. A preferred worker is on the owner's machine, and should run the main process."""
         if self._workers:
-            self.clock += min(now - self.reported_at, _MAX_PAUSE_S)
+            self.clock += min(now - self.reported_at, _MAX_REPORT_GAP_S)
         self.reported_at = now
         self._workers[worker] = _Worker(self.clock, is_preferred, processes, refusal, planned)
         self.unheard.pop(worker, None)
-        for name in [name for name, record in self._workers.items() if self.clock - record.seen_at >= SILENT_S]:
+        for name in [name for name, record in self._workers.items() if self.clock - record.seen_at >= WORKER_TIMEOUT_S]:
             self.unheard[name] = [process.name for process in self._workers.pop(name).processes]
         if (main := self.get(self.main)) is None or (main.exit_status or 0) < 0:
             self.replace_main("its worker did not answer" if main is None else "")
@@ -150,7 +150,7 @@ class Processes:
     @property
     def may_name_main(self) -> bool:
         """Whether there is no main process, and none that this server has yet to hear of."""
-        return not self.main and (not self.is_restored or self.clock >= SETTLE_S)
+        return not self.main and (not self.is_restored or self.clock >= WORKER_DISCOVERY_S)
 
     def name_main(self, name: str) -> None:
         """Make a process the main one."""
@@ -190,18 +190,18 @@ class Processes:
             if self._main_ended_at is None:
                 self._main_ended_at = self.clock
             others = {name for name in self.running() if self.is_restored or name in self.joined}.difference(idle)
-            is_over = not others or self.clock >= self._main_ended_at + LINGER_S
+            is_over = not others or self.clock >= self._main_ended_at + EXIT_GRACE_S
             return Outcome(True, "the main process has ended") if is_over else None
         has_candidate = any(name not in self.passed for name in self.running())
         is_restarting = any(process.name in self.restart for process in self)
-        if not self.may_name_main or has_candidate or is_restarting or self.clock < SETTLE_S:
+        if not self.may_name_main or has_candidate or is_restarting or self.clock < WORKER_DISCOVERY_S:
             return None
         usable = [process.name for process in self if not process.exit_status]
         if usable and not self._has_had_main and (self._takeovers or not self.is_restored):
             reason = "the script has not called paramserver.torch.join, so each process ran on its own"
             return Outcome(True, reason, never_joined=True)
         if usable and self._takeovers < MAX_TAKEOVERS:
-            # Only a new start can run the code that this process has skipped.
+            # Restart the process, because that is the only way to run the code it has skipped.
             self._takeovers += 1
             self.restart[usable[0]] = "the main process is gone, and this one takes over"
             return None

@@ -8,20 +8,20 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from paramserver.server.engine.placement.balance import PLAN_INTERVAL_S
-from paramserver.server.script.planning import Traits, deal_of, make_plan
+from paramserver.server.script.planning import Traits, make_plan, shards_by_process
 from paramserver.v1 import paramserver_pb2 as pb
 
 #: How long the first round waits for new processes to load the state.
-START_S = 60.0
+FIRST_ROUND_WAIT_S = 60.0
 #: How long a later round waits for new processes to load the state.
-JOIN_S = 2.0
+LATE_JOIN_WAIT_S = 2.0
 
-#: Sums are kept for this long for a process that is silent.
-ABSENT_S = 60.0
+#: How long sums are retained for an unresponsive process.
+SUM_RETENTION_S = 60.0
 
-# A process that catches up must come closer within this many rounds and seconds. Otherwise the others wait for it.
-GAIN_ROUNDS = 4
-GAIN_S = 1.0
+# A lagging process must reduce its lag within this many rounds and seconds. Otherwise the others wait for it.
+CATCH_UP_WINDOW_ROUNDS = 4
+CATCH_UP_WINDOW_S = 1.0
 
 #: The server's memory for the results of closed rounds.
 _MAX_RESULTS_BYTES = 256 << 20
@@ -52,7 +52,7 @@ class Close(NamedTuple):
 class Open(NamedTuple):
     """A round begins, perhaps not for the first time."""
 
-    deal: dict[str, list[int]]
+    allocation: dict[str, list[int]]
 
 
 Effect = Send | GiveUp | Close | Open
@@ -75,14 +75,14 @@ class _Process:
     #: The process is in the next plan.
     is_ready: bool = False
     #: The last measurement of a process that is catching up: the open round, its distance from that round, the time.
-    compared: tuple[int, int, float] | None = None
+    last_lag_sample: tuple[int, int, float] | None = None
 
 
 class _ClosedRound(NamedTuple):
     result: pb.RoundResult
     plan: pb.Plan
     #: The bytes of all earlier sums, and of all earlier results.
-    before: tuple[int, int]
+    bytes_before: tuple[int, int]
 
 
 class RoundScheduler:
@@ -104,13 +104,13 @@ class RoundScheduler:
         self.plan = pb.Plan(number=last_plan)
         self._processes: dict[str, _Process] = {}
         #: The shards of each process in the open round; empty if the round needs a new plan.
-        self.deal: dict[str, list[int]] = {}
+        self.allocation: dict[str, list[int]] = {}
         self._reports: dict[str, pb.Progress] = {}
         #: Why reducers of the plan own no chunks.
         self.without_chunks: dict[str, str] = {}
         #: The rounds that a process may still need, the oldest first.
-        self._closed: dict[int, _ClosedRound] = {}
-        self._bytes = 0, 0
+        self._closed_rounds: dict[int, _ClosedRound] = {}
+        self._cumulative_bytes = 0, 0
         #: The round of a state that is being saved for new processes.
         self.awaited: int | None = None
         self._waits_until = self._planned_at = -math.inf
@@ -131,7 +131,7 @@ class RoundScheduler:
     def await_processes(self, now: float) -> None:
         """Keep the sums from now on for new processes, until `awaited` is reset, and wait a moment for them."""
         self.awaited = self.round
-        self._waits_until = now + (JOIN_S if self._closed else START_S)
+        self._waits_until = now + (LATE_JOIN_WAIT_S if self._closed_rounds else FIRST_ROUND_WAIT_S)
 
     def join(self, name: str, traits: Traits, round: int, now: float) -> None:
         """Add a process that has the state of a round, or is about to load it."""
@@ -140,8 +140,8 @@ class RoundScheduler:
 
     def lose(self, name: str, other: str | None = None) -> None:
         """Note that messages of a process may have been lost: all of them, or those to and from another one."""
-        if name in self.deal and (other is None or other in self.deal):
-            self.deal = {}
+        if name in self.allocation and (other is None or other in self.allocation):
+            self.allocation = {}
         for fetcher, process in self._processes.items():
             is_affected = process.source == name if other is None else {fetcher, process.source} == {name, other}
             if process.source and is_affected:
@@ -170,11 +170,11 @@ class RoundScheduler:
         process.waits = True
         process.spare_bytes = progress.spare_bytes
         process.is_ready = process.is_ready or self._has_caught_up(process, now)
-        if (progress.round, progress.plan) != (self.round, self.plan.number) or name not in self.deal:
-            return name not in self.deal
+        if (progress.round, progress.plan) != (self.round, self.plan.number) or name not in self.allocation:
+            return name not in self.allocation
         if name in self._reports:
             self._reports[name].has_sum |= progress.has_sum
-        elif len(progress.parts) == len(self.deal[name]):
+        elif len(progress.parts) == len(self.allocation[name]):
             self._reports[name] = progress
             if progress.vector_bytes and 0 < progress.computing_s < math.inf:
                 process.traits.measure(progress.computing_s / len(progress.parts), now)
@@ -183,14 +183,14 @@ class RoundScheduler:
         return True
 
     def _has_caught_up(self, process: _Process, now: float) -> bool:
-        """Return whether a process is as close as it can get while the others continue."""
+        """Return whether a process has reduced its lag as far as it can while the others continue."""
         distance = self.round - process.round
-        if process.compared is None:
-            process.compared = self.round, distance, now
-        round, last_distance, compared_at = process.compared
-        if self.round < round + GAIN_ROUNDS or now < compared_at + GAIN_S:
+        if process.last_lag_sample is None:
+            process.last_lag_sample = self.round, distance, now
+        round, last_distance, compared_at = process.last_lag_sample
+        if self.round < round + CATCH_UP_WINDOW_ROUNDS or now < compared_at + CATCH_UP_WINDOW_S:
             return distance <= 1
-        process.compared = self.round, distance, now
+        process.last_lag_sample = self.round, distance, now
         return distance <= 1 or distance >= last_distance
 
     def decide(
@@ -217,22 +217,22 @@ class RoundScheduler:
                     process.is_ready = True
             elif name in running:
                 process.is_ready = False
-                process.compared = None
+                process.last_lag_sample = None
             else:
                 del self._processes[name]
-        if any(name not in present for name in self.deal):
-            self.deal = {}
+        if any(name not in present for name in self.allocation):
+            self.allocation = {}
         effects: list[Effect] = []
         messages: dict[str, pb.Round] = {}
-        if (not self.deal or self._is_complete()) and not self._must_wait(present, now):
-            if self.deal:
+        if (not self.allocation or self._is_complete()) and not self._must_wait(present, now):
+            if self.allocation:
                 effects.append(self._close(present, now))
                 if is_state_wanted:
-                    self.deal = {}
-            if self.deal or any(self._waits_in_open_round(name) for name in present):
+                    self.allocation = {}
+            if self.allocation or any(self._waits_in_open_round(name) for name in present):
                 ready = [name for name in present if self._processes[name].is_ready or name == main]
                 messages = self._open(ready, now)
-                effects.append(Open(self.deal))
+                effects.append(Open(self.allocation))
         for name in present:
             process = self._processes[name]
             is_source_lost = process.source != "" and process.source not in present and process.source not in leaving
@@ -243,7 +243,7 @@ class RoundScheduler:
                     messages.setdefault(name, pb.Round()).result.CopyFrom(result)
         for message in messages.values():
             message.number = self.round
-            message.keep_from = next(iter(self._closed), self.round)
+            message.keep_from = next(iter(self._closed_rounds), self.round)
         return [*effects, *(Send(name, message) for name, message in messages.items())]
 
     def _waits_in_open_round(self, name: str) -> bool:
@@ -251,9 +251,10 @@ class RoundScheduler:
         return process.waits and process.round == self.round
 
     def _is_complete(self) -> bool:
-        if len(self._reports) < len(self.deal):
+        if len(self._reports) < len(self.allocation):
             return False
-        # Different lengths never give a sum. The processes find the cause in the attachments.
+        # Also close the round if the vector lengths differ, since no sum will ever arrive. The processes diagnose the
+        # mismatch from the attachments.
         reports = self._reports.values()
         return all(report.has_sum for report in reports) or len({report.vector_bytes for report in reports}) > 1
 
@@ -265,20 +266,23 @@ class RoundScheduler:
         if not awaited_rounds:
             self._waits_until = -math.inf
         return any(
-            now < self._waits_until or (round in self._closed and not self._fits_in_memory(round))
+            now < self._waits_until or (round in self._closed_rounds and not self._fits_in_memory(round))
             for round in awaited_rounds
         )
 
     def _fits_in_memory(self, round: int) -> bool:
         """Return whether there is memory to keep all rounds from a closed one on."""
-        sums, results = (now - then for now, then in zip(self._bytes, self._closed[round].before, strict=True))
+        sums, results = (
+            now - then
+            for now, then in zip(self._cumulative_bytes, self._closed_rounds[round].bytes_before, strict=True)
+        )
         return (
             sums <= min(process.spare_bytes for process in self._processes.values()) and results <= _MAX_RESULTS_BYTES
         )
 
     def _close(self, present: Sequence[str], now: float) -> Close:
         by_shard = {}
-        for name, shards in self.deal.items():
+        for name, shards in self.allocation.items():
             for shard, part in zip(shards, self._reports[name].parts, strict=True):
                 by_shard[shard] = name, part
         parts = [by_shard[shard] for shard in range(self._shards)]
@@ -286,22 +290,25 @@ class RoundScheduler:
         attachments = [part.attachment for _, part in parts]
         result = pb.RoundResult(round=self.round, plan=self.plan.number, attachments=attachments)
         result.vector_bytes = max(lengths) if len(lengths) == 1 else 0
-        self._closed[self.round] = _ClosedRound(result, self.plan, self._bytes)
-        self._bytes = self._bytes[0] + result.vector_bytes, self._bytes[1] + result.ByteSize() + _RESULT_OVERHEAD_BYTES
+        self._closed_rounds[self.round] = _ClosedRound(result, self.plan, self._cumulative_bytes)
+        self._cumulative_bytes = (
+            self._cumulative_bytes[0] + result.vector_bytes,
+            self._cumulative_bytes[1] + result.ByteSize() + _RESULT_OVERHEAD_BYTES,
+        )
         needed = [self.round if self.awaited is None else self.awaited] + [
             process.round
             for name, process in self._processes.items()
-            if process.round in self._closed
-            and (name in present or (now < process.seen_at + ABSENT_S and self._fits_in_memory(process.round)))
+            if process.round in self._closed_rounds
+            and (name in present or (now < process.seen_at + SUM_RETENTION_S and self._fits_in_memory(process.round)))
         ]
-        for round in range(next(iter(self._closed)), min(needed)):
-            del self._closed[round]
+        for round in range(next(iter(self._closed_rounds)), min(needed)):
+            del self._closed_rounds[round]
         self.round += 1
         return Close(result.round, parts)
 
     def _open(self, names: Sequence[str], now: float) -> dict[str, pb.Round]:
         self._reports = {}
-        is_new = self.deal.keys() != {*names}
+        is_new = self.allocation.keys() != {*names}
         if is_new or now >= self._planned_at + PLAN_INTERVAL_S:
             traits = {name: self._processes[name].traits for name in names}
             self._planned_at = now
@@ -310,15 +317,15 @@ class RoundScheduler:
                 is_new = True
                 plan.number = self.plan.number + 1
                 self.plan = plan
-                self.deal = deal_of(plan)
+                self.allocation = shards_by_process(plan)
         return {name: pb.Round(follows=self.plan.number, plan=self.plan if is_new else None) for name in names}
 
     def _result_for(self, name: str, answering: Collection[str]) -> pb.RoundResult | None:
         """Return the result of the round in which a process waits; None if its sum is lost."""
         process = self._processes[name]
-        if process.round not in self._closed:
+        if process.round not in self._closed_rounds:
             return None
-        result, plan, _ = self._closed[process.round]
+        result, plan, _ = self._closed_rounds[process.round]
         process.is_answered = True
         process.source = ""
         if result.vector_bytes and not any(

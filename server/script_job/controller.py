@@ -22,7 +22,7 @@ from paramserver.server.script.blocks import Blocks
 from paramserver.server.script.engine import Finished, Planned, ScriptEngine, ScriptEvent, Summed
 from paramserver.server.script.loops import Admit, BeginLoop, Effect, Loops, Offer, RefuseProcess, Request
 from paramserver.server.script.planning import Traits
-from paramserver.server.script.processes import SETTLE_S, Process, Processes
+from paramserver.server.script.processes import WORKER_DISCOVERY_S, Process, Processes
 from paramserver.server.script.rounds import Close, GiveUp, Open, Send
 from paramserver.server.script.saved_state import RunIdentity, SavedState
 from paramserver.server.script_job.relay import Relay
@@ -41,8 +41,8 @@ from paramserver.wire.transport.framing import encode
 
 log = logging.getLogger(__name__)
 
-#: The links are the limit if the processes wait for the sum for this share of the time.
-LINK_BOUND = 0.1
+#: The network is reported as the bottleneck if the processes spend this fraction of their time waiting for the sum.
+LINK_BOUND_WAIT_SHARE = 0.1
 
 
 class ScriptController:
@@ -84,7 +84,7 @@ class ScriptController:
         self.inbox = Inbox[ScriptEvent](self._serve)
         self.timeline = Timeline()
         self.platforms: Sequence[Platform] = []
-        #: Only the script knows the number of its steps.
+        #: A placeholder, because only the script knows how many steps it will take.
         self.total_steps = 0
         #: The exit status of a script that has failed; 0 if it is unknown.
         self.exit_status = 0
@@ -113,7 +113,7 @@ class ScriptController:
         #: The key with which each process has joined.
         self._keys: dict[str, str] = {}
         #: The state that each process may load.
-        self._loadable: dict[str, SavedState] = {}
+        self._loadable_states: dict[str, SavedState] = {}
         #: The workers that have reported before they had this job.
         self._newcomers: set[str] = set()
 
@@ -134,7 +134,7 @@ class ScriptController:
         self.history = History()
 
     def begin(self, totals: Totals) -> None:
-        """Count in a server's totals from now on."""
+        """Add this job's statistics to the server's totals from now on."""
         self._totals = totals
         self.engine.seconds = totals.seconds
 
@@ -170,7 +170,7 @@ class ScriptController:
             delivery.send_end(session, self.job_id, self.engine.phase, self.engine.reason)
 
     def _is_alive(self, name: str) -> bool:
-        # The engine hears of a process only after the decision to admit it.
+        # Treat an unknown process as alive: the engine learns of a process only after it has been admitted.
         worker = self.engine.workers.get(name)
         return worker is None or worker.usable
 
@@ -219,7 +219,7 @@ class ScriptController:
         kind = message.WhichOneof("kind")
         if kind == "heartbeat" and message.heartbeat.transfers:
             self.inbox.put(ev.Transferred(name, self.clock()))
-        if self._in_loop(name) is None:
+        if self._session_in_loop(name) is None:
             return
         waits = False
         if kind == "progress":
@@ -229,10 +229,10 @@ class ScriptController:
             self.loops.rounds.on_connections(name, message.connections)
         if kind != "peer":
             self._advance()
-        elif (receiver := self._in_loop(message.peer.process)) is not None:
-            self._relay.pass_on(session, receiver, message.peer, payload)
+        elif (receiver := self._session_in_loop(message.peer.process)) is not None:
+            self._relay.forward(session, receiver, message.peer, payload)
 
-    def _in_loop(self, name: str) -> Session | None:
+    def _session_in_loop(self, name: str) -> Session | None:
         """Return the stream of a process in the open loop; None if a worker outside the job has taken its name."""
         loop = self.loops.open
         session = self.sessions.get(name)
@@ -241,7 +241,7 @@ class ScriptController:
         return session if name in loop.admitted or name in loop.leaving else None
 
     def _announce_leave(self, name: str) -> None:
-        """Tell the other processes to close their connections to one, whose key may have been revoked."""
+        """Tell the other processes to disconnect from the named process, whose key may have been revoked."""
         if name not in self._keys:
             return
         for other in list(self.sessions.values()):
@@ -262,7 +262,7 @@ class ScriptController:
         session.sent += progress.received
         self.watch.note_waiting(name, now)
         if progress.parts and progress.plan == rounds.plan.number:
-            for first, count in sum_tree(self.job.data.shards).cover(rounds.deal.get(name, ())):
+            for first, count in sum_tree(self.job.data.shards).cover(rounds.allocation.get(name, ())):
                 self.timeline.record_push(name, first, progress.round, now, count=count)
         return rounds.on_progress(name, progress, now)
 
@@ -284,8 +284,8 @@ class ScriptController:
                 case Close():
                     self._close_round(effect)
                     saves = needs_state or (loops.upload is None and now >= self.state_saver.due_at)
-                case Open(deal):
-                    self.inbox.put(Planned(deal, processes.main))
+                case Open(allocation):
+                    self.inbox.put(Planned(allocation, processes.main))
                 case Send(name, message):
                     message.is_main = processes.tell(name)
                     message.saves = saves and not loops.rounds.is_behind(name)
@@ -321,7 +321,7 @@ class ScriptController:
         if report.job_id != self.job_id:
             self._newcomers.add(report.worker)
         elif report.worker not in self._newcomers:
-            # The server has lost its state.
+            # The worker had this job before its first report to this server, so the server must have lost its state.
             self.processes.is_restored = True
         is_current = (report.job_id, report.attempt) == (self.job_id, self._run.attempt)
         reported = report.processes if report.job_id == self.job_id else ()
@@ -338,23 +338,27 @@ class ScriptController:
         self.loops.pause_s = answer.pause_s
         self.processes.report(report.worker, processes, refusal, planned, report.host == self._owner_host, self.clock())
         self._carry_out_all()
-        if (outcome := self.processes.outcome(self._idle())) is not None:
-            self.watch.name_failures(outcome)
+        if (outcome := self.processes.outcome(self._idle_processes())) is not None:
+            self.watch.report_failures(outcome)
             if outcome.never_joined:
                 where = f". Its files stay on the workers, and `paramserver logs {self._name}` says where"
                 self._notify(outcome.reason + where if self.job.project else outcome.reason)
             self.exit_status = outcome.exit_status
             self.feed(Finished(Ending("steps", outcome.reason)) if outcome.is_done else ev.Broken(outcome.reason))
         answer.main = self.processes.main
-        if self.loops.open is not None and self.processes.clock >= SETTLE_S and (counts := self.processes.planned):
+        if (
+            self.loops.open is not None
+            and self.processes.clock >= WORKER_DISCOVERY_S
+            and (counts := self.processes.planned)
+        ):
             answer.further = max(0, math.ceil((self.loops.open.shards - sum(counts)) / len(counts)))
         for process in processes:
             if reason := self.processes.restart.get(process.name):
                 answer.restart[process.name] = reason
 
-    def _idle(self) -> list[str]:
+    def _idle_processes(self) -> list[str]:
         """Return the processes for which the end of the job need not wait."""
-        # A program that reports by itself cannot report its death.
+        # A self-reporting program cannot report its own death, so treat it as gone once its session has closed.
         is_alone = self.job.script is not None and self.job.script.is_running
         gone = [name for name in self.processes.running() if is_alone and name not in self.sessions]
         return [*self.loops.waiting, *self.loops.present, *gone]
@@ -385,7 +389,7 @@ class ScriptController:
         admission.is_main = self.processes.tell(session.name)
         admission.takes_over = admit.takes_over
         if admit.state is not None:
-            self._loadable[session.name] = admit.state
+            self._loadable_states[session.name] = admit.state
             admission.shards = admit.state.shards
             admission.loads = True
             admission.is_earlier = not admit.state.run.shares_attempt(self._run)
@@ -422,16 +426,16 @@ class ScriptController:
         Raises:
             NotReady: if there is none.
         """
-        if process not in self._loadable or self._loadable[process].round != round:
+        if process not in self._loadable_states or self._loadable_states[process].round != round:
             raise NotReady(f"there is no state of round {round} for process {process!r}")
-        return self._loadable[process]
+        return self._loadable_states[process]
 
     def answer_offer(self, offer: pb.SaveStateRequest) -> pb.SaveStateResponse | None:
         """Answer a process that offers its state; None if it has to wait for the main process, see `Loops.offer`."""
         name = offer.caller.process
         self.watch.note_waiting(name, self.clock())
         was_admitted = name in self.engine.workers
-        answer = self.loops.offer(_offer_of(offer))
+        answer = self.loops.offer(_parse_offer(offer))
         if was_admitted and self.loops.open is not None and name in self.loops.open.leaving:
             self.inbox.put(ev.Left(name, "it has reached the end of the loop", died=False))
             self._advance()
@@ -441,7 +445,7 @@ class ScriptController:
             self.loops.rounds.await_processes(self.clock())
         reply = pb.SaveStateResponse(send=answer.send, is_behind=answer.is_behind, is_main=answer.is_main)
         if answer.state is not None and answer.state.digest != offer.digest[:64].hex():
-            self._loadable[name] = answer.state
+            self._loadable_states[name] = answer.state
             reply.differs = True
         return reply
 
@@ -452,7 +456,7 @@ class ScriptController:
             NotReady: if the job has continued without this process meanwhile.
         """
         loop = self.loops.open
-        if loop is None or self.loops.upload != _offer_of(offer) or (offer.is_last and offer.round != loop.round):
+        if loop is None or self.loops.upload != _parse_offer(offer) or (offer.is_last and offer.round != loop.round):
             raise NotReady("the job has continued without this process")
         run = loop.run.model_copy(update={"origin": loop.run.origin | dict(offer.origin)})
         state = SavedState(run=run, round=offer.round, is_last=offer.is_last, digest=offer.digest[:64].hex())
@@ -462,7 +466,7 @@ class ScriptController:
 
     def end_upload(self, offer: pb.SaveStateRequest) -> None:
         """Stop waiting for a state, whether it has arrived or not."""
-        if self.loops.open is not None and self.loops.upload == _offer_of(offer):
+        if self.loops.open is not None and self.loops.upload == _parse_offer(offer):
             self.loops.open.upload = None
 
     @property
@@ -476,7 +480,7 @@ class ScriptController:
         recent = {name: worker.recent for name, worker in self.engine.workers.items() if worker.shards}
         share = min((seconds.transfer / seconds.total for seconds in recent.values() if seconds.total), default=0.0)
         waits = f"the processes wait for the sum of their gradients for {share:.0%} of the time"
-        if len(self.loops.rounds.plan.machines) > 1 and share >= LINK_BOUND:
+        if len(self.loops.rounds.plan.machines) > 1 and share >= LINK_BOUND_WAIT_SHARE:
             advice = 'join(…, wire="bfloat16") would halve the bytes. ' if self.job.wire.push == "full" else ""
             return f"the links: {waits}. {advice}Larger batches or more local_steps would help"
         if share > 1 / 3:
@@ -497,5 +501,5 @@ class ScriptController:
         return Snapshot(self.job_id, self.submitted, state, submitted_by=self.submitted_by)
 
 
-def _offer_of(request: pb.SaveStateRequest) -> Offer:
+def _parse_offer(request: pb.SaveStateRequest) -> Offer:
     return Offer(request.caller.process, request.caller.loop, request.round, request.is_last, request.digest[:64].hex())

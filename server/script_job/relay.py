@@ -1,4 +1,4 @@
-"""Passes on the messages between processes of a script that have no connection to each other."""
+"""Forwards messages between script processes that have no direct connection."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ class Relay:
 
     def __init__(self) -> None:
         self._max_bytes = physical_bytes() // 4
-        #: The streams that have a backlog, by `id`. One that was replaced keeps its messages too.
-        self._behind: dict[int, Session] = {}
+        #: The sessions that have a backlog, by `id`. A replaced session still counts, since it keeps its messages.
+        self._backlogged_sessions: dict[int, Session] = {}
 
-    def pass_on(self, sender: Session, receiver: Session, message: pb.Peer, payload: memoryview) -> None:
+    def forward(self, sender: Session, receiver: Session, message: pb.Peer, payload: memoryview) -> None:
         """Send a message in the sender's name. If too much is queued, end the stream that is furthest behind.
 
         Raises:
@@ -36,6 +36,8 @@ class Relay:
         # A view of the payload would keep the whole received message, which may be much longer.
         receiver.send(encode(pb.TrainResponse(peer=message), np.frombuffer(payload, np.uint8)))
         if receiver.backlog:
-            self._behind = {id(stream): stream for stream in (*self._behind.values(), receiver) if stream.backlog}
-            if sum(stream.backlog for stream in self._behind.values()) > self._max_bytes:
-                max(self._behind.values(), key=lambda stream: stream.backlog).give_up()
+            self._backlogged_sessions = {
+                id(stream): stream for stream in (*self._backlogged_sessions.values(), receiver) if stream.backlog
+            }
+            if sum(stream.backlog for stream in self._backlogged_sessions.values()) > self._max_bytes:
+                max(self._backlogged_sessions.values(), key=lambda stream: stream.backlog).give_up()

@@ -18,10 +18,10 @@ from paramserver.wire.limits import FOREIGN_STATE_S, LAST_STATE_S
 log = logging.getLogger(__name__)
 
 #: The pause between two saves is at least this many times as long as the last save took.
-PAUSE_FACTOR = 30
+SAVE_INTERVAL_FACTOR = 30
 
 #: A script that is stopped gets at least this long to reach its next step, where it saves its state.
-SAVE_S = 10.0
+STOP_GRACE_S = 10.0
 
 
 class StateSaver:
@@ -61,16 +61,16 @@ class StateSaver:
     def begin_loop(self, loop: pb.Loop) -> None:
         """Schedule the first save of a loop."""
         self._interval_s = loop.save_every_s
-        # If the processes are already in a round, they may have the only copy of its state.
+        # Save at once if the processes are already in a round: they may hold the only copy of the state.
         self.due_at = -math.inf if loop.HasField("round") else self._clock() + loop.save_every_s
 
     def write(self, state: SavedState, chunks: Sequence[bytes], upload_s: float) -> None:
         """Write a state in the background, and then schedule the next save."""
-        began = self._clock() - upload_s
+        began_at = self._clock() - upload_s
         self.due_at = math.inf
-        self._states.add(state, chunks).add_done_callback(lambda done: self._on_written(done.result(), began))
+        self._states.add(state, chunks).add_done_callback(lambda done: self._on_written(done.result(), began_at))
 
-    def _on_written(self, error: str, began: float) -> None:
+    def _on_written(self, error: str, began_at: float) -> None:
         now = self._clock()
         if not error:
             self.saved_at = now
@@ -79,7 +79,7 @@ class StateSaver:
             self._notify(f"{error}. Training continues, and the server keeps the newest state in memory")
         self.disk_error = error
         if self.due_at == math.inf:
-            self.due_at = now + max(self._interval_s, PAUSE_FACTOR * (now - began))
+            self.due_at = now + max(self._interval_s, SAVE_INTERVAL_FACTOR * (now - began_at))
 
     def describe(self) -> str:
         """Describe what is saved."""
@@ -95,19 +95,19 @@ class StateSaver:
         if loop is None:
             return
         stopped_in_round = loop.round
-        began = self._clock()
-        patience_s = min(SAVE_S + 3 * self._watch.longest_round_s, 60.0)
-        deadline = began + (LAST_STATE_S if stopped_by in ("", self._record.key) else FOREIGN_STATE_S)
+        began_at = self._clock()
+        idle_timeout_s = min(STOP_GRACE_S + 3 * self._watch.longest_round_s, 60.0)
+        deadline = began_at + (LAST_STATE_S if stopped_by in ("", self._record.key) else FOREIGN_STATE_S)
         has_notified = False
-        # The next state to arrive may still be that of an earlier round.
+        # Wait for a state from after the stop request. The next upload may still belong to an earlier round.
         while (
             (loop.saved is None or loop.saved.round <= stopped_in_round)
             and not loop.is_finished
             and self._loops.present
-            and self._clock() < min(max(began, self.received_at) + patience_s, deadline)
+            and self._clock() < min(max(began_at, self.received_at) + idle_timeout_s, deadline)
         ):
             self.due_at = -math.inf
-            if not has_notified and self.received_at > began + SAVE_S:
+            if not has_notified and self.received_at > began_at + STOP_GRACE_S:
                 has_notified = True
                 self._notify("the script stops once its state has reached the server")
             await asyncio.sleep(0.01)

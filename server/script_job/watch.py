@@ -7,17 +7,17 @@ from collections.abc import Callable
 
 from paramserver.server.script.engine import ScriptEngine
 from paramserver.server.script.loops import Loops
-from paramserver.server.script.processes import SETTLE_S, Outcome
+from paramserver.server.script.processes import WORKER_DISCOVERY_S, Outcome
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import duration
 
 #: The owner is not told about a busy process before this many seconds have passed.
-NOTABLE_S = 45.0
+BUSY_WARNING_S = 45.0
 #: A busy process is reported only after this many times the duration of the longest round.
-NOTABLE_STEPS = 3
+BUSY_WARNING_ROUNDS = 3
 
 #: The default limit for a step, including the code between two steps, such as a validation.
-HANG_S = 1800.0
+HANG_TIMEOUT_S = 1800.0
 
 
 class ScriptWatch:
@@ -32,10 +32,10 @@ class ScriptWatch:
         self._loops = loops
         self._processes = loops.processes
         self._notify = notify
-        self._absent_s = job.server.absent_s
-        self.hang_s = job.script.hang_s or HANG_S
+        self._no_worker_timeout_s = job.server.absent_s
+        self.hang_s = job.script.hang_s or HANG_TIMEOUT_S
         #: Preparing data or evaluating a model may take hours, so outside the loops only the user's limit applies.
-        self._outside_s = job.script.hang_s or math.inf
+        self._outside_loop_timeout_s = job.script.hang_s or math.inf
         #: The duration of the longest round so far.
         self.longest_round_s = 0.0
         self._round_began_at = self._running_at = now
@@ -55,7 +55,7 @@ class ScriptWatch:
         self._waited_at[process] = now
 
     def check(self, engine: ScriptEngine, now: float) -> str:
-        """Look at all processes. Return why the job fails; usually empty."""
+        """Check all processes. Return the reason to fail the job, or an empty string."""
         running = [*self._processes.running()]
         loop = self._loops.open
         if not self._loops.present:
@@ -69,12 +69,14 @@ class ScriptWatch:
             self._waited_at[name] = since
             where = "after its loop" if name in self._processes.joined else "before join"
             if worker is None:
-                self._check_hang(name, where, since, self._outside_s, now)
+                self._check_hang(name, where, since, self._outside_loop_timeout_s, now)
             else:
                 self._check_hang(name, f"at step {engine.version}", since, self.hang_s, now)
         for process in self._processes:
-            # An error of the script soon ends the main process too, and one traceback is enough.
-            if (process.exit_status or 0) > 0 and now > self._failed_at.setdefault(process.name, now) + SETTLE_S:
+            # Delay the report: a bug in the script will soon end the main process too, and one traceback is enough.
+            if (process.exit_status or 0) > 0 and now > self._failed_at.setdefault(
+                process.name, now
+            ) + WORKER_DISCOVERY_S:
                 self._report_failure(process.name, process.error)
         if running:
             for worker_name, refusal in self._processes.refusals.items():
@@ -87,14 +89,14 @@ class ScriptWatch:
             parts = "1 part" if loop.shards == 1 else f"{loop.shards} parts"
             advice = f"to use all {len(running)}, begin a new run with --shards {len(running)}"
             self._notify_once("idle", f"processes are idle, because a batch of this run has only {parts}; {advice}")
-        if running and now - self._processes.reported_at < SETTLE_S:
+        if running and now - self._processes.reported_at < WORKER_DISCOVERY_S:
             self._running_at = now
-        elif now - self._running_at > NOTABLE_S / 3:
+        elif now - self._running_at > BUSY_WARNING_S / 3:
             self._notify_once(
                 self._running_at, "no worker runs the script; start one with `paramserver work --accept-code`"
             )
-        if 0 < self._absent_s < now - self._running_at:
-            return f"no worker has run the script for {duration(self._absent_s)}"
+        if 0 < self._no_worker_timeout_s < now - self._running_at:
+            return f"no worker has run the script for {duration(self._no_worker_timeout_s)}"
         return ""
 
     def _check_hang(self, name: str, where: str, since: float, limit_s: float, now: float) -> None:
@@ -102,7 +104,7 @@ class ScriptWatch:
             self._processes.restart[name] = f"it has made no progress {where} for {duration(limit_s)} (--hang-limit)"
             if name == self._processes.main:
                 self._processes.replace_main("")
-        elif now - since > max(NOTABLE_S, NOTABLE_STEPS * self.longest_round_s):
+        elif now - since > max(BUSY_WARNING_S, BUSY_WARNING_ROUNDS * self.longest_round_s):
             then = (
                 "--hang-limit would restart it" if limit_s == math.inf else f"it is restarted after {duration(limit_s)}"
             )
@@ -110,7 +112,7 @@ class ScriptWatch:
                 (name, since), f"process {name} has been busy {where} for {duration(now - since)}; if it hangs, {then}"
             )
 
-    def name_failures(self, outcome: Outcome) -> None:
+    def report_failures(self, outcome: Outcome) -> None:
         """At the end of the job, show the errors that the owner has not seen."""
         shown = self._processes.get(self._processes.shown)
         if not outcome.is_done and shown is not None and shown.exit_status:

@@ -37,7 +37,7 @@ MUTATIONS = (
     Mutation("forget the number of shards", _CONTROLLER + "save", '"shards": loop.shards', '"shards": 1'),
     Mutation("let any process run a block first", "server.script.blocks:Blocks.enter", "process == first and", ""),
     Mutation("tell every process that it is the main one", _PROCESSES + "tell", "return name == self.main", "return 1"),
-    Mutation("keep the main process of a lost machine", _PROCESSES + "report", ">= SILENT_S", ">= math.inf"),
+    Mutation("keep the main process of a lost machine", _PROCESSES + "report", ">= WORKER_TIMEOUT_S", ">= math.inf"),
     Mutation("ignore the echo of the main process", _PROCESSES + "report", "if process.is_main and", "if False and"),
     Mutation("let nobody take over after the loop", _PROCESSES + "outcome", "self.restart[usable[0]] =", "_ ="),
     Mutation("end the job without a main process", _PROCESSES + "outcome", "not self._has_had_main and", ""),

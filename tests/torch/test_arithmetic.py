@@ -15,7 +15,7 @@ pytest.importorskip("torch", reason="needs PyTorch: make test-all")
 import torch
 
 import paramserver as ps
-from paramserver.torch.arithmetic import ask_for_determinism, sample
+from paramserver.torch.arithmetic import enable_determinism, sample
 from paramserver.torch.loop import join as torch_join
 from paramserver.torch.model import module as torch_module
 from paramserver.worker.arithmetic import describe_platform
@@ -71,9 +71,9 @@ def test_a_result_names_the_framework() -> None:
 
 @pytest.mark.usefixtures("_restored_settings")
 def test_only_a_gpu_changes_the_settings_of_pytorch() -> None:
-    ask_for_determinism(CPU)
+    enable_determinism(CPU)
     assert not torch.are_deterministic_algorithms_enabled()
-    ask_for_determinism(torch.device("cuda"))
+    enable_determinism(torch.device("cuda"))
     assert torch.are_deterministic_algorithms_enabled()
     assert torch.is_deterministic_algorithms_warn_only_enabled()
     assert (torch.backends.cudnn.benchmark, os.environ["CUBLAS_WORKSPACE_CONFIG"]) == (False, ":4096:8")
@@ -82,7 +82,7 @@ def test_only_a_gpu_changes_the_settings_of_pytorch() -> None:
 def test_modules_and_loops_request_determinism_unless_they_use_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[object] = []
     for owner in (torch_module, torch_join):
-        monkeypatch.setattr(owner, "ask_for_determinism", asked.append)
+        monkeypatch.setattr(owner, "enable_determinism", asked.append)
     net = torch.nn.Linear(3, 1)
     for local_steps in (1, 5):
         assert not [*torch_join.join(net, torch.optim.SGD(net.parameters(), 0.1), local_steps=local_steps).epochs(0)]

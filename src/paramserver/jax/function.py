@@ -43,7 +43,7 @@ class JaxFunction(FrameworkModel):
         return self.__dict__ | {"_compiled": None, "_denominator": None, "_has_x64": jax.config.jax_enable_x64}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        # The program may have set this flag in Python, which other processes do not see.
+        # Restore the flag explicitly: other processes do not inherit a value that the program has set in Python.
         jax.config.update("jax_enable_x64", state.pop("_has_x64"))
         self.__dict__ |= state
 
@@ -59,8 +59,8 @@ class JaxFunction(FrameworkModel):
         """Return the loss of a batch and its gradient; both are 0 if the denominator is 0."""
         if self._compiled is None:
             self._compiled = jax.jit(jax.value_and_grad(self._split_loss, has_aux=True))
-        (loss, stated), gradient = self._compiled(tree_of(self._tree, params), *self._arguments(batch))
-        self._denominator = None if stated is None else checked_denominator(stated)
+        (loss, denominator), gradient = self._compiled(tree_of(self._tree, params), *self._arguments(batch))
+        self._denominator = None if denominator is None else checked_denominator(denominator)
         if self._denominator == 0:
             return 0.0, {name: np.zeros_like(values) for name, values in params.items()}
         return float(loss), arrays_of(gradient)
@@ -85,13 +85,13 @@ class JaxFunction(FrameworkModel):
         return loss, batch.n if self._denominator is None else self._denominator
 
     def _split_loss(self, *arguments: Any) -> tuple[Any, Any]:
-        loss, stated = split_loss(self._loss(*arguments))
+        loss, denominator = split_loss(self._loss(*arguments))
         if isinstance(loss, tuple | list | dict):
             raise ModelError(
                 f'the loss function returned a {type(loss).__name__}: return a single number, or a dict with "loss" '
                 'and "denominator"'
             )
-        return loss, stated
+        return loss, denominator
 
     def evaluate(self, params: Params, batch: Batch) -> tuple[float, Scores]:
         """Return the loss of a batch, block by block; there is no score without a function that predicts."""
@@ -99,8 +99,8 @@ class JaxFunction(FrameworkModel):
         losses = []
         sizes = []
         for part in blocks_of(batch):
-            loss, stated = self._split_loss(tree, *self._arguments(part))
-            if size := part.n if stated is None else checked_denominator(stated):
+            loss, denominator = self._split_loss(tree, *self._arguments(part))
+            if size := part.n if denominator is None else checked_denominator(denominator):
                 losses.append(float(loss))
                 sizes.append(size)
         return float(np.average(losses, weights=sizes)) if sizes else math.nan, with_denominator(sum(sizes))

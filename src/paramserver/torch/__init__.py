@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from paramserver.torch.model.arguments import Model
     from paramserver.torch.on_server import load
 
-# A DataLoader forks its workers while our connections are open. They never use gRPC, whose handlers would start its
-# threads again in each of them, and have crashed there. gRPC reads this when it opens its first connection.
+# Disable gRPC's fork handlers. A DataLoader forks its workers while our connections are open. Those workers never use
+# gRPC, and restarting its threads in them has caused crashes. gRPC reads this variable on its first connection.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 __all__ = ["LocalSteps", "Model", "Run", "Step", "Variables", "join", "load", "main_first"]

@@ -1,4 +1,4 @@
-"""What PyTorch needs to give the same bits twice, and a sample of its arithmetic."""
+"""Makes PyTorch bitwise reproducible, and samples its floating-point behaviour."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from paramserver.models.framework_model import Sample, sample_inputs
 
 
-def ask_for_determinism(device: torch.device) -> None:
+def enable_determinism(device: torch.device) -> None:
     """Make this process use deterministic algorithms if the device is a GPU. On a CPU, they are the default.
 
     An operation without such an algorithm still runs, and PyTorch warns about it. Source: PyTorch's note
@@ -21,9 +21,9 @@ def ask_for_determinism(device: torch.device) -> None:
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     if not torch.are_deterministic_algorithms_enabled():
         torch.use_deterministic_algorithms(True, warn_only=True)
-        # That costs time, and matters only to code that reads memory before writing it.
+        # Do not fill new memory: filling is slow, and matters only to code that reads memory before writing it.
         torch.utils.deterministic.fill_uninitialized_memory = False
-    # Otherwise cuDNN chooses among its algorithms by timing them.
+    # Stop cuDNN from choosing its algorithms by timing them, which is not reproducible.
     torch.backends.cudnn.benchmark = False
 
 

@@ -24,7 +24,7 @@ def backward_is_uneven(loss: torch.Tensor, rows: int, **options: Any) -> bool:
         grad_inputs: tuple[torch.Tensor | None, ...], grad_outputs: tuple[torch.Tensor | None, ...]
     ) -> None:
         nonlocal is_uneven
-        # With reduction="none", the user's own code decides how much a target counts.
+        # Skip losses with reduction="none", where the user's own code decides how much each target counts.
         if grad_inputs[0] is not None and grad_outputs[0] is not None and not grad_outputs[0].ndim:
             # The gradient of a target's log-probability is minus its share of the result.
             shares = torch.atleast_2d(grad_inputs[0]).sum(dim=1) / -grad_outputs[0]

@@ -71,7 +71,7 @@ def train_module(
     try:
         result = train(model, examples, **others, **settings)
     finally:
-        # A training in this process sets the number of threads to 1.
+        # Restore the thread count, which in-process training sets to 1.
         torch.set_num_threads(threads)
         model.release()
     if result.theta:

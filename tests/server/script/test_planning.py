@@ -7,7 +7,7 @@ from collections import deque
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.script.planning import Traits, deal_of, make_plan
+from paramserver.server.script.planning import Traits, make_plan, shards_by_process
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.sum_tree import sum_tree
 
@@ -27,16 +27,16 @@ def owners(*processes: Traits) -> str:
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.floats(0.01, 10)), min_size=1, max_size=9), st.integers(0, 30))
 def test_each_shard_is_dealt_once_and_a_plan_is_stable(processes: list[tuple[str, float]], more: int) -> None:
     named, shards = {str(number): traits(*each) for number, each in enumerate(processes)}, len(processes) + more
-    deal = deal_of(plan := make_plan(named, shards, pb.Plan())[0])
-    assert sorted(shard for own in deal.values() for shard in own) == [*range(shards)]
-    assert all(deal[name] for name in named)
+    allocation = shards_by_process(plan := make_plan(named, shards, pb.Plan())[0])
+    assert sorted(shard for own in allocation.values() for shard in own) == [*range(shards)]
+    assert all(allocation[name] for name in named)
     assert make_plan(named, shards, plan)[0] == plan
 
 
 def test_a_slow_process_gets_fewer_shards() -> None:
-    deal = deal_of(plan_of(*map(traits, "abc"), traits("d", shard_s=3.1)))
-    assert [len(deal[name]) for name in "abcd"] == [3, 2, 2, 1]
-    assert sum(len(sum_tree(8).cover(own)) for own in deal.values()) == 5
+    allocation = shards_by_process(plan_of(*map(traits, "abc"), traits("d", shard_s=3.1)))
+    assert [len(allocation[name]) for name in "abcd"] == [3, 2, 2, 1]
+    assert sum(len(sum_tree(8).cover(own)) for own in allocation.values()) == 5
 
 
 def test_a_slow_or_closed_machine_owns_no_chunks() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from paramserver.server.script.planning import Traits
-from paramserver.server.script.rounds import GAIN_ROUNDS, Close, RoundScheduler
+from paramserver.server.script.rounds import CATCH_UP_WINDOW_ROUNDS, Close, RoundScheduler
 from paramserver.v1 import paramserver_pb2 as pb
 
 
@@ -27,7 +27,7 @@ class Run:
         rounds = self.rounds
         progress = pb.Progress(round=rounds.round, plan=plan or rounds.plan.number, vector_bytes=size, has_sum=has_sum)
         progress.spare_bytes = self.spare_bytes
-        progress.parts.extend(pb.Part() for _ in rounds.deal[name])
+        progress.parts.extend(pb.Part() for _ in rounds.allocation[name])
         rounds.on_progress(name, progress, self.now)
         return self.closes()
 
@@ -53,8 +53,8 @@ def test_the_others_wait_when_their_memory_for_sums_is_full() -> None:
 def test_the_others_wait_for_a_process_that_comes_no_closer() -> None:
     run = Run("a")
     assert all(run.report("a") for _ in range(5))
-    for round in range(GAIN_ROUNDS + 1):
-        assert "b" not in run.rounds.deal
+    for round in range(CATCH_UP_WINDOW_ROUNDS + 1):
+        assert "b" not in run.rounds.allocation
         run.rounds.on_progress("b", pb.Progress(round=round, spare_bytes=1000), run.now)
         run.report("a")
-    assert "b" in run.rounds.deal
+    assert "b" in run.rounds.allocation

@@ -1,4 +1,4 @@
-"""The loop of a script under `paramserver check`: it is short, and writes down its state at every step."""
+"""The loop of a script under `paramserver check`: it is short, and records its state at every step."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from paramserver.torch.loop.guards.files import saving_only
 from paramserver.torch.loop.loop import Loop
 from paramserver.torch.loop.parts.step import Step
 
-#: Many mistakes show only in a later epoch, so the steps are spread over this many.
-_EPOCHS = 3
+#: The steps are spread over this many epochs, because many mistakes show only after the first epoch.
+_MAX_EPOCHS = 3
 
-_LOADING_S = 300.0
+_DATA_LOADING_TIMEOUT_S = 300.0
 
 
 class CheckedLoop(Loop):
@@ -36,10 +36,12 @@ class CheckedLoop(Loop):
     def __init__(self, *arguments: Any) -> None:
         self._trial = Trial(*json.loads(os.environ[CHECK_VARIABLE]))
         self._folder = Path(self._trial.folder)
-        # Otherwise the first process could take all steps while another one loads its data.
+        # Wait for all processes, or the first could take every step while another is still loading its data.
         (self._folder / f"{os.getpid()}.ready").touch()
-        wait_until(lambda: len([*self._folder.glob("*.ready")]) >= self._trial.processes, timeout_s=_LOADING_S)
-        # A few steps must not replace a real model outside the copy of the project.
+        wait_until(
+            lambda: len([*self._folder.glob("*.ready")]) >= self._trial.processes, timeout_s=_DATA_LOADING_TIMEOUT_S
+        )
+        # Allow saving only inside the project's copy, so that this short trial cannot overwrite a real model.
         self._until_exit = ExitStack()
         root = self._folder.parent.resolve()
         self._until_exit.enter_context(saving_only(lambda file: file.resolve().is_relative_to(root)))
@@ -50,24 +52,24 @@ class CheckedLoop(Loop):
         for name in ("guards", "loop", "parts.step", "parts.inner_loop", "state"):
             handler = logging.FileHandler(self._folder / WARNINGS, encoding="utf-8")
             logging.getLogger(f"{__package__}.{name}").addHandler(handler)
-        first = self._folder.with_name("first.safetensors")
-        if not first.exists():
-            first.write_bytes(b"".join(self.state.save()[1]))
+        initial_state_file = self._folder.with_name("first.safetensors")
+        if not initial_state_file.exists():
+            initial_state_file.write_bytes(b"".join(self.state.save()[1]))
         elif not self._resume.is_pending:
-            self.state.restore(self.state.read([first.read_bytes()]))
+            self.state.restore(self.state.read([initial_state_file.read_bytes()]))
         return super().epochs(count, has_code)
 
     def _steps(self, source: Source, batch: DivisibleBatch | None, is_counted: bool) -> Iterator[Step]:
         position = self.state.position
         trial = self._trial
-        max_steps = max(2, trial.steps // min(self.state.epochs, _EPOCHS) // (1 if position.calls == 1 else 3))
+        max_steps = max(2, trial.steps // min(self.state.epochs, _MAX_EPOCHS) // (1 if position.calls == 1 else 3))
         for step in islice(super()._steps(source, batch, is_counted), max_steps - position.index):
             if not step.number:
                 step._parts = self._first_parts
             yield step
 
     def _first_parts(self, step: Step, batch: DivisibleBatch) -> Iterator[object]:
-        """Write down the first gradient. Dropout is off for it, because it would hide every other difference."""
+        """Record the first gradient. Dropout is off for it, because it would hide every other difference."""
         step._parts = self.inner.parts
         layers = self.state.objects.layers.all().values()
         kinds = torch.nn.modules.dropout._DropoutNd, torch.nn.MultiheadAttention
@@ -85,13 +87,13 @@ class CheckedLoop(Loop):
 
     def _checkpoint(self, batch: DivisibleBatch, is_counted: bool, is_urgent: bool = False) -> None:
         number = self.state.position.number
-        killed = self._folder / "killed"
+        kill_marker = self._folder / "killed"
         if number >= self._trial.steps:
             self.leave()
         self._write_state()
         super()._checkpoint(batch, is_counted, is_urgent or number <= self._trial.kill_at)
-        if number == self._trial.kill_at and not killed.exists():
-            killed.touch()
+        if number == self._trial.kill_at and not kill_marker.exists():
+            kill_marker.touch()
             kill(os.getpid())
 
     def _write_state(self) -> None:

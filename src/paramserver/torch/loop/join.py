@@ -11,7 +11,7 @@ import torch
 
 from paramserver.client.script import job_of
 from paramserver.launch.script_check import CHECK_VARIABLE
-from paramserver.torch.arithmetic import ask_for_determinism, sample
+from paramserver.torch.arithmetic import enable_determinism, sample
 from paramserver.torch.loop.checked_loop import CheckedLoop
 from paramserver.torch.loop.local_loop import LocalLoop
 from paramserver.torch.loop.loop import Loop
@@ -104,12 +104,12 @@ def join(
     else:
         local = LocalSteps(local_steps)
     if local is None:
-        ask_for_determinism(tracked.device)
+        enable_determinism(tracked.device)
     elif CHECK_VARIABLE in os.environ:
         raise RequestError("with local_steps, the bits depend on the processes. Check the script without that argument")
     for argument in objects:
         if isinstance(argument, torch.amp.GradScaler):
-            # A scaler is initialised lazily, which would look like a change inside the first part.
+            # Initialise the scaler now. Lazy initialisation would look like a state change inside the first part.
             argument.scale(torch.zeros((), device=tracked.device))
     settings = pb.Loop(shards=int(os.environ.get(process.SHARDS_VARIABLE, "0")) or shards)
     uses_bfloat16 = wire or all(p.dtype == torch.bfloat16 for p in tracked.exchanged)
@@ -140,7 +140,7 @@ def _open_loop(
         request.identity.update(identity.of_objects(objects) | ({"the name": name} if name else identity.of_script()))
         request.identity["local_steps"] = str(outer.settings if outer else 1)
         request.identity["wire"] = "bfloat16" if wire.uses_bfloat16 else "None"
-        peers = _replica(server, request, name, sample(objects.device))
+        peers = _create_replica(server, request, name, sample(objects.device))
         replicas.append(peers)
     loop: Loop
     if outer:
@@ -159,8 +159,8 @@ def _open_loop(
     return loop
 
 
-def _replica(server: Server, loop: pb.Loop, name: str, arithmetic: Any) -> Replica:
-    # In a notebook, the call after an interrupted loop continues that loop.
+def _create_replica(server: Server, loop: pb.Loop, name: str, arithmetic: Any) -> Replica:
+    # In a notebook, count only finished loops, so that the next call resumes an interrupted loop.
     number = len(replicas) if process.JOB_ID else sum(replica.is_finished for replica in replicas)
     if not process.JOB_ID:
         script = (process.script_file() or process.STARTED_IN / "notebook").name
@@ -169,10 +169,10 @@ def _replica(server: Server, loop: pb.Loop, name: str, arithmetic: Any) -> Repli
         loop.identity["the number of this call of join"] = "any" if name else str(number + 1)
         return Replica(server, loop, arithmetic, job_of(script, arguments=arguments, name=name, is_running=True))
     process.report_to_worker()
-    for earlier in last_loop:
-        earlier.leave()
-        # This loop may start from the model of the earlier loop.
-        loop.identity["the result of the loop before"] = identity.hashed(earlier.result)
+    for previous_loop in last_loop:
+        previous_loop.leave()
+        # Make the previous loop's result part of the identity, because this loop may start from that model.
+        loop.identity["the result of the loop before"] = identity.hashed(previous_loop.result)
     facts = dict(process.learnt.get(str(number), {}))
     loop.is_longer = facts.pop("is_longer", False)
     loop.origin.update(facts)

@@ -66,7 +66,7 @@ class LocalLoop(Loop):
     def __init__(self, outer: OuterStep, *arguments: Any) -> None:
         self._outer = outer
         #: The shards that this process has begun in the current round.
-        self._begun: list[int] = []
+        self._started_shards: list[int] = []
         super().__init__(*arguments)
 
     def _new_state(self, objects: Objects, position: Position, shards: int) -> LoopState:
@@ -75,8 +75,8 @@ class LocalLoop(Loop):
         return state
 
     def ask_is_main(self) -> bool:
-        """Return whether this process should log. It should not while it repeats steps for a further shard."""
-        return super().ask_is_main() and len(self._begun) < 2
+        """Return whether this process should log. It should not while it repeats steps for an additional shard."""
+        return super().ask_is_main() and len(self._started_shards) < 2
 
     def divide(self, data: Iterable[Any]) -> Iterator[Any]:
         """Return this process's share of the batches. This is allowed only between rounds."""
@@ -89,7 +89,7 @@ class LocalLoop(Loop):
         return super().broadcast(value, call)
 
     def _check_between_rounds(self) -> None:
-        if self._begun:
+        if self._started_shards:
             raise RequestError(
                 "with local_steps, the processes can share something only outside the loop over run.steps"
             )
@@ -101,14 +101,14 @@ class LocalLoop(Loop):
             first = self.state.position.number
             try:
                 yield from self._round([batch, *islice(source, length - 1)])
-                # Prefetching for further shards would start new processes in every round.
-                source.expect(self._begun[:1])
+                # Prefetch only the first shard. Prefetching more would start new processes in every round.
+                source.expect(self._started_shards[:1])
             except GeneratorExit:
                 self._outer.cancel()
                 log.warning("the loop was left between two exchanges: the model is as it was before step %d", first)
                 raise
             finally:
-                self._begun = []
+                self._started_shards = []
             batch = next(source, None)
 
     def _round(self, batches: list[DivisibleBatch]) -> Iterator[Step]:
@@ -124,7 +124,7 @@ class LocalLoop(Loop):
         outer.begin_round()
 
         def compute(shard: int, out: LocalSum | None) -> Generator[Step, None, Values]:
-            if self._begun:
+            if self._started_shards:
                 state.objects.restore(loads(start, state.objects.device))
             state.position.index, state.position.number = first
             state.parts = dict(parts)
@@ -139,7 +139,7 @@ class LocalLoop(Loop):
         results = yield from self._rounds.run(
             place, compute, data, encoding, lambda total, _: encoding.decode(total, change)
         )
-        if not self._begun:
+        if not self._started_shards:
             # A process that catches up gets no shard, but its scheduler has to advance too.
             yield from compute(0, None)
         outer.apply(layout.views(change), state.shards)
@@ -154,11 +154,11 @@ class LocalLoop(Loop):
             step.loss = mean_loss(results[-1:])
             self.state.parts[shard] = results[-1]["state"]
             if shard >= len(batch.sizes):
-                # Another shard has the same rows.
+                # Drop the additions, because another shard has already counted these rows.
                 results[-1]["additions"] = []
             self.inner.end()
 
-        self._begun.append(shard)
+        self._started_shards.append(shard)
         self._outer.begin_shard()
         for batch in batches:
             yield self._next_step(batch, part)

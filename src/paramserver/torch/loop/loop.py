@@ -34,20 +34,24 @@ from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
-UNREPEATABLE = (
+IRREPRODUCIBLE_DATA_WARNING = (
     "loading the same examples twice gave different results, although the generators of random, numpy.random and torch "
     "had the same seeds. The dataset probably has a generator of its own. Training continues, but the result depends "
     "on the number of processes, and cannot be repeated bit for bit"
 )
 
-UNSAVED = (
+UNSAVED_VARIABLES_WARNING = (
     "%s: this loop changes %s, which a restarted process would not get back. Keep such values in Variables, or in an "
     "object with a state_dict, and pass that to join. Pass iterators to run.steps, as in run.steps(zip(a, b))"
 )
 
-EXITS = "%s: this ends only one process, and any others continue. To stop the run, use `if run.broadcast(…): break`"
+EXIT_WARNING = (
+    "%s: this ends only one process, and any others continue. To stop the run, use `if run.broadcast(…): break`"
+)
 
-MAIN_ONLY = "under `if run.is_main`, run.divide gives only some of the batches. Collect results with run.add"
+DIVIDE_ON_MAIN_WARNING = (
+    "under `if run.is_main`, run.divide gives only some of the batches. Collect results with run.add"
+)
 
 
 class Loop:
@@ -78,9 +82,9 @@ class Loop:
         self._has_skipped_main_code = False
         self._interruption: Interruption | None = None
         #: The plain variables that the earlier epochs have changed.
-        self._unsaved: set[str] = set()
+        self._unsaved_variables: set[str] = set()
         #: The variables that a warning has already named.
-        self._reported: set[str] = set()
+        self._reported_variables: set[str] = set()
         with ExitStack() as stack, restarting():
             stack.callback(peers.leave)
             start = peers.enter()
@@ -101,7 +105,7 @@ class Loop:
     def ask_is_main(self) -> bool:
         """Return whether this is the main process, and record if the script is told that it is not."""
         if self.inner.running == DIVIDE and self.state.shards > 1 and self.has_rounds:
-            warn_once(log, MAIN_ONLY)
+            warn_once(log, DIVIDE_ON_MAIN_WARNING)
         self._has_skipped_main_code |= not self.peers.is_main
         return self.peers.is_main and not self._resume.is_checking_data
 
@@ -132,7 +136,7 @@ class Loop:
             if is_left_on_purpose(head):
                 self.leave()
             elif not self.is_alone and is_exiting(script_frame()):
-                log.warning(EXITS, line_of(script_frame()))
+                log.warning(EXIT_WARNING, line_of(script_frame()))
             raise
         finally:
             self.close()
@@ -150,10 +154,10 @@ class Loop:
         if self._resume.is_pending:
             raise RequestError("the saved state is in a step of this epoch, but the epoch has ended without any step")
         if watch:
-            self._unsaved.update(self._find_unsaved(watch))
+            self._unsaved_variables.update(self._find_unsaved(watch))
         position = state.position
         state.parts = {}
-        state.unsaved = lambda: sorted(self._unsaved)
+        state.unsaved = lambda: sorted(self._unsaved_variables)
         position.epoch += 1
         position.index = 0
         position.calls = 0
@@ -161,14 +165,14 @@ class Loop:
         position.before_steps = []
 
     def _find_unsaved(self, watch: Watch) -> list[str]:
-        """Return the plain variables that a loop has changed, and name them before a restart loses them."""
+        """Return the plain variables that a loop has changed, and warn before a restart loses them."""
         warn_of_aliases(self.state.objects)
         warn_of_persistent_workers(watch)
         check_files()
         names = watch.changed()
-        if new := [each for each in names if each not in self._reported]:
-            self._reported.update(new)
-            log.warning(UNSAVED, watch.line, ", ".join(f"`{each}`" for each in new))
+        if new := [each for each in names if each not in self._reported_variables]:
+            self._reported_variables.update(new)
+            log.warning(UNSAVED_VARIABLES_WARNING, watch.line, ", ".join(f"`{each}`" for each in new))
         return names
 
     def _check_open(self) -> None:
@@ -186,7 +190,7 @@ class Loop:
         self._is_in_steps = True
         seed = seed_of(position.seed, "order", position.epoch, position.calls)
         for generator in generators_of(data):
-            # The code after the loop must find it in the same state if this process has skipped the loop.
+            # Restore the generator afterwards, so that its state does not depend on whether the loop was skipped.
             self._stack.callback(generator.set_state, generator.get_state())
         try:
             with closing(source_of(data, state.shards, seed)) as source:
@@ -195,7 +199,7 @@ class Loop:
         finally:
             self._is_in_steps = False
             state.batch_digest = str
-            state.unsaved = lambda: sorted(self._unsaved)
+            state.unsaved = lambda: sorted(self._unsaved_variables)
         self.inner.reset("after steps", state.position.epoch, state.position.number)
 
     def _open(self, source: Source, first: DivisibleBatch) -> DivisibleBatch:
@@ -204,7 +208,7 @@ class Loop:
         if not state.position.calls:
             fingerprint = source.fingerprint(first)
             if None in fingerprint.values():
-                warn_once(log, UNREPEATABLE)
+                warn_once(log, IRREPRODUCIBLE_DATA_WARNING)
             if (batch := self._resume.reach_step(source, first, fingerprint)) is None:
                 state.position.data = fingerprint
                 if not state.position.epoch:
@@ -212,7 +216,7 @@ class Loop:
             if not self.is_alone:
                 watch = Watch(state.objects, has_results=True)
                 state.unsaved = lambda: sorted(
-                    {*self._unsaved, *(self._find_unsaved(watch) if state.position.index else ())}
+                    {*self._unsaved_variables, *(self._find_unsaved(watch) if state.position.index else ())}
                 )
             if batch is not None:
                 return batch
@@ -265,7 +269,7 @@ class Loop:
             return {"value": value} if self.peers.is_main else {}
 
         place = f"{call} before step {position.number} in epoch {position.epoch}"
-        # There may be no main process for a moment, or it may have no shard.
+        # Retry until a value is offered: there may briefly be no main process, or it may have no shard.
         while not (offers := [each["value"] for each in self._rounds.gather(place, offer) if each]):
             pass
         if not position.calls:
@@ -284,7 +288,7 @@ class Loop:
         with restarting():
             self.peers.finish(self.state)
         self.result = "" if self.is_alone else self.state.digest().hex()
-        # The following code may split data, and must do so alike whether this process has trained or not.
+        # Reseed, so that later code, such as a random split, behaves the same whether or not this process trained.
         self.inner.reset("end")
 
     def close(self) -> None:

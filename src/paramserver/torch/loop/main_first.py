@@ -19,17 +19,17 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady, RequestError, Unreachable
 from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
 
-_PAUSE_S = 0.05
-_ANSWER_S = 30.0
+_POLL_INTERVAL_S = 0.05
+_RPC_TIMEOUT_S = 30.0
 
-#: The last loop of this process, if a worker has started it. Earlier ones may free their memory.
+#: The most recent loop, if a worker started this process. Earlier loops are not kept, so their memory can be freed.
 last_loop: list[Loop] = []
 
 #: The values of `broadcast_outside_loops`, by block. Later loops pass them to a server that was restarted.
 broadcasts: dict[str, bytes] = {}
 
 #: How often this process has reached each block before each loop.
-_reached = Counter[tuple[int, str]]()
+_block_visits = Counter[tuple[int, str]]()
 
 
 @contextmanager
@@ -84,26 +84,26 @@ def broadcast_outside_loops(value: Any, loop: Loop) -> Any:
 @contextmanager
 def _block(name: str, value: bytes) -> Iterator[bytes]:
     """Wait for this process's turn, and yield the value of the first process; see `server.script.blocks`."""
-    _reached[len(replicas), name] += 1
+    _block_visits[len(replicas), name] += 1
     caller = pb.Caller(job_id=process.JOB_ID, process=os.environ[process.NAME_VARIABLE], loop=len(replicas))
-    request = pb.RunBlockRequest(caller=caller, block=f"{len(replicas)} {name} {_reached[len(replicas), name]}")
-    if (shared := _ask(request)) or value:
+    request = pb.RunBlockRequest(caller=caller, block=f"{len(replicas)} {name} {_block_visits[len(replicas), name]}")
+    if (shared := _poll_server(request)) or value:
         broadcasts[request.block] = shared or value
     try:
         yield shared
     finally:
         request.is_done = True
         request.value = value
-        _ask(request)
+        _poll_server(request)
 
 
-def _ask(request: pb.RunBlockRequest) -> bytes:
-    # The worker ends this process if the job or the server is gone.
+def _poll_server(request: pb.RunBlockRequest) -> bytes:
+    # Retry without a timeout: the worker ends this process if the job or the server is gone.
     while True:
         with suppress(Unreachable, NotReady), script_service(find_server(None)) as stub:
             while True:
-                answer = stub.RunBlock(request, timeout=_ANSWER_S)
+                answer = stub.RunBlock(request, timeout=_RPC_TIMEOUT_S)
                 if answer.HasField("value"):
                     return bytes(answer.value)
-                time.sleep(_PAUSE_S)
-        time.sleep(_PAUSE_S)
+                time.sleep(_POLL_INTERVAL_S)
+        time.sleep(_POLL_INTERVAL_S)

@@ -23,7 +23,7 @@ from paramserver.wire.tensors.layout import Array, Layout, is_finite
 _CODECS = {4: "int4", 8: "int8", 32: "full"}
 
 #: The bits of shard 0's small buffers, as the numbers 0 and 1. In buckets of their own, no codec changes them.
-EXACT = "exact"
+EXACT_BUFFERS = "exact"
 
 
 @dataclass(frozen=True)
@@ -74,17 +74,19 @@ class OuterStep:
     def __init__(self, objects: Objects, settings: LocalSteps) -> None:
         self._objects = objects
         self.settings = settings
-        self._places = {
+        self._buffer_locations = {
             name: (layer, key)
             for name, (layer, key) in objects.tensors().buffers.items()
             if key not in layer._non_persistent_buffers_set and getattr(layer, key).dtype != torch.bool
         }
-        # A module without trained parameters, such as a moving average, belongs to each process.
+        # Do not exchange the buffers of a module without trained parameters, such as a moving average.
         owners = {name.partition(".")[0] for name in objects.trained}
-        self._places = {name: each for name, each in self._places.items() if name.partition(".")[0] in owners}
-        bits = 8 * sum(each.numel() * each.element_size() for each in self._copied())
-        shapes = [(str(number), (each.numel(),)) for number, each in enumerate(self._averaged().values())]
-        self.layout = Layout([(EXACT, (math.ceil(bits / BUCKET) * BUCKET,)), *shapes], "float32")
+        self._buffer_locations = {
+            name: each for name, each in self._buffer_locations.items() if name.partition(".")[0] in owners
+        }
+        bits = 8 * sum(each.numel() * each.element_size() for each in self._copied_buffers())
+        shapes = [(str(number), (each.numel(),)) for number, each in enumerate(self._averaged_tensors().values())]
+        self.layout = Layout([(EXACT_BUFFERS, (math.ceil(bits / BUCKET) * BUCKET,)), *shapes], "float32")
         #: The number of exchanges so far, and how far the last one has moved each trained parameter.
         self._rounds = 0
         self._velocity = [torch.zeros(p.numel(), dtype=torch.float32, device="cpu") for p in objects.trained.values()]
@@ -93,22 +95,22 @@ class OuterStep:
         self._momenta: list[float] = []
 
     def _buffers(self, is_averaged: bool) -> dict[str, torch.Tensor]:
-        buffers = {key: getattr(module, name) for key, (module, name) in self._places.items()}
+        buffers = {key: getattr(module, name) for key, (module, name) in self._buffer_locations.items()}
         return {
             key: buffer
             for key, buffer in buffers.items()
             if buffer.numel() and (buffer.ndim > 1 and buffer.is_floating_point()) == is_averaged
         }
 
-    def _averaged(self) -> dict[str, torch.Tensor]:
+    def _averaged_tensors(self) -> dict[str, torch.Tensor]:
         return self._objects.trained | self._buffers(is_averaged=True)
 
-    def _copied(self) -> list[torch.Tensor]:
+    def _copied_buffers(self) -> list[torch.Tensor]:
         return [*self._buffers(is_averaged=False).values()]
 
     def shared(self) -> list[torch.Tensor]:
         """Return the tensors that are equal in all processes after an exchange."""
-        return [each.detach() for each in (*self._averaged().values(), *self._copied())]
+        return [each.detach() for each in (*self._averaged_tensors().values(), *self._copied_buffers())]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state between two rounds."""
@@ -142,18 +144,18 @@ class OuterStep:
 
         Raises:
             NotFinite: if they have diverged.
-            RequestError: if they train other parameters than at the start.
+            RequestError: if parameters were added or unfrozen since the start.
         """
         if not self._objects.trainable() <= {*self._objects.trained.values()}:
             raise RequestError(
                 "with local_steps, parameters cannot be added or unfrozen during a run. Call join first and freeze "
                 "them afterwards, or call join again"
             )
-        for number, (name, tensor) in enumerate(self._averaged().items()):
+        for number, (name, tensor) in enumerate(self._averaged_tensors().items()):
             before = self._before[number].view(-1)
             now = tensor.detach().cpu().reshape(-1)
             wide = torch.promote_types(now.dtype, torch.float32)
-            # A mask may hold infinity.
+            # Set unchanged entries to 0 explicitly: a mask may hold infinity, and inf - inf is NaN.
             change = torch.where(now == before, 0, now.to(wide) - before)
             if number < len(self._velocity):
                 change -= self._look_ahead(number)
@@ -163,20 +165,20 @@ class OuterStep:
                     f"after the local steps of shard {shard}, {name.partition('.')[2]!r} holds NaN or infinity. "
                     "A shard trains on a part of each batch, so it may need a lower learning rate or clipping"
                 )
-        out[EXACT][:] = 0
-        if shard == 0 and (copied := self._copied()):
+        out[EXACT_BUFFERS][:] = 0
+        if shard == 0 and (copied := self._copied_buffers()):
             data = torch.cat([each.detach().cpu().contiguous().view(-1).view(torch.uint8) for each in copied])
-            out[EXACT][: 8 * data.numel()] = np.unpackbits(data.numpy())
+            out[EXACT_BUFFERS][: 8 * data.numel()] = np.unpackbits(data.numpy())
 
     def apply(self, total: dict[str, Array], shards: int) -> None:
         """End the round with the sum of all shards' vectors."""
-        for number, tensor in enumerate(self._averaged().values()):
+        for number, tensor in enumerate(self._averaged_tensors().values()):
             change = torch.from_numpy(total[str(number)] / np.float32(shards))
             if number < len(self._velocity):
                 change = self._velocity[number] = self._look_ahead(number) + change * self.settings.outer_rate
             self._move(tensor, number, change)
-        data = torch.from_numpy(np.packbits(total[EXACT] > 0))
-        for buffer in self._copied():
+        data = torch.from_numpy(np.packbits(total[EXACT_BUFFERS] > 0))
+        for buffer in self._copied_buffers():
             buffer_bytes, data = data.tensor_split([buffer.numel() * buffer.element_size()])
             buffer.detach().copy_(buffer_bytes.clone().view(buffer.dtype).view(buffer.shape))
         self._rounds += 1

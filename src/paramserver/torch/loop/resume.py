@@ -11,7 +11,7 @@ from paramserver.torch.loop.data.batch import DivisibleBatch
 from paramserver.torch.loop.data.source import Source
 from paramserver.torch.loop.guards.files import is_new, saving_only
 from paramserver.torch.loop.parts.inner_loop import InnerLoop
-from paramserver.torch.loop.parts.rounds import OTHER_DATA
+from paramserver.torch.loop.parts.rounds import DATA_MISMATCH_ADVICE
 from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.replica.peers import LoopStart, Peers
 from paramserver.torch.loop.state.identity import DATA, EPOCHS, hashed
@@ -22,24 +22,24 @@ from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
-FINISHED = (
+FINISHED_WARNING = (
     "%s is finished already, so nothing is trained: the script continues with its saved state.%s To train again, give "
     "it another name with --name"
 )
 
-NOT_RESTORED = (
+NOT_RESTORED_WARNING = (
     "a process has started from a saved state, which does not include {}. Results that depend on those values "
     "may be wrong. Keep such values in Variables, or in an object with a state_dict, and pass that to join"
 )
 
-OTHER_CONSTANT = (
+CONSTANT_MISMATCH_WARNING = (
     "`%s` is not the same here as in the process that saved the state. If it is random, set the seeds of torch, "
     "numpy and random at the top of the script. Otherwise keep it in Variables, and pass those to join"
 )
 
-ALL_EPOCHS = "It needs the number of all epochs, because it skips the finished ones itself"
+EPOCH_COUNT_ADVICE = "It needs the number of all epochs, because it skips the finished ones itself"
 
-NO_MOMENTS = (
+NO_MOMENTS_WARNING = (
     "the script saves or uses an optimizer at the top of an epoch, where a restarted process does not have its moments "
     "yet. Move that code after the steps"
 )
@@ -61,25 +61,25 @@ class Resume:
         self._start = start._replace(state=None)
         self._number = number
         self._peers = peers
-        self._saved = {} if start.state is None else state.read(start.state)
-        self._target = Position(**copied(self._saved["position"])) if self._saved else state.position
+        self._saved_state = {} if start.state is None else state.read(start.state)
+        self._target = Position(**copied(self._saved_state["position"])) if self._saved_state else state.position
         #: The guards that are active while this process repeats the code before the saved step.
         self.guards = ExitStack()
         if self._target.number > state.position.number:
             self.guards.enter_context(saving_only(is_new))
-        self._learnt = process.learnt.get(str(number), {})
+        self._known_facts = process.learnt.get(str(number), {})
         self.is_finished = start.is_finished
         state.position.seed = self._target.seed
         if start.takes_over:
-            self._saved["position"] |= {"data": None, "first_data": ""}
+            self._saved_state["position"] |= {"data": None, "first_data": ""}
         may_differ = number is not None and start.is_finished and start.is_earlier and not start.takes_over
         #: Whether this process only looks at its data, to find out whether a finished run was trained on them.
-        self.is_checking_data = may_differ and bool(self._target.first_data) and DATA not in self._learnt
+        self.is_checking_data = may_differ and bool(self._target.first_data) and DATA not in self._known_facts
 
     @property
     def is_pending(self) -> bool:
         """Whether the process has yet to reach the saved state. Until then, it takes part in no round."""
-        return bool(self._saved)
+        return bool(self._saved_state)
 
     def repeat_broadcast(self, is_in_loop: bool, local_value: Any) -> Any:
         """Return the saved result of the next `broadcast`; `local_value` if an edited script has an additional call."""
@@ -108,48 +108,55 @@ class Resume:
     def enter_epoch(self) -> None:
         """Restore the state at the top of the saved epoch, or at the end of the loop."""
         self.guards.close()
-        if not (saved := self._saved):
+        if not (saved := self._saved_state):
             return
         self._check_length({})
         if self._state.epochs < saved["epochs"] and not self._start.takes_over:
-            text = f"run.epochs got {self._state.epochs}, but {saved['epochs']} when the state was saved. {ALL_EPOCHS}"
+            text = (
+                f"run.epochs got {self._state.epochs}, but {saved['epochs']} when the state was saved. "
+                f"{EPOCH_COUNT_ADVICE}"
+            )
             if not self._start.is_earlier:
                 raise RequestError(text)
             log.warning("%s", text)
         process.has_skipped |= self._target.number > self._state.position.number
         if saved["unsaved"] and (self._peers.is_main or not self.is_finished):
-            warn_once(log, NOT_RESTORED.format(", ".join(f"`{name}`" for name in saved["unsaved"])))
+            warn_once(log, NOT_RESTORED_WARNING.format(", ".join(f"`{name}`" for name in saved["unsaved"])))
         if saved["top"] and self._target.epoch < self._state.epochs:
             self._state.restore_epoch_start(saved)
             self._state.position.epoch = self._target.epoch
         else:
             self._state.restore(saved)
-            self._saved = {}
+            self._saved_state = {}
 
     def compare_constants(self, checksums: dict[str, int]) -> None:
         """Warn if the loop uses a plain tensor or array that differs between the processes."""
         self._state.constants = checksums
-        saved = {} if self._start.takes_over else self._saved.get("constants", {})
+        saved = {} if self._start.takes_over else self._saved_state.get("constants", {})
         differing = [name for name in checksums if name in saved and saved[name] != checksums[name]]
         if differing:
-            log.warning(OTHER_CONSTANT, differing[0])
+            log.warning(CONSTANT_MISMATCH_WARNING, differing[0])
 
     def guard_moments(self) -> None:
         """Warn if the script uses an optimizer's state before `reach_step`."""
         for optimizer in self._state.objects.optimizers.values():
             if self._target.epoch and hasattr(optimizer, "_optimizer_state_dict_pre_hooks"):
-                self.guards.enter_context(optimizer.register_state_dict_pre_hook(lambda _: warn_once(log, NO_MOMENTS)))
-                self.guards.enter_context(optimizer.register_step_pre_hook(lambda *_: warn_once(log, NO_MOMENTS)))
+                self.guards.enter_context(
+                    optimizer.register_state_dict_pre_hook(lambda _: warn_once(log, NO_MOMENTS_WARNING))
+                )
+                self.guards.enter_context(
+                    optimizer.register_step_pre_hook(lambda *_: warn_once(log, NO_MOMENTS_WARNING))
+                )
 
     def reach_step(self, source: Source, first: DivisibleBatch, fingerprint: dict[str, Any]) -> DivisibleBatch | None:
         """Restore the saved state, and return its batch; None if there is nothing to restore.
 
         Raises:
-            RequestError: if this process has other data than the running job.
+            RequestError: if this process's data differ from the running job's.
         """
         if self.is_checking_data:
             self._check_length({DATA: hashed(fingerprint)})
-        if not (saved := self._saved):
+        if not (saved := self._saved_state):
             return None
         saved_fingerprint = saved["position"]["data"] or fingerprint
         index = self._target.index
@@ -164,11 +171,13 @@ class Resume:
         if differing and self._start.is_earlier and not self._start.takes_over:
             self._start_again({DATA: hashed([fingerprint, index])})
         if differing:
-            raise RequestError(f"this process has other data than the run ({'; '.join(differing)}). {OTHER_DATA}")
+            raise RequestError(
+                f"this process has other data than the run ({'; '.join(differing)}). {DATA_MISMATCH_ADVICE}"
+            )
         self.guards.close()
         self._state.restore(saved)
         self._state.position.data = saved_fingerprint
-        self._saved = {}
+        self._saved_state = {}
         return batch
 
     def _check_length(self, facts: dict[str, Any]) -> None:
@@ -186,15 +195,17 @@ class Resume:
         if facts:
             self._start_again(facts)
         if start.is_finished and self._peers.is_main:
-            unchecked = "" if DATA in self._learnt else " Its data were not compared."
-            log.warning(FINISHED, f"loop {self._number + 1} of this run" if self._number else "this run", unchecked)
+            unchecked = "" if DATA in self._known_facts else " Its data were not compared."
+            log.warning(
+                FINISHED_WARNING, f"loop {self._number + 1} of this run" if self._number else "this run", unchecked
+            )
         elif position.number and self._peers.is_main:
             log.warning("continuing from the saved state, at step %d in epoch %d", position.number, position.epoch)
 
     def _start_again(self, facts: dict[str, Any]) -> NoReturn:
-        """Tell the server more about this loop. That takes a new start, because the objects have another state now."""
+        """Restart the script to send the server new facts about this loop, since the objects have already changed."""
         self._peers.leave()
-        if self._number is None or facts.items() <= self._learnt.items():
+        if self._number is None or facts.items() <= self._known_facts.items():
             raise RequestError(
                 f"the saved state of this run has {'other data' if DATA in facts else 'another number of epochs'}. "
                 "Give join another name, or start the script with `paramserver launch`"

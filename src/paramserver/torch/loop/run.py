@@ -41,7 +41,7 @@ class Iterations(Generic[T]):
 
 
 class Run:
-    """A training that any number of processes share. `paramserver.torch.join` returns it.
+    """A training run that any number of processes share. `paramserver.torch.join` returns it.
 
     Alone, a script computes what its plain loop does. Several processes stay equal if the loop keeps these rules:
 
@@ -57,7 +57,7 @@ class Run:
         self._open_loop = open_loop
         self._loop = open_loop(0)
         #: How many loops each line of the script has begun.
-        self._begun_at = Counter[str]()
+        self._loops_per_line = Counter[str]()
 
     @property
     def is_main(self) -> bool:
@@ -83,8 +83,8 @@ class Run:
         elif self._loop.has_begun:
             raise RequestError("run.epochs cannot be nested. Inside it, use `range`, and call run.steps each time")
         line = line_of(script_frame())
-        self._begun_at[line] += 1
-        if self._begun_at[line] == 3 and not self._loop.is_alone:
+        self._loops_per_line[line] += 1
+        if self._loops_per_line[line] == 3 and not self._loop.is_alone:
             log.warning("%s: this line saves a separate state each time. Use run.epochs for the outer loop", line)
         return self._loop
 
@@ -124,7 +124,7 @@ class Run:
                 try:
                     yield from loop.steps(data, is_counted)
                 except (Exception, KeyboardInterrupt, SystemExit):
-                    # Otherwise an error of the data would look like the end of an `islice`.
+                    # Close the loop first, or a data loading error would look like the normal end of an `islice`.
                     loop.close()
                     raise
 

@@ -22,9 +22,9 @@ def is_seeded() -> bool:
 def seed_all(seed: int) -> None:
     """Seed the global generators of Python, numpy and PyTorch."""
     random.seed(seed)
-    # numpy and PyTorch have the same algorithm, and would draw the same integers from the same seed.
+    # Give numpy a different seed: it uses the same algorithm as PyTorch, and would draw the same integers.
     np.random.seed(seed_of(seed))
-    # `torch.manual_seed` takes ten times as long, because it prepares every kind of device.
+    # Avoid `torch.manual_seed` without a GPU: it seeds every kind of device, and takes ten times as long.
     if torch.cuda.is_initialized() or torch.backends.mps.is_available():
         torch.manual_seed(seed)
     else:

@@ -117,7 +117,7 @@ class SparseEmbeddings:
     @contextmanager
     def with_rows(self, keys: Mapping[str, Keys], params: Mapping[str, NDArray[Any]]) -> Iterator[None]:
         """Give the module these rows for a step."""
-        places = {name: torch.from_numpy(keys[name]).to(weight.device) for name, weight in self.weights.items()}
+        row_indices = {name: torch.from_numpy(keys[name]).to(weight.device) for name, weight in self.weights.items()}
         if not self._is_blank:
             for rows in self._step_weights.values():
                 rows.fill_(torch.nan)
@@ -125,12 +125,12 @@ class SparseEmbeddings:
         try:
             for name, weight in self.weights.items():
                 weight.data = self._step_weights[name]
-                weight.data.index_copy_(0, places[name], torch.from_numpy(np.array(params[name])).to(weight))
+                weight.data.index_copy_(0, row_indices[name], torch.from_numpy(np.array(params[name])).to(weight))
             yield
         finally:
             self.release()
             for name, rows in self._step_weights.items():
-                rows.index_fill_(0, places[name], torch.nan)
+                rows.index_fill_(0, row_indices[name], torch.nan)
 
     def prepare_for_all_rows(self) -> None:
         """Let the caller write whole tables to the weights, for an evaluation. The next step discards them."""
@@ -169,10 +169,10 @@ class SparseEmbeddings:
         if not gradient.is_sparse:
             return gradient[known]
         rows = gradient._indices()[0]
-        places = torch.searchsorted(known, rows)
-        if not torch.equal(known.take(places.clamp(max=len(keys) - 1)), rows):
+        row_indices = torch.searchsorted(known, rows)
+        if not torch.equal(known.take(row_indices.clamp(max=len(keys) - 1)), rows):
             raise self._unexpected_rows_error()
-        return summed.index_add_(0, places, gradient._values())
+        return summed.index_add_(0, row_indices, gradient._values())
 
     def _unexpected_rows_error(self) -> ModelError:
         return ModelError(

@@ -28,7 +28,7 @@ from paramserver.torch.model.random_numbers import seeded
 from paramserver.wire.errors import DataError
 
 #: The names that Hugging Face datasets give to targets.
-TARGETS = ("labels", "label")
+TARGET_KEYS = ("labels", "label")
 
 Tree = Any
 
@@ -141,7 +141,7 @@ def _origins(data: Any) -> NDArray[np.int64]:
         return np.array([(0, id(each)) for each in data], np.int64).reshape(-1, 2)
     inner: Any = getattr(data, "dataset", None)
     if is_dataset(inner) and len(inner) == len(data):
-        # Such a wrapper usually applies a transform.
+        # Look through a wrapper of the same length, which usually just applies a transform.
         return _origins(inner)
     if isinstance(data, TensorDataset):
         tensors = data.tensors
@@ -151,7 +151,7 @@ def _origins(data: Any) -> NDArray[np.int64]:
         tensors = ()
     numbers = np.arange(rows_in(data) if isinstance(data, tuple) else len(data), dtype=np.int64)
     for leaf in tree_leaves(tensors):
-        # Addresses also reveal overlapping slices of one tensor.
+        # Identify rows by memory address, which also reveals overlapping slices of one tensor.
         if isinstance(leaf, torch.Tensor) and leaf.layout == torch.strided and leaf.stride(0):
             return np.column_stack([0 * numbers, leaf.data_ptr() + numbers * leaf.stride(0) * leaf.element_size()])
     return np.column_stack([np.full_like(numbers, id(data)), numbers])
@@ -168,7 +168,7 @@ def examples_of(data: Any, has_targets: bool = True, names: Sequence[str] = ()) 
     if isinstance(data, TorchExamples):
         return data
     if isinstance(data, DataLoader):
-        return _of_loader(data, has_targets)
+        return _from_loader(data, has_targets)
     if isinstance(data, IterableDataset) or (hasattr(data, "__iter__") and not hasattr(data, "__getitem__")):
         raise DataError(
             f"{type(data).__name__} can be read only from start to end, but workers read examples in any order: give a "
@@ -187,7 +187,7 @@ def examples_of(data: Any, has_targets: bool = True, names: Sequence[str] = ()) 
         return TorchExamples(inner.tensors, rows)
     if is_dataset(data):
         return TorchExamples(data, None, default_collate)
-    return _of_arrays(data, has_targets, names)
+    return _from_arrays(data, has_targets, names)
 
 
 def is_dataset(data: Any) -> bool:
@@ -203,7 +203,7 @@ def is_dataset(data: Any) -> bool:
 def has_target(batch: Any) -> bool:
     """Return whether a batch has inputs and a target."""
     if isinstance(batch, Mapping):
-        return any(name in batch for name in TARGETS)
+        return any(name in batch for name in TARGET_KEYS)
     return isinstance(batch, tuple | list) and len(batch) > 1
 
 
@@ -216,7 +216,7 @@ def split(batch: Any) -> tuple[Any, Any]:
     if isinstance(batch, tuple | list) and len(batch) > 1:
         *inputs, target = batch
         return inputs[0] if len(inputs) == 1 else tuple(inputs), target
-    if isinstance(batch, Mapping) and (name := next((name for name in TARGETS if name in batch), None)):
+    if isinstance(batch, Mapping) and (name := next((name for name in TARGET_KEYS if name in batch), None)):
         return {key: value for key, value in batch.items() if key != name}, batch[name]
     kind = f"a dict with {', '.join(map(str, batch))}" if isinstance(batch, Mapping) else f"a {type(batch).__name__}"
     raise DataError(
@@ -230,11 +230,11 @@ def inputs_of(batch: Any) -> Any:
     if isinstance(batch, tuple | list):
         return batch[0] if len(batch) == 1 else split(batch)[0]
     if isinstance(batch, Mapping):
-        return {name: value for name, value in batch.items() if name not in TARGETS}
+        return {name: value for name, value in batch.items() if name not in TARGET_KEYS}
     return batch
 
 
-def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
+def _from_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
     """Return the examples of a `DataLoader`. Its order is ignored."""
     examples = examples_of(loader.dataset, has_targets)
     if loader.collate_fn is not default_collate:
@@ -255,7 +255,7 @@ def _of_loader(loader: DataLoader[Any], has_targets: bool) -> TorchExamples:
     return examples if rows == len(examples) else examples.only(np.arange(rows))
 
 
-def _of_arrays(data: Any, has_targets: bool, names: Sequence[str]) -> TorchExamples:
+def _from_arrays(data: Any, has_targets: bool, names: Sequence[str]) -> TorchExamples:
     if has_targets and (not isinstance(data, tuple | list) or len(data) != 2):
         raise DataError(
             f"the data are of type {type(data).__name__}; a pair (X, y), a Dataset or a DataLoader is expected"

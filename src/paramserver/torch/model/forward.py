@@ -16,7 +16,7 @@ from paramserver.wire.errors import ModelError
 #: Maximum error from casting float64 values to the module's precision, relative to their standard deviation.
 _MAX_CAST_ERROR = 0.001
 #: The relative error of sums in float64.
-_ROUNDING = 1e-12
+_FLOAT64_TOLERANCE = 1e-12
 
 
 class Forward:
@@ -86,10 +86,10 @@ class Mover:
                 return tensor.to(self._like.device)
             moved = tensor.to(self._like if tensor.is_floating_point() else self._like.device)
             if not self._is_precise and tensor.is_floating_point() and tensor.numel() > 1:
-                lost = (moved.to(tensor) - tensor).abs().max()
+                cast_error = (moved.to(tensor) - tensor).abs().max()
                 deviation = tensor.std()
                 # The second condition ignores values that differ only by float64 rounding.
-                if lost > _MAX_CAST_ERROR * deviation and deviation > _ROUNDING * tensor.abs().max():
+                if cast_error > _MAX_CAST_ERROR * deviation and deviation > _FLOAT64_TOLERANCE * tensor.abs().max():
                     raise ModelError(
                         f"the data have float64 values such as {tensor.flatten()[0]:.10g}, which differ by less than "
                         f"the {str(moved.dtype).removeprefix('torch.')} of the module can hold: subtract their mean "

@@ -22,7 +22,7 @@ from paramserver.models.framework_model import FrameworkModel, Sample, blocks_of
 from paramserver.models.loading.session_objects import on_disk
 from paramserver.models.model import Params
 from paramserver.models.scores import Scores
-from paramserver.torch.arithmetic import ask_for_determinism, sample
+from paramserver.torch.arithmetic import enable_determinism, sample
 from paramserver.torch.model.embeddings import (
     SparseEmbeddings,
     sparse_weights,
@@ -44,7 +44,7 @@ from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.tensors.embeddings import Keys, Table
 
 #: A buffer of batch normalisation that only counts the steps.
-COUNTER = "num_batches_tracked"
+STEP_COUNTER_NAME = "num_batches_tracked"
 #: The types of θ.
 _DTYPES = {torch.float32: np.float32, torch.float64: np.float64}
 
@@ -118,7 +118,7 @@ class TorchModule(FrameworkModel):
     def keep_copy(self) -> None:
         """Switch to a copy of the module, so that its owner is free to change the original."""
         self.release()
-        # Some modules cannot be copied, for example if a method has set an attribute to a tensor with a gradient.
+        # Keep the original if copying fails, for example because an attribute holds a tensor with a gradient.
         with suppress(Exception):
             self._module, self._objective.loss = copy.deepcopy((self._module, self._objective.loss))
 
@@ -149,7 +149,7 @@ class TorchModule(FrameworkModel):
         # The examples are read once, although the module gets them twice.
         with seeded(batch.seed ^ 1):
             inputs, target = self._inputs(placed, batch)
-        # Some modules change their inputs.
+        # Clone the inputs, because some modules modify them in place.
         input_copies = tree_map(torch.clone, inputs)
         placed.train()
         with seeded(batch.seed), self._objective.autocast(placed.forward):
@@ -194,7 +194,7 @@ class TorchModule(FrameworkModel):
         for name, like in params.items():
             tensor = placed.tensors.get(name)
             if tensor is not None and name not in keys and _is_like(tensor.grad, like):
-                # The caller reads the gradient where PyTorch has put it.
+                # Return a view of PyTorch's gradient, to avoid a copy.
                 grad[name] = as_numpy(tensor.grad)
                 continue
             values = grad[name] = out[name] if name in out else np.empty_like(like)
@@ -356,7 +356,7 @@ class TorchModule(FrameworkModel):
         for name, tensor in module.state_dict().items():
             value = theta.get(names.get(name, name))
             if value is None:
-                counts = name.endswith(COUNTER) and name.replace(COUNTER, "running_mean") in theta
+                counts = name.endswith(STEP_COUNTER_NAME) and name.replace(STEP_COUNTER_NAME, "running_mean") in theta
                 value = as_numpy(tensor) + (steps if counts else 0)
             whole[name] = np.asarray(value, as_numpy(tensor[:0] if tensor.ndim else tensor).dtype)
         return whole
@@ -379,13 +379,13 @@ class TorchModule(FrameworkModel):
         return placed
 
     def _on_device(self) -> _OnDevice:
-        # More threads would change the last bits of sums. Workers use the other cores.
+        # Use one thread, because the thread count affects how sums are rounded. Other workers use the remaining cores.
         if torch.get_num_threads() != 1:
             torch.set_num_threads(1)
         if self._placed is None:
             # Not a copy: the loss may use the module too, for example for a penalty.
             device = self._device or default_device()
-            ask_for_determinism(torch.device(device))
+            enable_determinism(torch.device(device))
             self._placed = _OnDevice(self._module, self._frozen_parts, device, self._is_borrowed)
         return self._placed
 
@@ -470,7 +470,7 @@ class _OnDevice:
                     "parameter instead"
                 )
         for name, buffer in self.plain.named_buffers():
-            if name in buffers and not name.endswith(COUNTER) and not torch.equal(buffer, buffers[name]):
+            if name in buffers and not name.endswith(STEP_COUNTER_NAME) and not torch.equal(buffer, buffers[name]):
                 raise ModelError(
                     f"the module changes its buffer {name!r} while it trains, which would be lost: only the running "
                     "mean and variance of batch normalisations travel between workers. Make it a parameter, or compute "
@@ -510,7 +510,7 @@ def _copy_of(tensor: torch.Tensor) -> torch.Tensor | NDArray[Any]:
 def _assign(tensor: torch.Tensor, values: torch.Tensor | NDArray[Any]) -> None:
     """Write values to a tensor, without a temporary copy if possible."""
     if isinstance(values, np.ndarray):
-        # PyTorch warns of read-only arrays.
+        # Copy a read-only array, because PyTorch would warn about it.
         values = torch.from_numpy(np.require(values, requirements=["C", "W"]))
     with torch.no_grad():
         tensor.copy_(values)

@@ -92,9 +92,9 @@ class Objective:
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             description = f"shape {tuple(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
             raise ModelError(f"the loss is of {description}; a single number is expected, such as loss.mean()")
-        return Computed(loss, self._count(target) if stated is None else checked_denominator(stated), output)
+        return Computed(loss, self._count_targets(target) if stated is None else checked_denominator(stated), output)
 
-    def _count(self, target: Any) -> float | None:
+    def _count_targets(self, target: Any) -> float | None:
         """Return the denominator of PyTorch's `CrossEntropyLoss` or `NLLLoss`; None for any other loss."""
         is_counting = self.is_built_in and isinstance(self.loss, torch.nn.CrossEntropyLoss | torch.nn.NLLLoss)
         if not is_counting or target.is_floating_point():
@@ -125,7 +125,7 @@ class Objective:
         except RuntimeError as error:
             if "does not require grad" not in str(error):
                 raise
-        # The module differentiates in its forward pass, for example to solve a differential equation.
+        # Retry with gradients: the module differentiates in its forward pass, as when solving a differential equation.
         with torch.enable_grad():
             return self._evaluate(forward, blocks)
 
@@ -141,23 +141,23 @@ class Objective:
             if size := rows if size is None else size:
                 losses.append(float(loss.detach()))
                 sizes.append(size)
-            if (predicted := self._predicted(output, target)) is not None:
+            if (predicted := self._extract_predictions(output, target)) is not None:
                 predictions.append(predicted)
             if self.metrics:
                 outputs.append(output)
                 targets.append(target)
         scores = with_denominator(sum(sizes))
-        # Blocks may be padded to different lengths.
+        # Compute scores only if the shapes agree, since blocks may be padded to different lengths.
         if len(predictions) == len(blocks) and len({each[0].shape[1:] for each in predictions}) == 1:
             target, answers, *probabilities = (np.concatenate(each) for each in zip(*predictions, strict=True))
             scores = scores | scores_of(target, answers, probabilities[0] if probabilities else None)
         metric_values = {
-            name: float(metric(_joined(outputs), _joined(targets))) for name, metric in self.metrics.items()
+            name: float(metric(_concatenate(outputs), _concatenate(targets))) for name, metric in self.metrics.items()
         }
         scores = scores | Scores(metric_values)
         return float(np.average(losses, weights=sizes)) if sizes else math.nan, scores
 
-    def _predicted(self, output: Any, target: Any) -> tuple[NDArray[Any], ...] | None:
+    def _extract_predictions(self, output: Any, target: Any) -> tuple[NDArray[Any], ...] | None:
         """Return targets, predictions and, for classes, probabilities; None if they cannot be compared."""
         scores = output_tensor(output)
         if scores is None or not isinstance(target, torch.Tensor) or not target.ndim:
@@ -186,7 +186,7 @@ def output_tensor(output: Any) -> torch.Tensor | None:
     return logits if isinstance(logits, torch.Tensor) else None
 
 
-def _joined(blocks: Sequence[Any]) -> Any:
+def _concatenate(blocks: Sequence[Any]) -> Any:
     """Concatenate the outputs or the targets of all blocks; anything but tensors stays a list."""
     scores = [output_tensor(each) for each in blocks]
     return torch.cat(scores).cpu() if all(isinstance(each, torch.Tensor) for each in scores) else [*blocks]
@@ -207,5 +207,5 @@ def as_numpy(tensor: torch.Tensor | NDArray[Any]) -> NDArray[Any]:
     if isinstance(tensor, np.ndarray):
         return tensor
     tensor = tensor.detach().cpu()
-    # numpy has no bfloat16.
+    # Convert bfloat16, which numpy lacks, to float32.
     return np.asarray((tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy())

@@ -16,7 +16,7 @@ _STEP_GENERATOR = np.random.MT19937()
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
     """Make random numbers the same in every process that runs this block with the same seed."""
-    # `torch.manual_seed` takes a millisecond, even without a GPU.
+    # Seed the generators directly, because `torch.manual_seed` takes a millisecond even without a GPU.
     generators = [torch.default_generator, *(torch.cuda.default_generators if torch.cuda.is_available() else ())]
     states = random.getstate(), [each.get_state() for each in generators]
     # Swapping numpy's generator is faster than copying its state.

@@ -33,11 +33,11 @@ def stacked_gradients(
         if any(other != first for other in others) or any(tensor._backward_hooks for tensor in tensors.values()):
             return None
         stacked = [torch.stack(values) for values in zip(*map(tree_leaves, examples), strict=True)]
-        # PyTorch warns about operations that `vmap` does not speed up.
+        # Silence PyTorch's warnings about operations that `vmap` does not speed up.
         with warnings.catch_warnings(action="ignore"):
             gradients, losses = torch.func.vmap(torch.func.grad_and_value(loss_of), (None, 0))(detached, stacked)
     except Exception:
-        # If the module itself is at fault, computing the examples one by one reports it.
+        # Fall back to one example at a time, which also reports the error if the module itself is at fault.
         return None
     if losses.requires_grad:
         # The loss holds its own references to parameters, whose gradient is missing here.

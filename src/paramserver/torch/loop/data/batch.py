@@ -31,7 +31,7 @@ class DivisibleBatch(NamedTuple):
     #: The rows of each part. A small batch has fewer parts than the run has shards.
     sizes: list[int]
     load: Callable[[int], Any]
-    #: Returns a text that must be equal in all processes.
+    #: Returns a string that must be equal in all processes.
     digest: Callable[[], str]
 
 
@@ -54,7 +54,7 @@ def part_sizes(rows: int, full: int, shards: int) -> list[int]:
 
 
 def rows_of(sizes: list[int], part: int) -> slice:
-    """Return the place of a part in its batch."""
+    """Return the slice of the batch's rows that belongs to a part."""
     return slice(sum(sizes[:part]), sum(sizes[: part + 1]))
 
 
@@ -119,7 +119,7 @@ def _select(values: Any, rows: slice, dim: int) -> Any:
 
 
 def _map_rows(value: Any, function: Callable[[Any], Any]) -> Any:
-    """Apply a function to everything in a batch that has rows: tensors, arrays, and lists of numbers or texts."""
+    """Apply a function to everything in a batch that has rows: tensors, arrays, and lists of numbers or strings."""
     if isinstance(value, torch.Tensor | np.ndarray):
         return function(value) if value.ndim else value
     if isinstance(value, _SCALAR):

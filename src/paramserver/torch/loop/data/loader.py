@@ -47,7 +47,7 @@ def source_of(data: Any, shards: int, seed: int) -> Source:
     """Return the batches of any iterable.
 
     Raises:
-        RequestError: if it shows each process other data.
+        RequestError: if the iterable gives each process different data.
     """
     if any(isinstance(each, DistributedSampler) for each in _samplers(data)):
         raise RequestError(
@@ -70,11 +70,11 @@ def source_of(data: Any, shards: int, seed: int) -> Source:
     # A `worker_init_fn` may open files or change the dataset, so only the loader's own workers can load its rows.
     if not (isinstance(data.dataset, IterableDataset) or (data.num_workers and data.worker_init_fn)):
         return _IndexedSource(data, shards, seed)
-    # Persistent workers would keep their random numbers from the epoch before, which a late process does not have.
+    # Turn off persistent workers: they keep random state from the previous epoch, which a late joiner would lack.
     collate = partial(_collate_parts, data.collate_fn, data.batch_size, shards)
     stream = copy.copy(data)
     vars(stream).update(collate_fn=collate, persistent_workers=False)
-    return Source(stream, lambda _, item: _collated(*item), seed)
+    return Source(stream, lambda _, item: _batch_from_parts(*item), seed)
 
 
 def _samplers(data: Any) -> list[Any]:
@@ -98,7 +98,7 @@ def _collate_parts(collate: Any, full: int | None, shards: int, examples: list[A
     return sizes, [collate(examples[rows_of(sizes, part)]) for part in range(len(sizes))]
 
 
-def _collated(sizes: list[int], parts: list[Any]) -> DivisibleBatch:
+def _batch_from_parts(sizes: list[int], parts: list[Any]) -> DivisibleBatch:
     # A copy, because the loop may change its part in place, and the part may be computed again.
     return DivisibleBatch(sizes, lambda part: copied(parts[part]), partial(short_digest, parts))
 
@@ -108,13 +108,13 @@ class _IndexedSource(Source):
 
     def __init__(self, loader: DataLoader[Any], shards: int, seed: int) -> None:
         super().__init__(loader.batch_sampler, self._batch, seed)
-        # A sampler may reuse its list.
+        # Copy the rows, because a sampler may reuse its list.
         self._items = ((index, [*rows]) for index, rows in self._items)
         self._loader = loader
         self._shards = shards
         self._parts = _PartDataset(loader, seed)
         #: The parts that are being prefetched, and their keys. The first key has been taken out.
-        self._prefetched: Any = None
+        self._prefetched_parts: Any = None
         self._upcoming_keys: Iterator[Key] = iter(())
         self._next_key: Key | None = None
 
@@ -129,7 +129,7 @@ class _IndexedSource(Source):
 
     def _load(self, index: int, rows: Sequence[Any], part: int) -> Any:
         while (key := self._next_key) is not None and key[:2] <= (index, part):
-            loaded = next(self._prefetched)
+            loaded = next(self._prefetched_parts)
             self._next_key = next(self._upcoming_keys, None)
             if key[:2] == (index, part):
                 return loaded
@@ -140,7 +140,7 @@ class _IndexedSource(Source):
 
         def examples() -> str:
             samples = [first.load(0)]
-            # Only the sampler knows which rows a dataset accepts.
+            # Ignore errors: only the sampler knows which indices the dataset accepts.
             with suppress(Exception):
                 dataset = self._loader.dataset
                 samples += len(dataset), dataset[len(dataset) - 1]
@@ -169,17 +169,17 @@ class _IndexedSource(Source):
             pin_memory=loader.pin_memory,
             timeout=loader.timeout,
             multiprocessing_context=loader.multiprocessing_context,
-            # Otherwise it would draw from the global generator.
+            # Use a separate generator, so that the loader does not advance the global one.
             generator=torch.Generator(),
         )
-        self._prefetched = iter(parts)
+        self._prefetched_parts = iter(parts)
         self._next_key = next(self._upcoming_keys, None)
 
     def close(self) -> None:
         """End the processes that prefetch parts."""
-        if (shut_down := getattr(self._prefetched, "_shutdown_workers", None)) is not None:
+        if (shut_down := getattr(self._prefetched_parts, "_shutdown_workers", None)) is not None:
             shut_down()
-        self._prefetched = self._next_key = None
+        self._prefetched_parts = self._next_key = None
 
 
 class _PartDataset:

@@ -23,9 +23,9 @@ class Source(Iterator[DivisibleBatch]):
 
     def __init__(self, items: Iterable[Any], convert: Callable[[int, Any], DivisibleBatch], seed: int) -> None:
         self._items: Iterator[tuple[int, Any]]
-        self._items = enumerate(items) if isinstance(items, range) else _seeded(items, seed)
+        self._items = enumerate(items) if isinstance(items, range) else _enumerate_with_seeds(items, seed)
         self._convert = convert
-        self._expected: list[int] = []
+        self._expected_parts: list[int] = []
         #: The number of batches; None if it is unknown.
         self.length: int | None = None
         with suppress(TypeError, NotImplementedError):
@@ -35,7 +35,7 @@ class Source(Iterator[DivisibleBatch]):
         return self._convert(*next(self._items))
 
     def skip(self, count: int) -> DivisibleBatch | None:
-        """Pass over some batches, and return the next; None if there is none."""
+        """Skip `count` batches, and return the next; None if there is none."""
         return next((self._convert(*each) for each in islice(self._items, count, None)), None)
 
     def fingerprint(self, first: DivisibleBatch) -> dict[str, Any]:
@@ -44,8 +44,8 @@ class Source(Iterator[DivisibleBatch]):
 
     def expect(self, parts: Collection[int]) -> None:
         """Expect this process to compute these parts of all following batches."""
-        if parts and (expected := sorted(parts)) != self._expected:
-            self._expected = expected
+        if parts and (expected := sorted(parts)) != self._expected_parts:
+            self._expected_parts = expected
             self.prefetch(lambda _index: expected)
 
     def prefetch(self, expected: Expected) -> None:
@@ -56,7 +56,7 @@ class Source(Iterator[DivisibleBatch]):
         self._items = iter(())
 
 
-def _seeded(items: Iterable[Any], seed: int) -> Iterator[tuple[int, Any]]:
+def _enumerate_with_seeds(items: Iterable[Any], seed: int) -> Iterator[tuple[int, Any]]:
     seed_all(seed)
     for index, item in enumerate(items):
         yield index, item

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 _STATISTICS = "running_mean", "running_var", "num_batches_tracked"
 
 #: Spectral normalisation computes these from the weights alone.
-_SPECTRAL = "._u", "._v", ".weight_u", ".weight_v"
+_SPECTRAL_NORM_SUFFIXES = "._u", "._v", ".weight_u", ".weight_v"
 
 _REMEDY = "update it after the inner loop, from values that you have collected with run.add"
 
@@ -29,25 +29,27 @@ def is_statistic(layer: nn.Module, key: str) -> bool:
 
 
 class Buffers:
-    """Undoes the changes of each part. Other buffers than statistics may change only if all parts agree."""
+    """Undoes the changes of each part. Buffers other than statistics may change only if all parts agree."""
 
-    def __init__(self, places: dict[str, tuple[nn.Module, str]]) -> None:
-        self._places = places
-        buffers = {name: getattr(layer, key) for name, (layer, key) in places.items()}
+    def __init__(self, locations: dict[str, tuple[nn.Module, str]]) -> None:
+        self._locations = locations
+        buffers = {name: getattr(layer, key) for name, (layer, key) in locations.items()}
         #: Each buffer, with a copy of its values from before the inner loop.
         self._before = {name: (buffer, buffer.detach().clone()) for name, buffer in buffers.items()}
-        self.statistics = {name: self._before[name][0] for name, place in places.items() if is_statistic(*place)}
+        self.statistics = {
+            name: self._before[name][0] for name, location in locations.items() if is_statistic(*location)
+        }
         #: The values that the last part has left in the buffers that it has changed.
         self.after: dict[str, torch.Tensor] = {}
 
     def undo(self) -> dict[str, int]:
         """End a part. Return the checksums of the other buffers that it has changed."""
         self.after = {}
-        for name, (layer, key) in self._places.items():
+        for name, (layer, key) in self._locations.items():
             original, values = self._before[name]
             current = getattr(layer, key)
             if key in layer._non_persistent_buffers_set and (current is None or current.shape != values.shape):
-                # A cache that grows with the input, as for rotary embeddings.
+                # Skip caches that grow with the input, as in rotary embeddings.
                 continue
             if current is None or not _are_equal(current, values):
                 self.after[name] = None if current is None else current.detach().clone()
@@ -61,7 +63,7 @@ class Buffers:
         Raises:
             RequestError: if they disagree.
         """
-        for name in sorted({name for each in checksums for name in each if not name.endswith(_SPECTRAL)}):
+        for name in sorted({name for each in checksums for name in each if not name.endswith(_SPECTRAL_NORM_SUFFIXES)}):
             if len({each.get(name) for each in checksums}) > 1:
                 raise RequestError(
                     f"the parts of a batch change the buffer {name} in different ways, and only the statistics of "
@@ -74,7 +76,7 @@ class Buffers:
             )
         for name, values in self.after.items():
             if values is None:
-                setattr(*self._places[name], None)
+                setattr(*self._locations[name], None)
             elif name not in self.statistics:
                 self._before[name][0].data = values
 
@@ -82,5 +84,5 @@ class Buffers:
 def _are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
     if one.layout == torch.strided and torch.equal(one, other):
         return True
-    # NaN is not equal to itself.
+    # Fall back to checksums, because NaN does not compare equal to itself.
     return checksum(one) == checksum(other)

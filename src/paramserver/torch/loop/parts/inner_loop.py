@@ -26,7 +26,7 @@ from paramserver.worker.all_reduce.vectors import LocalSum
 
 log = logging.getLogger(__name__)
 
-CHANGED_BATCH = (
+CHANGED_BATCH_WARNING = (
     "an inner loop has changed its batch in place, and a second inner loop uses that batch. The change is lost if a "
     "part moves to another process or is computed again, so the result may be wrong. Change a copy in each loop instead"
 )
@@ -56,7 +56,7 @@ class InnerLoop:
         self._place: tuple[object, ...] = ()
         self._passes = 0
         #: The parts of the step's batch that are loaded, each with its last pass and the first versions of its tensors.
-        self._loaded: dict[int, tuple[Any, int, list[tuple[Any, int]]]] = {}
+        self._loaded_parts: dict[int, tuple[Any, int, list[tuple[Any, int]]]] = {}
         self._additions: list[Addition] = []
         self._index = 0
         #: The seed that was in force when the running loop began.
@@ -74,7 +74,7 @@ class InnerLoop:
         """Begin a step, an epoch, or the code after a loop. Its random numbers follow from `place`."""
         self.check_ended()
         self.computed_parts = set()
-        self._loaded = {}
+        self._loaded_parts = {}
         self._place = place
         self._passes = 0
         self._state.seed(*place)
@@ -183,7 +183,7 @@ class InnerLoop:
         state = self._state
         self._additions = []
         self.computed_parts.add(number)
-        # With local steps, a shard needs a gradient even if the batch is short.
+        # Reuse the last part of a short batch, because with local steps every shard needs a gradient.
         source = min(number, len(batch.sizes) - 1)
         data = self._load(step, batch, source)
         part = BatchPart(
@@ -209,14 +209,14 @@ class InnerLoop:
     def _load(self, step: Step, batch: DivisibleBatch, part: int) -> Any:
         if batch is not step._batch:
             return batch.load(part)
-        data, used_in, versions = self._loaded.get(part, (None, self._passes, []))
+        data, used_in, versions = self._loaded_parts.get(part, (None, self._passes, []))
         if used_in == self._passes:
-            # A part that is computed again needs its data as they were, and the loop may have changed them in place.
+            # Load fresh data even when recomputing a part, because the loop may have changed the data in place.
             data = batch.load(part)
             versions = [(each, version_of(each)) for each in tensors_of(data)] if self._state.shards > 1 else []
         elif any(version_of(each) != version for each, version in versions):
-            warn_once(log, CHANGED_BATCH)
-        self._loaded[part] = data, self._passes, versions
+            warn_once(log, CHANGED_BATCH_WARNING)
+        self._loaded_parts[part] = data, self._passes, versions
         return data
 
     def divide(self, data: Iterable[Any], is_shared: bool) -> Iterator[Any]:

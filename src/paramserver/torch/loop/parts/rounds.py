@@ -24,7 +24,7 @@ Values = dict[str, Any]
 #: Computes a shard and fills its vector, if the round has vectors. What it yields goes to the user's loop.
 Compute = Callable[[int, LocalSum | None], Generator[Any, None, Values]]
 
-OTHER_DATA = (
+DATA_MISMATCH_ADVICE = (
     "Every process needs the same data. Set the seed before a random split, and draw from the global generators of "
     "random, numpy.random and torch, but not under `if run.is_main` just before a batch. A restarted process skips the "
     "earlier epochs and steps, so pass everything that the data depends on to join, and create iterators inside the "
@@ -62,7 +62,7 @@ class Rounds:
         results: list[Values] = []
 
         def on_result(total: Array | None, attachments: list[bytes]) -> None:
-            places, digests, values = zip(*map(self._read, attachments), strict=True)
+            places, digests, values = zip(*map(self._decode_attachment, attachments), strict=True)
             if other := next((each for each in places if each != place), ""):
                 raise RequestError(
                     f"the processes have taken different paths: one is at {place}, and another at {other}. Do not put "
@@ -70,7 +70,7 @@ class Rounds:
                     "between processes, share it, as in `if run.broadcast(time.time() > deadline): break`"
                 )
             if {*digests} != {data}:
-                raise RequestError(f"the processes have different batches at {place}. {OTHER_DATA}")
+                raise RequestError(f"the processes have different batches at {place}. {DATA_MISMATCH_ADVICE}")
             results.extend(values)
             if use is not None and encoding is not None:
                 if total is None or total.size != encoding.nbytes:
@@ -84,9 +84,9 @@ class Rounds:
         with restarting():
             while (assigned := self.peers.next_shard(encoding)) is not None:
                 shard, out = assigned
-                # If the round is repeated, only vectors are lost.
+                # In a repeated round, recompute a shard only if it has a vector. Its other values are still available.
                 if out is not None or shard not in parts:
-                    parts[shard] = self._part(place, data, (yield from compute(shard, out)))
+                    parts[shard] = self._build_part(place, data, (yield from compute(shard, out)))
                 self.peers.push(parts[shard])
             self.peers.finish_round(on_result)
         return results
@@ -104,21 +104,21 @@ class Rounds:
             return list(end.value)
         raise AssertionError("nothing is yielded")
 
-    def _read(self, attachment: bytes) -> tuple[str, str, Values]:
+    def _decode_attachment(self, attachment: bytes) -> tuple[str, str, Values]:
         text, _, rest = attachment.partition(b"\n")
         place, data, values = json.loads(text)
         return place, data, values | loads(rest, self._device) if rest else values
 
-    def _part(self, place: str, data: str, values: Values) -> pb.Part:
+    def _build_part(self, place: str, data: str, values: Values) -> pb.Part:
         loss = values.get("loss", math.nan)
         if math.isfinite(loss):
             self._loss = loss
         weight = values.get("weight", 1)
         rows = values.get("rows", 0)
-        return pb.Part(attachment=_write(place, data, values), loss=self._loss, weight=weight, rows=rows)
+        return pb.Part(attachment=_encode_attachment(place, data, values), loss=self._loss, weight=weight, rows=rows)
 
 
-def _write(place: str, data: str, values: Values) -> bytes:
+def _encode_attachment(place: str, data: str, values: Values) -> bytes:
     """Return an attachment. Most have only numbers, for which JSON is several times faster than `encoded`."""
     rest = {key: each for key, each in values.items() if not _is_trivial(each)}
     text = json.dumps([place, data, values | dict.fromkeys(rest)])

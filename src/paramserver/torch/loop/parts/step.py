@@ -86,7 +86,7 @@ class Step:
         """
         return self._parts(self, split(batch, self._shards, dim))
 
-    def _part(self, name: str) -> BatchPart:
+    def _require_part(self, name: str) -> BatchPart:
         if self._current is None:
             raise RequestError(f"step.{name} belongs inside the loop over the parts: `for batch in step:`")
         return self._current
@@ -94,12 +94,12 @@ class Step:
     @property
     def part(self) -> int:
         """The number of the current part, from 0 to `run.shards` - 1."""
-        return self._part("part").number
+        return self._require_part("part").number
 
     @property
     def rows(self) -> int:
         """The number of rows in the current part."""
-        return self._part("rows").rows
+        return self._require_part("rows").rows
 
     @property
     def state(self) -> Any:
@@ -107,11 +107,11 @@ class Step:
 
         It is None at the start of each `run.steps`. Its tensors are detached at the end of the part.
         """
-        return self._part("state").state
+        return self._require_part("state").state
 
     @state.setter
     def state(self, value: Any) -> None:
-        self._part("state").state = value
+        self._require_part("state").state = value
 
     def backward(
         self,
@@ -136,7 +136,7 @@ class Step:
             RequestError: outside the loop over the step, if an argument is invalid, or if the loss needs a `weight` or
                 a `reduction` and has none.
         """
-        part = self._part("backward")
+        part = self._require_part("backward")
         if reduction not in (None, "mean", "sum") or (reduction == "sum" and weight is not None):
             raise RequestError(f"reduction is {reduction!r}; it must be 'mean' or 'sum', and 'sum' takes no weight")
         is_weight_assumed = weight is None and len(part.sizes) > 1
@@ -144,7 +144,7 @@ class Step:
         if reduction == "sum" or (is_weight_assumed and reduction is None and is_plain_sum(loss)):
             if is_examined:
                 check_sum(loss, part.rows)
-            # The mean over the parts then gives the sum, and leaves an earlier gradient as it is.
+            # Rescale so that averaging the parts yields the sum, without affecting a previously accumulated gradient.
             loss = loss * (sum(part.sizes) / part.rows)
             is_weight_assumed = False
         elif reduction is None and is_examined:
@@ -157,7 +157,7 @@ class Step:
                 f"backward was called with the weights {part.weight:g} and {weight:g} in one part. {SEVERAL_MEANS}"
             )
         scaled = loss if scaler is None else scaler.scale(loss)
-        # Such a loss has another term, which the weight 0 would drop.
+        # A finite, nonzero loss with weight 0 must contain another term, which the zero weight would drop.
         has_other_term = not weight and 0 < abs(loss.item()) < math.inf
         if has_other_term and part.is_averaged:
             warn_once(log, f"a part has the weight 0, and is left out, but its loss is not 0. {SEVERAL_MEANS}")

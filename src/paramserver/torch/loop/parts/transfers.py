@@ -1,4 +1,4 @@
-"""Copies between a GPU and the computer's memory that do not wait for each tensor.
+"""Asynchronous tensor copies between GPU and host memory.
 
 PyTorch caches pinned memory, and uses it again only once its copy has ended.
 """

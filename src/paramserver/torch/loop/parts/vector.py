@@ -29,7 +29,7 @@ from paramserver.worker.all_reduce.vectors import LocalSum
 
 log = logging.getLogger(__name__)
 
-CHANGED = (
+CHANGED_GRADIENT_WARNING = (
     "a gradient has changed after its backward pass had sent it, so the inner loop of this step runs again. From now "
     "on such gradients are sent at the end of their part, which is correct but slower. The usual causes are several "
     "calls of step.backward in one part, clipping inside the inner loop, and checkpoint(use_reentrant=True)"
@@ -48,7 +48,7 @@ class GradientTransport:
     late: set[str] = field(default_factory=set)
 
 
-def _wide(dtype: torch.dtype) -> torch.dtype:
+def _compute_dtype(dtype: torch.dtype) -> torch.dtype:
     return dtype if dtype == torch.float64 else torch.float32
 
 
@@ -70,10 +70,10 @@ class GradientVector:
         self._exchanged = {name: p for name, p in parameters.items() if p in objects.exchanged}
         self._others = {name: p for name, p in parameters.items() if name not in self._exchanged}
         self.buffers = Buffers(buffers)
-        self._earlier = [(p, p.grad) for p in parameters.values()]
+        self._initial_gradients = [(p, p.grad) for p in parameters.values()]
         #: The tensors of the vector, by their numbers.
         self._targets = [*self._exchanged.values(), *self.buffers.statistics.values()]
-        sizes = [(_wide(each.dtype), each.numel()) for each in self._targets]
+        sizes = [(_compute_dtype(each.dtype), each.numel()) for each in self._targets]
         for number, parameter in enumerate(self._exchanged.values()):
             if wire.uses_bfloat16 or parameter.dtype == torch.bfloat16:
                 sizes[number] = torch.bfloat16, parameter.numel()
@@ -85,12 +85,12 @@ class GradientVector:
 
     def begin_part(self, out: LocalSum | None = None) -> None:
         """Return to the gradients from before the loop. Without `out`, the part does not count."""
-        for parameter, earlier in self._earlier:
-            parameter.grad = None if earlier is None else earlier.detach().clone()
+        for parameter, initial_gradient in self._initial_gradients:
+            parameter.grad = None if initial_gradient is None else initial_gradient.detach().clone()
         self._out = out
         self._copies = ToHost()
         #: The hash of each gradient that was sent during the backward pass.
-        self._sent: dict[int, bytes] = {}
+        self._sent_hashes: dict[int, bytes] = {}
         #: The number of tensors that each chunk still lacks; empty if chunks are sent only at the end of the part.
         self._unwritten = Counter[int]()
         # Sending early gains nothing on the CPUs of one machine, because none of them is idle.
@@ -98,8 +98,8 @@ class GradientVector:
             self._unwritten.update(start for number in range(len(self._targets)) for start in self._chunks(out, number))
 
     def _chunks(self, out: LocalSum, number: int) -> range:
-        place = self.encoding.places[number]
-        return range(place.start - place.start % out.chunk_bytes, place.stop, out.chunk_bytes)
+        byte_range = self.encoding.places[number]
+        return range(byte_range.start - byte_range.start % out.chunk_bytes, byte_range.stop, out.chunk_bytes)
 
     @contextmanager
     def sending(self, weight: float) -> Iterator[None]:
@@ -115,8 +115,8 @@ class GradientVector:
 
     def _send(self, number: int, weight: float, parameter: torch.Tensor) -> None:
         with self._lock:
-            if number not in self._sent and parameter.grad is not None and not parameter.grad.is_sparse:
-                self._sent[number] = b""
+            if number not in self._sent_hashes and parameter.grad is not None and not parameter.grad.is_sparse:
+                self._sent_hashes[number] = b""
                 self._copies.start(number, parameter.grad.detach())
                 self._write_copies(weight, waits=False)
 
@@ -124,7 +124,7 @@ class GradientVector:
     def _write_copies(self, weight: float, waits: bool) -> None:
         for number, gradient in self._copies.arrived(waits):
             self._write(number, gradient, weight)
-            self._sent[number] = fast_hash(gradient)
+            self._sent_hashes[number] = fast_hash(gradient)
 
     def _write(self, number: int, values: torch.Tensor | None, factor: float) -> None:
         assert self._out is not None
@@ -133,12 +133,12 @@ class GradientVector:
         if values is None or not factor:
             data[:] = 0
         elif values.dtype == dtype == torch.float32:
-            # This takes half of PyTorch's time for a small tensor.
+            # Use numpy, which is twice as fast as PyTorch for small tensors.
             array = values.numpy(force=True)
             np.multiply(array, factor, out=np.ndarray(array.shape, np.float32, data))
         elif data.size:
-            # The product is rounded only once, and cannot overflow a narrow type.
-            values = values if values.dtype == dtype else values.to(_wide(values.dtype))
+            # Widen first, so that the product is rounded only once and cannot overflow a narrow dtype.
+            values = values if values.dtype == dtype else values.to(_compute_dtype(values.dtype))
             torch.mul(values, factor, out=tensor_of(data, dtype).view(values.shape))
         if self._unwritten:
             chunks = self._chunks(self._out, number)
@@ -166,24 +166,24 @@ class GradientVector:
             after = self.buffers.after.get(name)
             values.append(None if after is None else torch.where(after == before, 0, after - before))
         copies = ToHost()
-        changed = {*self._sent}
+        changed = {*self._sent_hashes}
         # Gradients that were already sent are compared last, while the others are being sent.
-        for number in sorted(range(len(values)), key=self._sent.__contains__):
+        for number in sorted(range(len(values)), key=self._sent_hashes.__contains__):
             if (tensor := values[number]) is not None:
                 copies.start(number, tensor)
-            elif number not in self._sent:
+            elif number not in self._sent_hashes:
                 self._write(number, None, 0)
         for number, tensor in copies.arrived(waits=True):
-            if number not in self._sent:
+            if number not in self._sent_hashes:
                 self._write(number, tensor, weight if number < len(names) else rows)
-            elif self._sent[number] == fast_hash(tensor):
+            elif self._sent_hashes[number] == fast_hash(tensor):
                 changed.remove(number)
         if weight:
             for parameter in self._exchanged.values():
                 parameter.grad = None
         return {
             "buffers": buffers,
-            # A gradient of None also stops weight decay.
+            # Report which gradients are None: unlike a zero gradient, None also disables weight decay.
             "unused": [number for number, each in enumerate(values) if each is None],
             "changed": [names[number] for number in changed],
             "missing": [name for name, p in self._others.items() if p.grad is not None],
@@ -192,11 +192,11 @@ class GradientVector:
     def must_repeat(self, results: list[dict[str, Any]]) -> bool:
         """Return whether gradients were missing or have changed, and record them for the next round."""
         missing, changed = ({name for each in results for name in each.get(key, ())} for key in ("missing", "changed"))
-        # No optimizer has these parameters, but their gradients may be used, for example for clipping.
+        # Exchange these too. No optimizer owns them, but their gradients may be used, for example for clipping.
         self._objects.exchanged.update(self._others[name] for name in missing)
         self._wire.late |= changed
         if changed:
-            warn_once(log, CHANGED)
+            warn_once(log, CHANGED_GRADIENT_WARNING)
         return bool(missing or changed)
 
     @np.errstate(all="ignore")
@@ -210,8 +210,8 @@ class GradientVector:
             if number in unused:
                 self._means.append(None)
                 continue
-            # PyTorch aligns its own memory, and the last bits of its reductions may depend on that.
-            mean = empty_for(target, _wide(dtype))
+            # Let PyTorch allocate the memory, because the rounding of its reductions may depend on alignment.
+            mean = empty_for(target, _compute_dtype(dtype))
             flat = mean.numpy().reshape(-1)
             if dtype == torch.bfloat16:
                 data = mean.view(-1).copy_(tensor_of(data, dtype)).numpy()
@@ -225,9 +225,9 @@ class GradientVector:
         for parameter, mean in zip(self._exchanged.values(), self._means, strict=False):
             if mean is None:
                 parameter.grad = None
-            # Without a weight there is no mean. Every part has then left the same gradient.
+            # If all weights are 0 there is no mean, so keep the current gradient, which is the same in every part.
             elif has_weight or parameter.grad is None:
-                # Fused optimizers need the strides of the parameter, as with channels_last.
+                # Match the parameter's strides (channels_last, for example), which fused optimizers require.
                 parameter.grad = mean if parameter.is_contiguous() else torch.empty_like(parameter).copy_(mean)
         for buffer, mean in zip(self.buffers.statistics.values(), self._means[len(self._exchanged) :], strict=True):
             if mean is not None:

@@ -84,7 +84,7 @@ class Peers(Protocol):
 
 
 class Alone:
-    """`Peers` for one process. It adds shards in the order of the sum tree, so the bits are those of a larger run."""
+    """`Peers` for one process. It adds shards in the order of the sum tree, to match a larger run bit for bit."""
 
     is_main = True
 

@@ -125,11 +125,11 @@ def report_to_worker() -> None:
     handler.setFormatter(logging.Formatter(f"{NOTICE_PREFIX}%(message)s"))
     handler.setLevel(logging.WARNING)
     logger.addHandler(handler)
-    # A script with its own logging would show them a second time.
+    # Do not propagate, or a script that configures logging would show each warning twice.
     logger.propagate = False
 
     def hook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-        # PyTorch raises this wherever the script happens to be, and has no class for it.
+        # Match the message: PyTorch raises this error at any point in the script, and has no exception class for it.
         if kind is RuntimeError and str(error).startswith("DataLoader worker (pid"):
             logger.warning("%s", str(error).partition("\n")[0].strip())
             kill(os.getpid())
@@ -143,7 +143,7 @@ def report_to_worker() -> None:
     sys.excepthook = hook
 
 
-# A script may change `sys.argv`.
+# Copied at import time, because the script may change `sys.argv`.
 _ARGUMENTS = sys.argv[1:]
 if learnt:
     hide_output()

@@ -35,10 +35,10 @@ from paramserver.worker.options import new_name
 
 log = logging.getLogger(__name__)
 
-#: A larger state is sent while training continues.
+#: States above this size are uploaded in the background while training continues.
 _SMALL_STATE_BYTES = 1 << 20
 
-DRIFTED = (
+DRIFT_WARNING = (
     "%s differed between the processes, so the result may be wrong. They continue with the state of the main process. "
     "Pass everything that changes during training to join, and change none of it under `if run.is_main` or by the "
     "clock; `paramserver check` finds such mistakes. Otherwise the cause is another type of CPU or GPU, library "
@@ -109,16 +109,16 @@ class Replica:
         #: The round that the loop is in.
         self._round = 0
         #: The result of the loop's round, once it has arrived.
-        self._closed: RoundClosed | None = None
+        self._closed_round: RoundClosed | None = None
         #: The newest assignment, which may be for a later round.
-        self._assigned: RoundAssigned | None = None
+        self._assignment: RoundAssigned | None = None
         #: The parts of the newest assignment that the loop has computed.
         self._parts: list[pb.Part] = []
         self._sum: LocalSum | None = None
         self._began_at = 0.0
         self._upload: threading.Thread | None = None
         #: The names of the values that have differed from those of the main process.
-        self._drifted: set[str] = set()
+        self._drifted_names: set[str] = set()
         self._is_save_due = self.is_finished = False
 
     def _interrupt(self, error: Exception) -> None:
@@ -173,19 +173,19 @@ class Replica:
             JobFailed: if the job was stopped or has failed.
         """
         session = self._session
-        while self._closed is None:
+        while self._closed_round is None:
             if session.events.empty():
-                if self._assigned is None or self._assigned.round != self._round:
+                if self._assignment is None or self._assignment.round != self._round:
                     session.call(session.participant.ask, self._round)
-                elif len(self._parts) < len(self._assigned.role.shards):
-                    return self._begin_shard(self._assigned, encoding)
+                elif len(self._parts) < len(self._assignment.role.shards):
+                    return self._begin_shard(self._assignment, encoding)
             event = self._next_event()
             if isinstance(event, RoundAssigned):
-                self._assigned = event
+                self._assignment = event
                 self._parts = []
                 self._sum = None
             elif isinstance(event, RoundClosed):
-                self._closed = event
+                self._closed_round = event
             elif event.is_finished:
                 raise FellBehind(f"the loop has ended at round {event.round}, and this process is in {self._round}")
         return None
@@ -216,20 +216,20 @@ class Replica:
                 f"the values of run.add, run.broadcast or step.state take {size:,} bytes, but each of "
                 f"{self._loop.shards} parts may send only {max_bytes:,} at once. Send less, or use a file"
             )
-        assert self._assigned is not None
+        assert self._assignment is not None
         self._parts.append(part)
         with self._session.at_once():
             if self._sum is not None:
                 self._sum.end()
-            if len(self._parts) == len(self._assigned.role.shards):
+            if len(self._parts) == len(self._assignment.role.shards):
                 took_s = time.perf_counter() - self._began_at
-                self._session.call(self._session.participant.finish, self._assigned.attempt, self._parts, took_s)
+                self._session.call(self._session.participant.finish, self._assignment.attempt, self._parts, took_s)
 
     def finish_round(self, use: UseSum) -> None:
         """Call `use` with the sum of the closed round, and advance to the next round."""
-        assert self._closed is not None
-        message, total = self._closed
-        self._closed = None
+        assert self._closed_round is not None
+        message, total = self._closed_round
+        self._closed_round = None
         self._sum = None
         if total is None and message.result.vector_bytes:
             raise FellBehind(f"no process has the sum of round {self._round} any more")
@@ -255,7 +255,7 @@ class Replica:
                 self.is_main = self._offer(state, is_last=True, waits=True).is_main
                 self.is_finished = True
             except (Unreachable, NotReady):
-                # A restarted server has to hear of this process first.
+                # Reconnect, because a restarted server must admit this process before accepting its state.
                 self._session.stop()
                 self._session = ReplicaSession(self._identity, self._loop, self._platform)
                 self._session.participant.round = self._round
@@ -285,7 +285,7 @@ class Replica:
                 yield pb.SaveStateRequest(last=True)
 
         def upload(call: ExitStack) -> None:
-            # The server asks again for a state that has not arrived.
+            # Ignore a failed upload: the server will ask for the state again.
             with suppress(ParamserverError), call:
                 next(replies, None)
 
@@ -304,9 +304,9 @@ class Replica:
                 self._upload.start()
         if answer.is_behind:
             raise FellBehind("the others have continued without this process")
-        if answer.differs and (name := state.load(self._download(offer.round))) not in self._drifted:
-            self._drifted.add(name)
-            log.warning(DRIFTED, name)
+        if answer.differs and (name := state.load(self._download(offer.round))) not in self._drifted_names:
+            self._drifted_names.add(name)
+            log.warning(DRIFT_WARNING, name)
         return answer
 
     def _download(self, round: int) -> Iterator[bytes]:
@@ -322,8 +322,8 @@ class Replica:
         self._session.stop()
         # Replacing the session frees its vectors.
         self._session = ReplicaSession(self._identity, self._loop, self._platform)
-        self._assigned = self._closed = self._sum = None
+        self._assignment = self._closed_round = self._sum = None
         job, self._submitted_job = self._submitted_job, None
         if job is not None:
-            # Other processes may be able to continue, so this is no failure of the script.
+            # Report an unfinished loop as a SIGTERM rather than a failure, so that other processes can continue.
             job.close(0 if self.is_finished else -15)

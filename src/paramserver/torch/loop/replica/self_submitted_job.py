@@ -20,8 +20,8 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import to_word
 from paramserver.wire.transport.address import Server
 
-_ANSWER_S = 5.0
-_PAUSE_S = 0.1
+_RPC_TIMEOUT_S = 5.0
+_REPORT_INTERVAL_S = 0.1
 
 
 class SelfSubmittedJob:
@@ -47,22 +47,23 @@ class SelfSubmittedJob:
         self._is_known = threading.Event()
         self._thread = threading.Thread(target=self._run, name="paramserver-reports", daemon=True)
         self._thread.start()
-        # The server admits only a process that was reported. The job may also be waiting for its turn.
-        self._is_known.wait(_ANSWER_S)
+        # Wait for the server to acknowledge a report, since it admits only reported processes. The wait has a timeout,
+        # because the job may still be queued.
+        self._is_known.wait(_RPC_TIMEOUT_S)
 
     def _run(self) -> None:
         with open_channel(self._client.address) as channel:
             stub = WorkerServiceStub(channel)  # type: ignore[no-untyped-call]
-            while not self._is_closed.wait(_PAUSE_S):
+            while not self._is_closed.wait(_REPORT_INTERVAL_S):
                 try:
-                    self._on_answer(stub.Report(self._report, timeout=_ANSWER_S))
+                    self._on_answer(stub.Report(self._report, timeout=_RPC_TIMEOUT_S))
                 except (grpc.RpcError, Unreachable):
                     pass
                 except ParamserverError as error:
                     self._fail(error)
             self._report.processes[0].exit_status = self._status or 0
             with suppress(grpc.RpcError):
-                stub.Report(self._report, timeout=_ANSWER_S, wait_for_ready=True)
+                stub.Report(self._report, timeout=_RPC_TIMEOUT_S, wait_for_ready=True)
 
     def _on_answer(self, answer: pb.ReportResponse) -> None:
         process = self._report.processes[0]
@@ -76,13 +77,14 @@ class SelfSubmittedJob:
             self._report.attempt = answer.attempt
         elif answer.HasField("ended") and answer.ended.status != pb.JOB_STATE_DONE:
             raise JobFailed(f"the job was {to_word(pb.JobState, answer.ended.status)}: {answer.ended.reason}")
-        elif not self._is_closed.wait(10 * _PAUSE_S):
-            # The server has lost the job, or it has ended without this process. A waiting job keeps its turn.
+        elif not self._is_closed.wait(10 * _REPORT_INTERVAL_S):
+            # Resubmit: the server has lost the job, or the job ended without this process. A queued job keeps its
+            # position.
             self._client.submit(self._job, self.job_id, name=self._job_name)
 
     def close(self, status: int) -> None:
         """Report the end of the loop to the server as if this process had exited with `status`."""
         self._status = status
         self._is_closed.set()
-        self._thread.join(2 * _ANSWER_S)
+        self._thread.join(2 * _RPC_TIMEOUT_S)
         self._client.close()

@@ -27,13 +27,13 @@ from paramserver.worker.reconnect import work
 #: An event that the session passes to the loop. An error is the last event.
 Event = pb.Admission | RoundAssigned | RoundClosed | pb.JobEnded | BaseException
 
-_HEARTBEAT_S = 0.25
+_HEARTBEAT_INTERVAL_S = 0.25
 
 #: The share of the free memory that may hold sums for processes that catch up.
-_SPARE_SHARE = 0.25
+_SPARE_MEMORY_SHARE = 0.25
 
 #: How often the free memory is measured.
-_MEASURE_EVERY_S = 2.0
+_MEMORY_CHECK_INTERVAL_S = 2.0
 
 
 class ReplicaSession:
@@ -65,9 +65,9 @@ class ReplicaSession:
         self._task: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._run, name="paramserver-replica", daemon=True)
 
-    def start(self, locate: Callable[[], Sequence[str]], patience_s: float) -> None:
+    def start(self, locate: Callable[[], Sequence[str]], timeout_s: float) -> None:
         """Connect in the background; the arguments are those of `reconnect.work`."""
-        self._task = new_event_loop().create_task(work(locate, self, patience_s))
+        self._task = new_event_loop().create_task(work(locate, self, timeout_s))
         self._thread.start()
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> None:
@@ -109,7 +109,8 @@ class ReplicaSession:
                 await task
 
         def on_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-            # A chunk may be lost, and the loop would wait for ever. gRPC's poller fails harmlessly beside another loop.
+            # Pass callback errors to the training loop, which could otherwise wait for a lost chunk for ever. Ignore
+            # the harmless errors that gRPC's poller raises when there is a second event loop.
             if "handle" not in context or "exception" not in context:
                 loop.default_exception_handler(context)
             elif not isinstance(context["exception"], BlockingIOError | asyncio.InvalidStateError):
@@ -139,7 +140,7 @@ class ReplicaSession:
             join.loop.round = self.participant.round
         await stream.send(pb.TrainRequest(join=join))
         writer = asyncio.create_task(self._write(stream))
-        # If the stream breaks, the loop below reports it.
+        # Discard the writer's exception: the loop below reports a broken stream.
         writer.add_done_callback(lambda task: None if task.cancelled() else task.exception())
         try:
             while (received := await stream.receive()) is not None:
@@ -147,7 +148,7 @@ class ReplicaSession:
         finally:
             self._stream = None
             writer.cancel()
-            # Without a stream, this process would not hear that another one was removed.
+            # Disconnect from the peers: without a stream, this process would not learn that a peer was removed.
             self._network.disconnect()
 
     async def _on_message(self, stream: Stream, message: pb.TrainResponse, payload: memoryview) -> None:
@@ -161,7 +162,7 @@ class ReplicaSession:
                 self._network.on_message(message.peer.process, message.peer, payload)
             case "welcome":
                 self.joined = True
-                # A connection within the server's machine then needs no encryption.
+                # Try the memory socket first, so that a connection within the server's machine can skip encryption.
                 stream.memory = MemorySocket.connect(message.welcome.memory_secret)
                 if message.welcome.port:
                     await stream.connect(message.welcome.port, message.welcome.token)
@@ -177,10 +178,10 @@ class ReplicaSession:
         """Send the messages of the outbox, and heartbeats."""
         while True:
             try:
-                async with asyncio.timeout(_HEARTBEAT_S):
+                async with asyncio.timeout(_HEARTBEAT_INTERVAL_S):
                     message = await self._outbox.get()
             except TimeoutError:
-                if time.monotonic() >= stream.last_sent + _HEARTBEAT_S / 2:
+                if time.monotonic() >= stream.last_sent + _HEARTBEAT_INTERVAL_S / 2:
                     self._send(pb.TrainRequest(heartbeat=pb.Heartbeat()), None)
             else:
                 await stream.send(*message)
@@ -195,8 +196,8 @@ class ReplicaSession:
     def to_server(self, progress: pb.Progress) -> None:
         """Send a progress report, with the spare memory and the traffic since the last report."""
         network = self._network
-        if time.monotonic() >= self._measured_at + _MEASURE_EVERY_S:
-            self._spare_bytes = int(_SPARE_SHARE * (available_bytes() + self.participant.kept_bytes))
+        if time.monotonic() >= self._measured_at + _MEMORY_CHECK_INTERVAL_S:
+            self._spare_bytes = int(_SPARE_MEMORY_SHARE * (available_bytes() + self.participant.kept_bytes))
             self._measured_at = time.monotonic()
         progress.spare_bytes = self._spare_bytes
         progress.sent = network.sent

@@ -46,7 +46,7 @@ def bytes_of(tensor: torch.Tensor) -> Any:
         sparse = tensor.detach().to_sparse_coo().coalesce()
         return np.concatenate([bytes_of(sparse.indices()), bytes_of(sparse.values())])
     flat = tensor.detach().cpu().resolve_conj().reshape(-1).contiguous()
-    # A tensor with one element or none counts as contiguous with any stride.
+    # Force a stride of 1, because a tensor with at most one element counts as contiguous with any stride.
     return flat.as_strided(flat.shape, [1]).view(torch.uint8).numpy()
 
 
@@ -68,6 +68,6 @@ def _update(hasher: Any, value: object, depth: int) -> None:
             _update(hasher, element, depth)
     else:
         hasher.update(type(value).__name__.encode())
-        # Objects may refer to each other.
+        # Limit the depth, because objects may form reference cycles.
         if depth < 2:
             _update(hasher, getattr(value, "__dict__", None), depth + 1)

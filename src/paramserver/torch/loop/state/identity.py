@@ -23,7 +23,7 @@ from paramserver.worker.supervision.startup.sitecustomize import version_of
 DATA = "the data"
 EPOCHS = "the number of epochs"
 
-_PLAIN = bool | int | float | str
+_PLAIN_TYPES = bool | int | float | str
 
 
 def hashed(value: object) -> str:
@@ -37,7 +37,7 @@ def of_script() -> dict[str, str]:
         return {}
     files = {each.file for each in sources_of(script.name, script.parent).values()}
     files.update(Path(name) for name, version in [*process.opened.items()] if version)
-    # `getattr` would load the lazy modules of some libraries.
+    # Use `vars`, because `getattr` would load the lazy modules of some libraries.
     names = (vars(each).get("__file__") for each in [*sys.modules.values()] if isinstance(each, type(sys)))
     files.update(Path(name) for name in names if isinstance(name, str) and "site-packages" not in name)
     identity = {"the command line": hashed(process.arguments())}
@@ -58,7 +58,7 @@ def _in_project(files: Iterable[Path]) -> dict[Path, str]:
     script = process.script_file() or process.STARTED_IN / "notebook"
     names = {}
     for file in files:
-        # Other machines have the project in another folder.
+        # Use relative paths, because the project folder differs between machines.
         folder = next((each for each in (process.STARTED_IN, script.parent) if file.is_relative_to(each)), None)
         if folder is not None and not is_installed(file):
             name = file.relative_to(folder).as_posix()
@@ -79,9 +79,9 @@ def of_objects(objects: Objects) -> dict[str, str]:
     }
     for number, argument in enumerate(objects.all.values()):
         owner = f"{type(argument).__name__} (argument {number + 1} of join)"
-        for place, group in enumerate(getattr(argument, "param_groups", ())):
-            where = f"group {place} of {owner}" if place else owner
-            identity |= {f"{key} of {where}": _text(value) for key, value in group.items() if key != "params"}
+        for group_index, group in enumerate(getattr(argument, "param_groups", ())):
+            where = f"group {group_index} of {owner}" if group_index else owner
+            identity |= {f"{key} of {where}": _describe_value(value) for key, value in group.items() if key != "params"}
         if isinstance(argument, torch.optim.lr_scheduler.LRScheduler):
             identity[f"a setting of {owner}"] = hashed(argument.state_dict())
     return identity
@@ -95,13 +95,13 @@ def origin_of(objects: Objects) -> dict[str, str]:
             continue
         state = argument.state_dict()
         if isinstance(state, dict):
-            plain = {key: value for key, value in state.items() if isinstance(value, _PLAIN)}
-            origin |= {f"the first {key} of {name}": _text(value) for key, value in plain.items()}
+            plain = {key: value for key, value in state.items() if isinstance(value, _PLAIN_TYPES)}
+            origin |= {f"the first {key} of {name}": _describe_value(value) for key, value in plain.items()}
     return origin
 
 
-def _text(value: object) -> str:
-    is_plain = isinstance(value, _PLAIN | None) or (
-        isinstance(value, tuple) and all(isinstance(v, _PLAIN) for v in value)
+def _describe_value(value: object) -> str:
+    is_plain = isinstance(value, _PLAIN_TYPES | None) or (
+        isinstance(value, tuple) and all(isinstance(v, _PLAIN_TYPES) for v in value)
     )
     return str(value) if is_plain and len(str(value)) < 80 else hashed(value)

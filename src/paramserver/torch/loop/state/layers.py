@@ -32,7 +32,7 @@ def _is_plain(value: object) -> bool:
 
 
 def plain_attributes(layer: nn.Module) -> dict[str, Any]:
-    """Return the numbers, texts and tensors of a layer that are neither parameters nor buffers."""
+    """Return the numbers, strings and tensors of a layer that are neither parameters nor buffers."""
     return {name: value for name, value in _custom_attributes(layer).items() if _is_plain(value)}
 
 
@@ -60,18 +60,20 @@ class Layers:
 
     def __init__(self, modules: Mapping[str, nn.Module]) -> None:
         self._modules = modules
-        self._first = self.all()
+        self._initial_layers = self.all()
         # By id, because the hash of some layers changes with their state, as in torchmetrics.
-        self._first_paths = {id(layer): path for path, layer in self._first.items()}
-        self._first_values = {
+        self._initial_paths = {id(layer): path for path, layer in self._initial_layers.items()}
+        self._initial_values = {
             id(layer): {name: (value, _checksum(value)) for name, value in plain_attributes(layer).items()}
-            for layer in self._first.values()
+            for layer in self._initial_layers.values()
         }
 
     def first_checksums(self) -> dict[str, int]:
         """Return the checksums of the plain tensor attributes at `join`. These are saved only once they change."""
         firsts = (
-            (path, *each) for path, layer in self._first.items() for each in self._first_values[id(layer)].items()
+            (path, *each)
+            for path, layer in self._initial_layers.items()
+            for each in self._initial_values[id(layer)].items()
         )
         return {f"{path}.{name}": number for path, name, (_, number) in firsts if number}
 
@@ -87,15 +89,15 @@ class Layers:
         paths = {id(layer): path for path, layer in layers.items()}
         for path, layer in layers.items():
             children = {name: paths.get(id(child)) for name, child in layer._modules.items()}
-            if id(layer) in self._first_paths:
-                state[path] = self._first_paths[id(layer)], children, self._changed(layer)
+            if id(layer) in self._initial_paths:
+                state[path] = self._initial_paths[id(layer)], children, self._changed_attributes(layer)
             else:
                 state[path] = [type(layer).__module__, type(layer).__qualname__], children, _all_attributes(layer)
         return state
 
-    def _changed(self, layer: nn.Module) -> dict[str, Any]:
+    def _changed_attributes(self, layer: nn.Module) -> dict[str, Any]:
         """Return the attributes that have changed. A tensor that has changed in place is in a list."""
-        first = self._first_values[id(layer)]
+        first = self._initial_values[id(layer)]
         return {
             name: [value] if name in first and first[name][0] is value else value
             for name, value in plain_attributes(layer).items()
@@ -112,27 +114,27 @@ class Layers:
         layers: dict[str, Any] = {}
         for path, (origin, _, attributes) in state.items():
             if isinstance(origin, str):
-                layer = self._first[origin]
-                first = self._first_values[id(layer)]
+                layer = self._initial_layers[origin]
+                first = self._initial_values[id(layer)]
                 vars(layer).update({name: first[name][0] for name in plain_attributes(layer).keys() & first})
                 for name, value in attributes.items():
-                    vars(layer)[name] = _filled(first[name][0], *value) if isinstance(value, list) else value
+                    vars(layer)[name] = _fill_in_place(first[name][0], *value) if isinstance(value, list) else value
             else:
                 layer = current_layers.get(path)
-                if id(layer) in self._first_paths or type(layer).__qualname__ != origin[1]:
-                    layer = _create(path, origin, attributes is not None, {*map(type, self._first.values())})
+                if id(layer) in self._initial_paths or type(layer).__qualname__ != origin[1]:
+                    layer = _create(path, origin, attributes is not None, {*map(type, self._initial_layers.values())})
                 vars(layer).update(attributes or {})
             layers[path] = layer
         for path, (_, children, _) in state.items():
             wanted = {name: layers.get(child) for name, child in children.items()}
             if [*wanted.items()] != [*layers[path]._modules.items()]:
                 layers[path].__dict__["_modules"] = wanted
-                # A placeholder such as `self.adapter = None` would hide the layer.
+                # Remove placeholders such as `self.adapter = None`, which would shadow the layer.
                 for name in wanted:
                     layers[path].__dict__.pop(name, None)
 
 
-def _filled(tensor: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
+def _fill_in_place(tensor: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
     """Give a tensor new values. An optimizer, other layers or the script may refer to it."""
     if (tensor.shape, tensor.dtype) == (values.shape, values.dtype):
         tensor.detach().copy_(values)
@@ -148,7 +150,7 @@ def _all_attributes(layer: nn.Module) -> dict[str, Any] | None:
         dumps(attributes)
     except TypeError:
         return None
-    # A recurrent layer has a list of its own parameters.
+    # Recurrent layers cannot be recreated either, because they keep a separate list of their parameters.
     has_code = layer._forward_hooks or layer._forward_pre_hooks or isinstance(layer, nn.RNNBase)
     absent = {name: None for name, each in (*layer._parameters.items(), *layer._buffers.items()) if each is None}
     return None if has_code else attributes | absent

@@ -121,7 +121,7 @@ class LoopState:
         """Return what must be equal in all processes, by the names that a message would use."""
         position = self.position
         entries = {"the data": position.data, "the position": [position.seed, position.epoch, position.number]}
-        # The main process may have validated alone, which does no harm after the last step.
+        # Ignore train and eval modes after the last step, where the main process may have run a validation alone.
         return entries | comparable(self.objects.state(), has_modes=self._is_in_steps) | {"step.state": self.parts}
 
     def digests(self) -> dict[str, str]:
@@ -157,7 +157,7 @@ class LoopState:
         try:
             return {**read(data, self.objects.device)}
         except ParamserverError:
-            # The download has failed.
+            # Pass download errors through, since they do not mean that the state is damaged.
             raise
         except Exception as error:
             raise StateError(f"the saved state cannot be read: {error}. To begin again, give the run a name") from error

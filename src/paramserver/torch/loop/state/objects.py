@@ -21,7 +21,7 @@ from paramserver.wire.logs import warn_once
 log = logging.getLogger(__name__)
 
 #: Starts the name of a parameter that an optimizer has, but none of the modules.
-LOOSE = "parameter "
+LOOSE_PARAMETER_PREFIX = "parameter "
 
 #: Frozen parameters with more elements than this, and than twice the trained ones, are a pretrained model.
 _PRETRAINED_ELEMENTS = 4_000_000
@@ -49,7 +49,7 @@ class Objects:
 
     def __init__(self, objects: Sequence[Any]) -> None:
         #: The objects by their names in messages, such as "model", "AdamW" and "model 2".
-        self.all = _named([each for each in objects if each is not None])
+        self.all = _name_objects([each for each in objects if each is not None])
         self.modules = {name: each for name, each in self.all.items() if isinstance(each, nn.Module)}
         self.others = {name: each for name, each in self.all.items() if name not in self.modules}
         self.optimizers = {name: each for name, each in self.others.items() if hasattr(each, "param_groups")}
@@ -66,7 +66,8 @@ class Objects:
         self.device = next(iter(self.trained.values())).device
         frozen = [p for p in parameters.values() if p not in self.exchanged]
         pretrained_threshold = max(_PRETRAINED_ELEMENTS, 2 * sum(p.numel() for p in self.exchanged))
-        # Without a seed, each process has its own random values, and needs those of the main process.
+        # Leave frozen parameters out of the state only if they are seeded or pretrained. Otherwise each process has
+        # different random values, and needs the main process's.
         frozen = frozen if is_seeded() or sum(p.numel() for p in frozen) > pretrained_threshold else []
         self._checksums = {p: checksum(p) for p in frozen}
         self.frozen_digest = digest([*self._checksums.values()])
@@ -83,7 +84,7 @@ class Objects:
                     f"the state_dict of the {name} holds a {error}. Only tensors, arrays, numbers, text, lists and "
                     "dicts can be saved, because other objects could run code when they are loaded"
                 ) from None
-            # Every scheduler that counts steps leaves this key.
+            # Detect a scheduler by the "initial_lr" key, which every step-counting scheduler adds.
             if name in self.optimizers and "initial_lr" in argument.param_groups[0] and argument not in scheduled:
                 log.warning(
                     "the %s has a scheduler that was not passed to join. A process that joins late would start it from "
@@ -91,12 +92,14 @@ class Objects:
                     name,
                 )
 
-    def _optimized(self) -> list[nn.Parameter]:
+    def _optimizer_parameters(self) -> list[nn.Parameter]:
         return [p for each in self.optimizers.values() for group in each.param_groups for p in group["params"]]
 
     def trainable(self) -> set[nn.Parameter]:
         """Return the optimizers' parameters that require a gradient, or else those of the first module."""
-        return {p for p in self._optimized() or next(iter(self.modules.values())).parameters() if p.requires_grad}
+        return {
+            p for p in self._optimizer_parameters() or next(iter(self.modules.values())).parameters() if p.requires_grad
+        }
 
     def tensors(self) -> Tensors:
         """Return the current parameters and buffers, each once, in the order of their layers."""
@@ -109,8 +112,8 @@ class Objects:
             for key, buffer in layer._buffers.items():
                 if buffer is not None:
                     buffers[f"{path}.{key}"] = layer, key
-        loose = dict.fromkeys(p for p in self._optimized() if p not in names)
-        names |= {p: f"{LOOSE}{number + 1} outside the modules" for number, p in enumerate(loose)}
+        loose = dict.fromkeys(p for p in self._optimizer_parameters() if p not in names)
+        names |= {p: f"{LOOSE_PARAMETER_PREFIX}{number + 1} outside the modules" for number, p in enumerate(loose)}
         return Tensors({name: p for p, name in names.items()}, buffers)
 
     def state(self) -> dict[str, Any]:
@@ -149,7 +152,9 @@ class Objects:
         before, buffers = self.tensors()
         for name in buffers.keys() - state["values"].keys():
             setattr(*buffers[name], None)
-        if gone := [name for name in before if name not in state["flags"] and not name.startswith(LOOSE)]:
+        if gone := [
+            name for name in before if name not in state["flags"] and not name.startswith(LOOSE_PARAMETER_PREFIX)
+        ]:
             raise ValueError(f"{gone[0]} was removed or tied to another parameter during the loop")
         parameters = {name: _restore_parameter(name, before.get(name), layers, state) for name in state["flags"]}
         self.exchanged = {parameters[name] for name, (_, is_exchanged) in state["flags"].items() if is_exchanged}
@@ -193,10 +198,10 @@ def comparable(state: dict[str, Any], has_modes: bool) -> dict[str, Any]:
     return entries | moments
 
 
-def _named(objects: Sequence[Any]) -> dict[str, Any]:
+def _name_objects(objects: Sequence[Any]) -> dict[str, Any]:
     named = {}
     counts = Counter[str]()
-    # The state_dict of a wrapper such as SAM leaves out the optimizer inside it.
+    # Track wrapped optimizers too, because the state_dict of a wrapper such as SAM leaves them out.
     inner = [v for each in objects if hasattr(each, "param_groups") for v in vars(each).values()]
     inner = [each for each in inner if isinstance(each, torch.optim.Optimizer)]
     for argument in {id(each): each for each in (*inner, *objects)}.values():
@@ -229,7 +234,7 @@ def _fits(tensor: Any, values: torch.Tensor) -> bool:
 
 
 def _overwrite(tensor: Any, values: torch.Tensor) -> None:
-    # A constant buffer may be an expanded view, to which nothing can be written.
+    # Write only if the values differ: a constant buffer may be an expanded view, which is not writable.
     if checksum(tensor) != checksum(values):
         tensor.detach().copy_(values)
 
@@ -238,7 +243,8 @@ def _restore_other(name: str, target: Any, state: Any) -> None:
     if isinstance(target, Variables):
         target.load_state_dict(state)
         return
-    # Loading may replace a tensor that another object shares, and the main process has not loaded its first state.
+    # Skip loading if nothing differs. Loading may replace a tensor that is shared with another object, whereas the main
+    # process, which never loaded its initial state, still shares it.
     if digest(target.state_dict()) == (expected := digest(state)):
         return
     target.load_state_dict(state)
@@ -257,7 +263,7 @@ def _restore_optimizer(optimizer: Any, parameters: list[list[nn.Parameter]], sta
         group["params"] = group_parameters
     optimizer.load_state_dict(state)
     if isinstance(optimizer, torch.optim.Optimizer) and state.keys() == {"state", "param_groups"}:
-        # Loading rounds the moments to the type of their parameter, such as bfloat16.
+        # Restore the saved precision, because loading rounds the moments to the parameter's dtype, such as bfloat16.
         for number, parameter in enumerate(p for group_parameters in parameters for p in group_parameters):
             for key, saved in state["state"].get(number, {}).items():
                 if not torch.is_tensor(saved):
@@ -265,12 +271,12 @@ def _restore_optimizer(optimizer: Any, parameters: list[list[nn.Parameter]], sta
                 rounded = optimizer.state[parameter][key]
                 if rounded.dtype != saved.dtype:
                     optimizer.state[parameter][key] = saved.to(rounded.device)
-    # Loading replaces the groups, but the script or a wrapper may refer to them.
+    # Put the original group objects back: loading replaces them, but the script or a wrapper may still refer to them.
     for group, loaded in zip(groups, optimizer.param_groups, strict=True):
         group.update(loaded)
     if "param_groups" in vars(optimizer):
         optimizer.param_groups = groups
-    # PyTorch's fused kernels do not check sizes, so they would write beyond a moment that is too small.
+    # Check the shapes here: PyTorch's fused kernels do not, and would write past the end of a moment that is too small.
     for parameter in (p for group in groups if group.get("fused") for p in group["params"]):
         for key, moment in getattr(optimizer, "state", {}).get(parameter, {}).items():
             if key in _FUSED_MOMENTS and torch.is_tensor(moment) and moment.shape != parameter.shape:
@@ -280,7 +286,7 @@ def _restore_optimizer(optimizer: Any, parameters: list[list[nn.Parameter]], sta
 def _restore_parameter(name: str, parameter: Any, layers: dict[str, nn.Module], state: dict[str, Any]) -> nn.Parameter:
     values = state["values"].get(name)
     if parameter is None:
-        if name.startswith(LOOSE) or values is None:
+        if name.startswith(LOOSE_PARAMETER_PREFIX) or values is None:
             raise ValueError(f"{name} was added to an optimizer during the loop")
         path, _, key = name.rpartition(".")
         layers[path].__dict__.pop(key, None)

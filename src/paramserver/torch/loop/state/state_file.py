@@ -18,12 +18,12 @@ from paramserver.torch.loop.state.digest import bytes_of
 
 _MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "Size": torch.Size}
-_DEFAULTS: dict[str, Any] = {each.__name__: each for each in (int, float, list, dict, set)}
+_DEFAULT_FACTORIES: dict[str, Any] = {each.__name__: each for each in (int, float, list, dict, set)}
 
 #: The format's names for the types of PyTorch.
 _TYPES = {"bool": "BOOL", "bfloat16": "BF16", "complex64": "C64", "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2"}
 _TYPES |= {f"{kind}{bits}": f"{kind[0].upper()}{bits}" for kind in ("float", "int", "uint") for bits in (8, 16, 32, 64)}
-_NAMES = {getattr(torch, name): short for name, short in _TYPES.items() if hasattr(torch, name)}
+_DTYPE_NAMES = {getattr(torch, name): short for name, short in _TYPES.items() if hasattr(torch, name)}
 
 _CHUNK_BYTES = 1 << 20
 
@@ -32,12 +32,12 @@ _MAX_HEADER_BYTES = 10**8
 
 
 def dumps(state: object) -> bytes:
-    """Return the bytes of `write` at once."""
+    """Serialize a state into a single bytes object; see `write`."""
     return b"".join(write(state)[1])
 
 
 def loads(data: bytes, device: torch.device | str = "cpu") -> Any:
-    """Return what `dumps` has written; see `read`."""
+    """Deserialize the output of `dumps`; see `read`."""
     return read([data], device)
 
 
@@ -57,14 +57,14 @@ def write(state: object, constants: Iterable[object] = ()) -> tuple[int, Iterato
 
     def add(tensor: torch.Tensor) -> str:
         nonlocal end
-        if tensor.dtype not in _NAMES:
+        if tensor.dtype not in _DTYPE_NAMES:
             raise TypeError(f"tensor of {tensor.dtype}")
         data = bytes_of(tensor)
         arrays.append(data.copy() if tensor.is_cpu and id(tensor) not in constant_ids else data)
         offsets = [end, end + data.size]
         end += data.size
         name = str(len(header))
-        header[name] = {"dtype": _NAMES[tensor.dtype], "shape": tensor.shape, "data_offsets": offsets}
+        header[name] = {"dtype": _DTYPE_NAMES[tensor.dtype], "shape": tensor.shape, "data_offsets": offsets}
         return name
 
     def encode(value: Any) -> Any:
@@ -84,7 +84,7 @@ def write(state: object, constants: Iterable[object] = ()) -> tuple[int, Iterato
             return ["coo", [encode(value._indices()), encode(value._values())], value.shape]
         if isinstance(value, torch.Tensor) and value.layout == torch.sparse_csr:
             return ["csr", [*map(encode, (value.crow_indices(), value.col_indices(), value.values()))], value.shape]
-        if isinstance(value, defaultdict) and value.default_factory in _DEFAULTS.values():
+        if isinstance(value, defaultdict) and value.default_factory in _DEFAULT_FACTORIES.values():
             return ["defaultdict", getattr(value.default_factory, "__name__", ""), encode(dict(value))]
         if isinstance(value, Mapping):
             return [kind if kind in _MAPPINGS else "dict", [[*map(encode, item)] for item in value.items()]]
@@ -145,7 +145,7 @@ def _read_tensors(chunks: Iterator[bytes]) -> tuple[dict[str, torch.Tensor], str
     header = json.loads(read_bytes(length).numpy().tobytes())
     end = 0
     tree = header.pop("__metadata__")["state"]
-    types = {name: each for each, name in _NAMES.items()}
+    types = {name: each for each, name in _DTYPE_NAMES.items()}
     tensors = {}
     for name, entry in sorted(header.items(), key=lambda each: each[1]["data_offsets"]):
         dtype = types[entry["dtype"]]
@@ -177,7 +177,7 @@ def read(chunks: Iterable[bytes], device: torch.device | str = "cpu") -> Any:
                 array = np.frombuffer(tensors.pop(name).numpy().tobytes(), dtype).reshape(shape).copy()
                 return array if kind == "array" else array[()]
             case ["defaultdict", default, ["dict", _] as items]:
-                return defaultdict(_DEFAULTS[default], decode(items))
+                return defaultdict(_DEFAULT_FACTORIES[default], decode(items))
             case ["deque", items, longest]:
                 return deque(map(decode, items), longest)
             case ["bytes", text]:

@@ -48,7 +48,7 @@ class Variables:
 
 
 def never_assigned(variables: Variables) -> list[str]:
-    """Return the names that still have their first object, for which the script may have other names."""
+    """Return the names still bound to their initial objects, which the script may have aliased."""
     return [name for name, value in variables._first.items() if vars(variables).get(name) is value]
 
 
