@@ -23,7 +23,7 @@ from paramserver.wire.tensors.layout import Array
 __all__ = ["check"]
 
 #: The sizes of the gradients that a method is checked with.
-_SIZES = (1, 7, 1000)
+_GRADIENT_SIZES = (1, 7, 1000)
 
 
 def check(method: Any, **settings: Any) -> None:
@@ -55,16 +55,16 @@ def check(method: Any, **settings: Any) -> None:
         needed = ", ".join(" and ".join(methods) for methods in METHODS.values())
         raise RequestError(f"{name} has none of the methods that paramserver calls: {needed}")
     for case, call in _CALLS[key]():
-        first = call(_new(method))
-        again = call(_new(method))
+        first = call(_instantiate(method))
+        again = call(_instantiate(method))
         assert np.array_equal(first, again), f"{name}: two equal calls have different results, with {case}"
-        used = _new(method)
+        used = _instantiate(method)
         call(used)
         assert np.array_equal(first, call(used)), f"{name}: a call changes the result of the next one, with {case}"
-    _train(name, key, method, settings)
+    _check_training(name, key, method, settings)
 
 
-def _new(method: Any) -> Any:
+def _instantiate(method: Any) -> Any:
     return method() if inspect.isclass(method) else method
 
 
@@ -99,7 +99,7 @@ def _policies() -> _Calls:
 
 
 def _optimizers() -> _Calls:
-    for size in _SIZES:
+    for size in _GRADIENT_SIZES:
         for case, gradient in _gradients((size,)).items():
 
             def call(method: Any, gradient: Array = gradient) -> Array:
@@ -115,7 +115,7 @@ def _optimizers() -> _Calls:
 
 
 def _compressors() -> _Calls:
-    for size in _SIZES:
+    for size in _GRADIENT_SIZES:
         for case, gradient in _gradients((size,)).items():
 
             def call(method: Any, gradient: Array = gradient) -> Array:
@@ -134,7 +134,7 @@ _CALLS = {
 }
 
 
-def _train(name: str, key: str, method: Any, overrides: dict[str, Any]) -> None:
+def _check_training(name: str, key: str, method: Any, overrides: dict[str, Any]) -> None:
     """Train a small model twice."""
     x = np.random.default_rng(0).normal(size=(200, 5))
     section, _, argument = key.partition(".")

@@ -41,11 +41,11 @@ except ImportError:
 log = logging.getLogger(__name__)
 
 #: Up to this many rows form a single shard.
-SMALL_ROWS = 2000
-#: Fewer rows give no usable means and deviations.
+MAX_SINGLE_SHARD_ROWS = 2000
+#: Warn if the first `partial_fit` has fewer rows than this, which is too few to estimate means and deviations.
 MIN_FIRST_ROWS = 30
 #: The share of the rows that early stopping holds out.
-HELD_OUT = 0.1
+VALIDATION_FRACTION = 0.1
 
 #: Checked rows: x, y and their weights.
 _Rows = tuple[Any, NDArray[Any], NDArray[np.float64] | None]
@@ -103,10 +103,10 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
             "batch_size": self.batch_size,
         }
         if self.model is not None and self.standardize is None:
-            # Your own model has no recipe.
+            # Set the default here, because a user-defined model has no recipe to supply it.
             optional["standardize"] = not issparse(x)
         # The number of shards does not depend on `workers`, which must not change the result.
-        optional["shards"] = 1 if _num_samples(x) <= SMALL_ROWS else None
+        optional["shards"] = 1 if _num_samples(x) <= MAX_SINGLE_SHARD_ROWS else None
         settings |= {key: value for key, value in optional.items() if value is not None}
         if {"test", "validation"} & {*(self.settings or {})}:
             raise ValueError("settings cannot have data: give validation data to fit, as eval_set=(X_val, y_val)")
@@ -129,7 +129,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         """
         self._weight_so_far = 0.0
         start = self._trained if self.warm_start else None
-        rows = self._rows_to_learn(X, y, sample_weight, reset=start is None)
+        rows = self._training_rows(X, y, sample_weight, reset=start is None)
         return self._fit(*self._with_validation(rows, eval_set), start, self.epochs)
 
     def _fit(
@@ -140,7 +140,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         options = self._options()
         weight = len(rows[1]) if rows[2] is None else float(rows[2].sum())
         if self._weight_so_far and self._whole_alpha and options is not None:
-            # `alpha` belongs to the sum of the losses of all rows, of which this call has only a part.
+            # Scale `alpha` by this call's share of the rows, because it applies to the loss summed over all rows.
             options["alpha"] = self._whole_alpha * weight / (self._weight_so_far + weight)
             settings.pop("alpha", None)
         is_linear = self.model is None and not self.hidden
@@ -150,12 +150,12 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
             or settings.get("batch_size")
         )
         if is_linear and start is not None and not chooses_solver:
-            # In scikit-learn, a warm start only speeds up the search for the minimum of the new data.
+            # Use L-BFGS to match scikit-learn, where a warm start only speeds up convergence on the new data.
             settings["optimizer"] = "lbfgs"
         if validation is not None:
             settings = {"early_stopping": self.early_stopping, **settings}
         built_in = "mlp" if self.hidden else self._linear_model
-        with _value_errors():
+        with _reraise_as_value_error():
             result = train(
                 built_in if self.model is None else self.model,
                 rows,
@@ -170,7 +170,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
             raise KeyboardInterrupt
         assert result.model is not None
         self._trained = result.model
-        # An array does not have the names of its features.
+        # Restore the feature names, which were lost when the input became an array.
         self.model_ = result.model.with_columns(getattr(self, "feature_names_in_", ()))
         if not self._weight_so_far:
             self._whole_alpha = result.job.task.options.get("alpha", 0.0)
@@ -179,10 +179,10 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         self.validation_scores_ = [{"epoch": each.epoch, **each.scores} for each in result.validations]
         return self
 
-    def _rows_of_part(self, x: Any, y: Any, weights: Any) -> _Rows:
+    def _partial_fit_rows(self, x: Any, y: Any, weights: Any) -> _Rows:
         """Return the rows for `partial_fit`, and warn if its first call has too few to scale the data."""
         is_first = self._trained is None
-        rows = self._rows_to_learn(x, y, weights, reset=is_first)
+        rows = self._training_rows(x, y, weights, reset=is_first)
         if is_first and len(rows[1]) < MIN_FIRST_ROWS and self.standardize is not False:
             warn_once(
                 log,
@@ -221,9 +221,9 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         penalties = {"alpha": self.alpha, "l2": self.l2}
         return options | {name: value for name, value in penalties.items() if value is not None}
 
-    def _checked(self, x: Any, *y: Any, reset: bool) -> Any:
+    def _check_input(self, x: Any, *y: Any, reset: bool) -> Any:
         """Return x, and y if given, as arrays. A table with text or dates stays a table."""
-        x, y = _unmasked(x), tuple(map(_unmasked, y))
+        x, y = _masked_to_nan(x), tuple(map(_masked_to_nan, y))
         # `categories` and `ignore` name columns of a table.
         if _is_mixed(x) or ((self.categories is not None or self.ignore is not None) and hasattr(x, "columns")):
             validate_data(self, x, *y, reset=reset, skip_check_array=True)
@@ -233,9 +233,9 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         kinds = [np.float64, np.float32]
         return validate_data(self, x, *y, reset=reset, accept_sparse="csr", dtype=kinds, ensure_all_finite=nan)
 
-    def _rows_to_learn(self, x: Any, y: Any, weights: Any, reset: bool) -> _Rows:
+    def _training_rows(self, x: Any, y: Any, weights: Any, reset: bool) -> _Rows:
         """Return the checked training rows. Those that `missing="drop"` removes do not affect classes and weights."""
-        x, y = self._checked(x, y, reset=reset)
+        x, y = self._check_input(x, y, reset=reset)
         y = y if is_classifier(self) else np.asarray(y, np.float64)
         _check_labels(y)
         if is_classifier(self):
@@ -262,7 +262,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         data = eval_set[0] if isinstance(eval_set, list) and len(eval_set) == 1 else eval_set
         if not isinstance(data, tuple) or len(data) not in (2, 3):
             raise ValueError("eval_set is not a pair of validation data: give eval_set=(X_val, y_val)")
-        x, y = self._checked(*data[:2], reset=False)
+        x, y = self._check_input(*data[:2], reset=False)
         _check_labels(y)
         weights = _check_sample_weight(data[2], y, ensure_non_negative=True) if len(data) == 3 else None
         return rows, (x, y, weights)
@@ -272,7 +272,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         y = rows[1]
         try:
             training, held_out = hold_out(
-                rows, {"validation": HELD_OUT}, _seed(self.random_state), y if is_classifier(self) else None
+                rows, {"validation": VALIDATION_FRACTION}, _seed(self.random_state), y if is_classifier(self) else None
             )
         except DataError:
             raise ValueError(
@@ -287,7 +287,7 @@ class _Estimator(BaseEstimator):  # type: ignore[misc]
         settings = {"standardize": not issparse(data[0])} | self._settings(data[0])
         data_keys = {"data", *DataSection.model_fields} - {"test", "validation"}
         data_settings = {key: value for key, value in settings.items() if key in data_keys}
-        with _value_errors():
+        with _reraise_as_value_error():
             arguments = Arguments(Mlp(), {"source": data}, None, data_settings)
             yield arguments.in_this_process(), arguments.access
 
@@ -341,7 +341,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         start = self._trained
         if start is None and classes is None:
             raise ValueError("the first call of partial_fit needs classes, a list of all labels that can occur")
-        x, y, weights = rows = self._rows_of_part(X, y, sample_weight)
+        x, y, weights = rows = self._partial_fit_rows(X, y, sample_weight)
         if start is None:
             self.classes_ = np.unique(classes)
             # Start from a model that has no parameters, but knows all classes and these rows' columns and scaling.
@@ -350,7 +350,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
             start = start.with_classes(np.arange(len(self.classes_)))
         elif classes is not None and not np.array_equal(np.unique(classes), self.classes_):
             raise ValueError(f"classes are {classes}, but the first call had {self.classes_}")
-        with _one_part():
+        with _suppress_convergence_warning():
             return self._fit(rows, None, start, 1)
 
     def _fit(
@@ -388,18 +388,18 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
         """Return the class of each row."""
         check_is_fitted(self)
         assert self._trained is not None
-        return np.asarray(self.classes_[self._trained.predict(self._checked(X, reset=False))])
+        return np.asarray(self.classes_[self._trained.predict(self._check_input(X, reset=False))])
 
     def predict_proba(self, X: Any) -> NDArray[Any]:
         """Return the probability of each class for each row, shape (n, classes)."""
         check_is_fitted(self)
-        return self.model_.predict_proba(self._checked(X, reset=False))
+        return self.model_.predict_proba(self._check_input(X, reset=False))
 
     def decision_function(self, X: Any) -> NDArray[np.float64]:
         """Return the log-probabilities, shape (n, classes), or for two classes the log-odds of the second class,
         shape (n,)."""
         probabilities = self.predict_proba(X)
-        # A probability of 0 has no logarithm.
+        # Clip the probabilities to avoid log(0).
         logs = np.log(np.maximum(probabilities, np.finfo(probabilities.dtype).tiny), dtype=np.float64)
         return np.asarray(logs[:, 1] - logs[:, 0] if len(self.classes_) == 2 else logs)
 
@@ -436,23 +436,23 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
         options = super()._options()
         if options is None and self.loss != "squared":
             raise ValueError(f"loss = {self.loss!r} cannot be combined with model, which has its own loss")
-        # Without its name, the loss of a warm start would be that of the earlier model.
+        # Always pass the loss, or a warm start would inherit the earlier model's loss.
         return None if options is None else options | {"loss": self.loss}
 
-    def _rows_to_learn(self, x: Any, y: Any, weights: Any, reset: bool) -> _Rows:
-        x, labels, weights = super()._rows_to_learn(x, y, weights, reset)
+    def _training_rows(self, x: Any, y: Any, weights: Any, reset: bool) -> _Rows:
+        x, labels, weights = super()._training_rows(x, y, weights, reset)
         # A column stays a column, as in LinearRegression.
         return x, labels[:, None] if np.asarray(y).ndim == 2 else labels, weights
 
     def partial_fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Train for one more epoch, on these rows. The first call fixes the categories and the scaling."""
-        with _one_part():
-            return self._fit(self._rows_of_part(X, y, sample_weight), None, self._trained, 1)
+        with _suppress_convergence_warning():
+            return self._fit(self._partial_fit_rows(X, y, sample_weight), None, self._trained, 1)
 
     def predict(self, X: Any) -> NDArray[Any]:
         """Return the value of each row: shape (n,), or (n, 1) if the labels were a column."""
         check_is_fitted(self)
-        return self.model_.predict(self._checked(X, reset=False))
+        return self.model_.predict(self._check_input(X, reset=False))
 
     def _linear(self) -> tuple[NDArray[np.float64], Any]:
         weights, intercepts = super()._linear()
@@ -461,7 +461,7 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
 
 
 @contextmanager
-def _value_errors() -> Iterator[None]:
+def _reraise_as_value_error() -> Iterator[None]:
     """Raise the error that scikit-learn expects for invalid data."""
     try:
         yield
@@ -470,7 +470,7 @@ def _value_errors() -> Iterator[None]:
 
 
 @contextmanager
-def _one_part() -> Iterator[None]:
+def _suppress_convergence_warning() -> Iterator[None]:
     """Hide the warning that the loss is still falling. After one call of `partial_fit`, that is expected."""
 
     def is_shown(record: logging.LogRecord) -> bool:
@@ -493,7 +493,7 @@ def _check_labels(y: NDArray[Any]) -> None:
         )
 
 
-def _unmasked(values: Any) -> Any:
+def _masked_to_nan(values: Any) -> Any:
     """Replace the masked cells of a masked array with NaN, because scikit-learn ignores the mask."""
     return np.ma.filled(values.astype(np.float64), np.nan) if isinstance(values, np.ma.MaskedArray) else values
 

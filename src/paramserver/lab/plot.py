@@ -1,4 +1,4 @@
-"""Draws trainings with matplotlib: which worker computed when, the losses over time, and the staleness."""
+"""Plots training runs with matplotlib: which worker computed when, the losses over time, and the staleness."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _MAX_WORKERS = 16
 
 #: A run with up to this many steps is drawn as a whole.
-_WHOLE_STEPS = 120
+_MAX_STEPS_DRAWN_IN_FULL = 120
 #: Number of steps that are drawn from the start of a long run.
 _FIRST_STEPS = 40
 #: Maximum number of histograms in a row.
@@ -40,17 +40,17 @@ _MAX_COLUMNS = 4
 #: Maximum number of bars in a histogram.
 _MAX_BARS = 40
 #: A histogram is logarithmic if one bar is more than this many times as high as another.
-_VISIBLE = 100
+_LOG_SCALE_RATIO = 100
 
 # Sizes in inches.
 _WIDTH = 7.5
-_BESIDE_WIDTH = 11.0
-_ROW = 0.18
-_PANEL = 0.5
-_LOSSES = 2.4
-_HISTOGRAM = 2.6
+_SIDE_BY_SIDE_WIDTH = 11.0
+_ROW_HEIGHT = 0.18
+_PANEL_PADDING = 0.5
+_LOSS_HEIGHT = 2.4
+_HISTOGRAM_SIZE = 2.6
 
-_DEAD: dict[str, Any] = {"color": "black", "linewidth": 1.5, "marker": "X", "markersize": 7, "markeredgewidth": 0}
+_DEAD_STYLE: dict[str, Any] = {"color": "black", "linewidth": 1.5, "marker": "X", "markersize": 7, "markeredgewidth": 0}
 
 #: A result, or the directory of a run.
 Drawable: TypeAlias = Result | str | Path
@@ -88,18 +88,24 @@ def plot(
         RequestError: if matplotlib is missing or does not know the format, an argument is invalid, or a directory has
             no run that has ended.
     """
-    named = _named(results)
+    named = _load_results(results)
     if window is not None and not 0 <= window[0] < window[1] < math.inf:
         raise RequestError(f"window is {window!r}; two rising times in seconds are expected, such as (10, 20)")
     recorded = {name: result for name, result in named.items() if result.timeline}
     rows = [min(len(steps_by_worker(result.timeline, result.deaths)), _MAX_WORKERS) for result in recorded.values()]
-    heights = [_PANEL + _ROW * count for count in rows]
+    heights = [_PANEL_PADDING + _ROW_HEIGHT * count for count in rows]
     longest = max(map(_duration, named.values()))
     is_whole = all(window is None and _fits(result.timeline, longest) for result in recorded.values())
-    size = (_WIDTH, sum(heights) + _LOSSES) if is_whole else (_BESIDE_WIDTH, max(_LOSSES, sum(heights)) + 2 * _PANEL)
+    size = (
+        (_WIDTH, sum(heights) + _LOSS_HEIGHT)
+        if is_whole
+        else (_SIDE_BY_SIDE_WIDTH, max(_LOSS_HEIGHT, sum(heights)) + 2 * _PANEL_PADDING)
+    )
     with _figure(size, file) as figure:
         if is_whole:
-            *panels, losses = figure.subplots(len(rows) + 1, height_ratios=[*heights, _LOSSES], squeeze=False)[:, 0]
+            *panels, losses = figure.subplots(len(rows) + 1, height_ratios=[*heights, _LOSS_HEIGHT], squeeze=False)[
+                :, 0
+            ]
         else:
             grid = figure.add_gridspec(len(rows), 2, height_ratios=heights, width_ratios=(3, 2), wspace=0.06)
             *panels, losses = map(figure.add_subplot, [*(grid[row, 0] for row in range(len(rows))), grid[:, 1]])
@@ -133,13 +139,13 @@ def plot_staleness(
     Raises:
         RequestError: as `plot` does.
     """
-    named = _named(results)
+    named = _load_results(results)
     rows = math.ceil(len(named) / _MAX_COLUMNS)
     columns = math.ceil(len(named) / rows)
     max_staleness = max(max(result.staleness, default=0) for result in named.values())
     width = max_staleness // _MAX_BARS + 1
     edges = np.arange(0, max_staleness + width + 1, width) - 0.5
-    with _figure((_HISTOGRAM * max(2, columns), _HISTOGRAM * rows), file) as figure:
+    with _figure((_HISTOGRAM_SIZE * max(2, columns), _HISTOGRAM_SIZE * rows), file) as figure:
         for number, (name, colour) in enumerate(colours_of(named).items(), start=1):
             axes = figure.add_subplot(rows, columns, number)
             counts = named[name].staleness
@@ -148,8 +154,8 @@ def plot_staleness(
             mean = np.average([*counts], weights=[*counts.values()]) if counts else math.nan
             axes.set_title(f"{name}\nmean {mean:.3g}, maximum {max(counts, default=0)}", fontsize=10, loc="left")
             axes.locator_params(integer=True, min_n_ticks=1, nbins=6)
-            # The few gradients of a slow worker must stay visible.
-            if counts and heights.max() > _VISIBLE * heights[heights > 0].min():
+            # Use a log scale if a slow worker's few gradients would otherwise be invisible.
+            if counts and heights.max() > _LOG_SCALE_RATIO * heights[heights > 0].min():
                 axes.set_yscale("log")
                 axes.set_ylim(bottom=0.5)
             axes.spines[["top", "right"]].set_visible(False)
@@ -171,7 +177,7 @@ def _figure(inches: tuple[float, float], file: str | Path | None) -> Iterator[Fi
         if file is not None:
             _write(figure, Path(file))
     finally:
-        # A notebook shows the returned figure, and would show an open one a second time.
+        # Close the figure, or a notebook would show it twice: as the return value and as an open figure.
         if file is not None or "inline" in pyplot.get_backend():
             pyplot.close(figure)
 
@@ -180,14 +186,14 @@ def _fits(timeline: Sequence[Span], seconds: float) -> bool:
     """Return whether the steps of each worker can be told apart on an axis of this length."""
     first = start_time(timeline)
     paces = [(steps[-1].end - first) / len(steps) for steps in steps_by_worker(timeline).values()]
-    return seconds <= _WHOLE_STEPS * min(paces)
+    return seconds <= _MAX_STEPS_DRAWN_IN_FULL * min(paces)
 
 
 def _duration(result: Result) -> float:
     return max([result.seconds, *(span.end for span in result.timeline)])
 
 
-def _named(arguments: Sequence[object]) -> dict[str, Result]:
+def _load_results(arguments: Sequence[object]) -> dict[str, Result]:
     """Return the results by name, and read those that are given as directories."""
     entries: list[tuple[object, object]] = []
     for argument in arguments:
@@ -198,7 +204,7 @@ def _named(arguments: Sequence[object]) -> dict[str, Result]:
         else:
             entries.append(("", argument))
     if not entries:
-        raise _unexpected("nothing")
+        raise _argument_error("nothing")
     names = []
     results = []
     for name, drawable in entries:
@@ -210,14 +216,14 @@ def _named(arguments: Sequence[object]) -> dict[str, Result]:
             names.append(str(name) or run.resolve().name)
             results.append(read_without_model(run))
         else:
-            raise _unexpected(type(drawable).__name__)
+            raise _argument_error(type(drawable).__name__)
     return {
         name if names.count(name) == 1 else f"{name} {names[:number].count(name) + 1}": result
         for number, (name, result) in enumerate(zip(names, results, strict=True))
     }
 
 
-def _unexpected(description: str) -> RequestError:
+def _argument_error(description: str) -> RequestError:
     return RequestError(
         f"plot() got {description}; results of trainings or run directories are expected, as in plot(result) or "
         'plot({"first": result, "second": "runs/digits"})'
@@ -227,12 +233,12 @@ def _unexpected(description: str) -> RequestError:
 def _write(figure: Figure, file: Path) -> None:
     from matplotlib import rc_context
 
-    ending = file.suffix[1:].lower()
-    if ending not in figure.canvas.get_supported_filetypes():
+    extension = file.suffix[1:].lower()
+    if extension not in figure.canvas.get_supported_filetypes():
         raise RequestError(f"file is {str(file)!r}; a name that ends with .png, .svg or .pdf is expected")
-    # Without the date, the same results make the same file.
-    date = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(ending)
-    # Many journals refuse the type of font that matplotlib embeds by default.
+    # Omit the date, so that the same results produce an identical file.
+    date = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(extension)
+    # Embed TrueType fonts, because many journals reject matplotlib's default Type 3 fonts.
     with rc_context({"pdf.fonttype": 42, "svg.hashsalt": "paramserver"}):
         figure.savefig(file, dpi=200, metadata=date)
 
@@ -259,14 +265,14 @@ def _draw_timelines(
             axes.tick_params(labelbottom=False)
     panels[-1].set_xlabel("seconds")
     meanings = {
-        "computes a gradient": _counted(GREY),
+        "computes a gradient": _counted_style(GREY),
         "waits": {"facecolor": "white", "edgecolor": GREY},
     }
     if any(bars.get_hatch() for axes in panels for bars in axes.collections):
-        meanings["computes a gradient that does not count"] = _lost(GREY)
+        meanings["computes a gradient that does not count"] = _lost_style(GREY)
     handles: list[Artist] = [Patch(label=label, linewidth=0.6, **style) for label, style in meanings.items()]
     if any(axes.lines for axes in panels):
-        handles.append(Line2D([], [], label="is dead", **_DEAD))
+        handles.append(Line2D([], [], label="is dead", **_DEAD_STYLE))
     panels[0].figure.legend(handles=handles, loc="outside upper left", ncols=4, frameon=False, fontsize=9)
 
 
@@ -280,7 +286,7 @@ def _draw_workers(axes: Axes, result: Result, colour: str, title: str) -> None:
         slowest = sorted(workers, key=lambda name: mean_seconds(workers[name]))[-_MAX_WORKERS:]
         shown = [name for name in workers if name in slowest]
         title += f"; the {_MAX_WORKERS} slowest of {len(workers)} workers"
-    # The bars may end before the first death.
+    # Mention the first death in the title, because it may lie outside the plotted window.
     if result.deaths:
         first = result.deaths[0]
         more = len(result.deaths) - 1
@@ -289,14 +295,14 @@ def _draw_workers(axes: Axes, result: Result, colour: str, title: str) -> None:
             title += f", and {more} more {'death' if more == 1 else 'deaths'} followed"
     for row, name in enumerate(shown):
         steps = [span for span in workers[name] if span.end > start and span.start < end]
-        for lost, style in ((False, _counted(colour)), (True, _lost(colour))):
+        for lost, style in ((False, _counted_style(colour)), (True, _lost_style(colour))):
             bars = [(span.start, span.end - span.start) for span in steps if span.lost == lost]
             if bars:
                 axes.broken_barh(bars, (row - 0.4, 0.8), linewidth=0.6, **style)
         for death in result.deaths:
             if death.worker == name and death.end > start and death.start < end:
                 cross = [0] if death.start >= start else []
-                axes.plot([max(death.start, start), min(death.end, end)], [row, row], markevery=cross, **_DEAD)
+                axes.plot([max(death.start, start), min(death.end, end)], [row, row], markevery=cross, **_DEAD_STYLE)
         share = f"{shares.get(name, 0):.0%} busy"
         axes.text(1.01, row, share, transform=axes.get_yaxis_transform(), va="center", fontsize=8)
     axes.set_yticks(range(len(shown)), shown, fontsize=8)
@@ -306,9 +312,9 @@ def _draw_workers(axes: Axes, result: Result, colour: str, title: str) -> None:
     axes.set_title(title, fontsize=10, loc="left", wrap=True)
 
 
-def _counted(colour: str) -> dict[str, Any]:
+def _counted_style(colour: str) -> dict[str, Any]:
     return {"facecolor": colour, "edgecolor": "white"}
 
 
-def _lost(colour: str) -> dict[str, Any]:
+def _lost_style(colour: str) -> dict[str, Any]:
     return {"facecolor": "white", "edgecolor": colour, "hatch": "//////"}

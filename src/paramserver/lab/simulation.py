@@ -95,7 +95,7 @@ class SimulatedWorker:
 
 @dataclass(frozen=True, eq=False)
 class Moment:
-    """A simulated training right after an update of the parameters, which `simulate` passes to `until`.
+    """The state of a simulation right after a parameter update, which `simulate` passes to `until`.
 
     Attributes:
         version: number of updates so far.
@@ -170,7 +170,7 @@ def simulate(
         RequestError: if the model, the data or a setting is invalid.
         JobFailed: if training failed.
     """
-    simulated = _simulated(workers)
+    simulated = _parse_workers(workers)
     arguments = simulated_arguments(
         model, data, labels, workers=simulated, validation=validation, test=test, options=options, base=base, **settings
     )
@@ -197,15 +197,15 @@ def simulated_arguments(
 ) -> Arguments:
     """Return the arguments of `simulate`, with the defaults of a simulation."""
     if not isinstance(model, Job) and not is_list_of_shards(data):
-        # Further workers would have nothing to do.
-        settings.setdefault("shards", len(_simulated(workers)))
+        # Default to one shard per worker, so that no worker is idle.
+        settings.setdefault("shards", len(_parse_workers(workers)))
     if not isinstance(model, Job) or "balance" not in model.server.model_fields_set:
         settings = {"balance": "processes", **settings}
     sources = {"source": data, "test": test, "validation": validation}
     return Arguments(model, sources, options, settings, base, labels, for_all_modes=True)
 
 
-def _simulated(workers: int | Sequence[SimulatedWorker | Duration]) -> list[SimulatedWorker]:
+def _parse_workers(workers: int | Sequence[SimulatedWorker | Duration]) -> list[SimulatedWorker]:
     if isinstance(workers, int | np.integer) and workers > 0:
         workers = [1.0] * workers
     if isinstance(workers, str) or not isinstance(workers, Iterable):
@@ -229,11 +229,11 @@ class SimulatedClient(InProcessClient):
         workers: Sequence[SimulatedWorker],
         until: Callable[[Moment], object] | None = None,
     ) -> None:
-        # Workers of equal speed push at the same time. In a fixed order, the same ones would always be too late.
+        # With backup workers, shuffle simultaneous pushes. Otherwise, the same workers would always be too late.
         self._time = VirtualTime(np.random.default_rng(job.train.seed) if job.train.backup_workers else None)
         self._until = until
         self._seen_version = 0
-        self._limit: asyncio.Task[None] | None = None
+        self._time_limit_task: asyncio.Task[None] | None = None
         self._access = access
         training = Training(Snapshot.first("job", job), access, clock=lambda: self._time.now)
         self._begin(training, self._train(training, workers), self._time.new_loop())
@@ -248,8 +248,8 @@ class SimulatedClient(InProcessClient):
         super()._on_message(training)
         engine = training.controller.engine
         limit_s = training.controller.job.stop.max_seconds
-        if limit_s and self._limit is None and not math.isnan(engine.train_started):
-            self._limit = asyncio.create_task(self._end_after(limit_s))
+        if limit_s and self._time_limit_task is None and not math.isnan(engine.train_started):
+            self._time_limit_task = asyncio.create_task(self._end_after(limit_s))
         if self._until is not None and engine.version > self._seen_version:
             self._seen_version = engine.version
             if asks_to_stop(self._until(self._moment())) and not engine.ended:
@@ -295,7 +295,9 @@ class SimulatedClient(InProcessClient):
         seeds = np.random.SeedSequence(training.controller.job.train.seed).spawn(len(workers))
         shards = _readable_shards(training.controller.job, len(workers))
         tasks = [
-            asyncio.create_task(self._live(training, f"w{number}", worker, np.random.default_rng(seed), shards[number]))
+            asyncio.create_task(
+                self._run_worker(training, f"w{number}", worker, np.random.default_rng(seed), shards[number])
+            )
             for number, (worker, seed) in enumerate(zip(workers, seeds, strict=True))
         ]
         self._time.on_standstill = lambda: self.stop("no simulated worker can go on")
@@ -304,7 +306,7 @@ class SimulatedClient(InProcessClient):
         await training.wait(tasks)
 
     async def _tick(self, training: Training) -> None:
-        """Let the server check its workers as often as a real one does, so that it can take shards from a late one."""
+        """Let the server check its workers as often as a real one does, so that it can preempt stragglers."""
         for number in itertools.count(1):
             # A push that arrives at the same time comes first.
             await self._time.until(math.nextafter(number * HEALTH_CHECK_INTERVAL_S, math.inf), is_background=True)
@@ -312,7 +314,7 @@ class SimulatedClient(InProcessClient):
             if training.controller.engine.ended:
                 return
 
-    async def _live(
+    async def _run_worker(
         self,
         training: Training,
         name: str,
@@ -321,7 +323,7 @@ class SimulatedClient(InProcessClient):
         shards: tuple[int, ...],
     ) -> None:
         """Run a worker, which dies and returns at the times in `away`."""
-        compute = self._compute_by(worker, random)
+        compute = self._make_compute(worker, random)
         for dies, returns in (*worker.away, (math.inf, math.inf)):
             stream = _Link(training, self._time, worker)
             working = training.start_worker(name, compute, stream, shards)
@@ -336,7 +338,7 @@ class SimulatedClient(InProcessClient):
             training.leave(name)
             await self._time.until(returns)
 
-    def _compute_by(self, worker: SimulatedWorker, random: np.random.Generator) -> Compute:
+    def _make_compute(self, worker: SimulatedWorker, random: np.random.Generator) -> Compute:
         async def compute(
             computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, _out: dict[str, Array]
         ) -> Gradient:
@@ -347,7 +349,7 @@ class SimulatedClient(InProcessClient):
                 pack(gradient.arrays, layout.views(flat))
                 gradient = replace(gradient, arrays=layout.views(worker.alter(flat, shard, step)))
             await self._time.sleep(
-                sum(_drawn(worker.seconds, random) for _ in range(computation.job.train.local_steps))
+                sum(_sample_duration(worker.seconds, random) for _ in range(computation.job.train.local_steps))
             )
             return gradient
 
@@ -361,7 +363,7 @@ def _readable_shards(job: Job, workers: int) -> list[tuple[int, ...]]:
     return [tuple(range(number % job.data.shards, job.data.shards, workers)) for number in range(workers)]
 
 
-def _drawn(seconds: Duration, random: np.random.Generator) -> float:
+def _sample_duration(seconds: Duration, random: np.random.Generator) -> float:
     if callable(seconds):
         return float(seconds(random))
     return float(seconds if isinstance(seconds, int | float) else random.choice(np.asarray(seconds)))
@@ -385,17 +387,17 @@ class _Link(LocalStream):
 
     async def send_all(self, messages: Sequence[Message]) -> None:
         """Send messages, which arrive one after the other."""
-        await self._travel(sum(len(data) for data in messages))
+        await self._delay_transfer(sum(len(data) for data in messages))
         await super().send_all(messages)
 
     async def receive(self) -> tuple[pb.TrainResponse, memoryview] | None:
         """Return the next message of the server once it has arrived."""
         received = await super().receive()
         if received is not None:
-            await self._travel(received[1].nbytes)
+            await self._delay_transfer(received[1].nbytes)
         return received
 
-    async def _travel(self, size: int) -> None:
+    async def _delay_transfer(self, size: int) -> None:
         if seconds := self._latency + size / self._bandwidth:
             await self._time.sleep(seconds)
 
@@ -413,12 +415,12 @@ class VirtualTime:
         #: Called when nothing will ever happen again.
         self.on_standstill: Callable[[], None] = lambda: None
         #: What tasks wait for: (time, random number, order, whether it is in the background, future).
-        self._due: list[tuple[float, float, int, bool, asyncio.Future[None]]] = []
+        self._timers: list[tuple[float, float, int, bool, asyncio.Future[None]]] = []
         self._order = itertools.count()
 
     def new_loop(self) -> asyncio.AbstractEventLoop:
         """Return an event loop that advances this clock."""
-        return asyncio.SelectorEventLoop(_Selector(self._jump))
+        return asyncio.SelectorEventLoop(_Selector(self._advance))
 
     async def sleep(self, seconds: float) -> None:
         """Wait for some virtual seconds."""
@@ -429,13 +431,13 @@ class VirtualTime:
         is_due = asyncio.get_running_loop().create_future()
         if time < math.inf:
             tie_breaker = 0.0 if self._random is None else self._random.random()
-            heapq.heappush(self._due, (time, tie_breaker, next(self._order), is_background, is_due))
+            heapq.heappush(self._timers, (time, tie_breaker, next(self._order), is_background, is_due))
         await is_due
 
-    def _jump(self) -> None:
+    def _advance(self) -> None:
         """Continue with the next event."""
-        while any(not (is_background or is_due.done()) for *_, is_background, is_due in self._due):
-            self.now, *_, is_due = heapq.heappop(self._due)
+        while any(not (is_background or is_due.done()) for *_, is_background, is_due in self._timers):
+            self.now, *_, is_due = heapq.heappop(self._timers)
             if not is_due.done():
                 is_due.set_result(None)
                 return

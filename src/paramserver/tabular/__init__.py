@@ -1,1 +1,1 @@
-"""Tables: their readers and encoding, the built-in models with their recipes, and the estimators."""
+"""Tables: their readers and encoding, and the built-in models with their default settings."""

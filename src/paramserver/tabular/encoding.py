@@ -32,7 +32,7 @@ from paramserver.wire.statistics.moments import Moments
 log = logging.getLogger(__name__)
 
 #: Sparse rows are faster above this ratio of features to columns.
-SPARSE_FROM = 5
+SPARSE_RATIO_THRESHOLD = 5
 #: Rows that are encoded together, so that they stay in the cache.
 BLOCK_ROWS = 1 << 13
 
@@ -81,11 +81,13 @@ class Encoding:
         # `stats.features` is 0 for hashed data, which needs no one-hot encoding.
         self._categories = {each.column: each for each in stats.categories if stats.features}
         # List the numeric columns only if there are categories: for sparse data, the list might not fit in memory.
-        self._numbers = np.delete(np.arange(stats.features if self._categories else 0), [*self._categories])
+        self._numeric_columns = np.delete(np.arange(stats.features if self._categories else 0), [*self._categories])
         #: Column i becomes the features `starts[i]:starts[i + 1]`.
         self._starts = np.cumsum([0, *map(self._feature_count, range(stats.features))]) if self._categories else None
         allows_many = data.max_categories > FEW_CATEGORIES
-        self._is_sparse = allows_many and bool(self._categories) and self.features > SPARSE_FROM * stats.features
+        self._is_sparse = (
+            allows_many and bool(self._categories) and self.features > SPARSE_RATIO_THRESHOLD * stats.features
+        )
         self._means: NDArray[np.float64] | None = None
         self._standardizer: Standardizer | None = None
         #: The `mean` and `deviation` of the columns, as shown and saved. Each is present only if the job uses it.
@@ -98,7 +100,7 @@ class Encoding:
             self._standardizer = Standardizer(centre, scaling.std) if data.standardize else None
             self.scaling_tensors = {"mean": centre} | ({"deviation": scaling.std} if data.standardize else {})
         #: For each text column: the list of categories in the last call of `apply`, and the feature of each.
-        self._known: dict[int, tuple[Sequence[str], NDArray[np.int64]]] = {}
+        self._feature_cache: dict[int, tuple[Sequence[str], NDArray[np.int64]]] = {}
 
     @classmethod
     def from_moments(cls, data: DataSection, stats: pb.DatasetStats, moments: Moments | None) -> Encoding:
@@ -130,7 +132,7 @@ class Encoding:
         """Return the mean and the deviation by which each feature was scaled: 0 and 1 if it was not."""
         scales = Standardizer(np.zeros(self.features), np.ones(self.features))
         if self._standardizer is not None:
-            columns = slice(None) if self._starts is None else self._numbers
+            columns = slice(None) if self._starts is None else self._numeric_columns
             features = slice(None) if self._starts is None else self._starts[columns]
             scales.mean[features] = self._standardizer.mean[columns]
             scales.std[features] = self._standardizer.std[columns]
@@ -159,30 +161,30 @@ class Encoding:
             categories: the `Source.categories` of the source.
         """
         if self._standardizer is not None and not self.stats.sparse and not isinstance(x, np.ndarray):
-            # The training data was dense, so it was centred.
+            # Densify the rows, so that they are centred as the dense training data was.
             x = x.toarray()
         if self._starts is None:
-            return self._scaled(x)
+            return self._impute_and_scale(x)
         by_code = {column: self._features_by_code(column, categories[column]) for column in self._categories}
         blocks = [slice(start, start + BLOCK_ROWS) for start in range(0, len(x), BLOCK_ROWS)]
         if self._is_sparse:
             return self._sparse_features(x, by_code, blocks)
         features = np.zeros((len(x), self._starts[-1]))
         for block in blocks:
-            scaled = self._scaled(x[block])
+            scaled = self._impute_and_scale(x[block])
             into = features[block]
-            # Faster than one assignment for all columns.
-            for column in self._numbers.tolist():
+            # Copy column by column, which is faster than one assignment for all columns.
+            for column in self._numeric_columns.tolist():
                 into[:, self._starts[column]] = scaled[:, column]
             for column, feature_of in by_code.items():
-                chosen = feature_of[_indices(x[block, column])]
+                chosen = feature_of[_codes_to_indices(x[block, column])]
                 rows = np.flatnonzero(chosen >= 0)
                 into[rows, chosen[rows]] = 1
         return features
 
-    def _scaled(self, x: Features) -> Features:
+    def _impute_and_scale(self, x: Features) -> Features:
         """Return the columns with missing values filled in and numbers scaled."""
-        filled = x if self._means is None else _filled(x, self._means)
+        filled = x if self._means is None else _impute_means(x, self._means)
         return filled if self._standardizer is None else self._standardizer.apply(filled)
 
     def _sparse_features(
@@ -193,10 +195,10 @@ class Encoding:
         values = np.empty(x.shape)
         features = np.empty(x.shape, np.int32)
         for block in blocks:
-            values[block] = self._scaled(x[block])
+            values[block] = self._impute_and_scale(x[block])
             features[block] = self._starts[:-1]
             for column, feature_of in by_code.items():
-                chosen = feature_of[_indices(x[block, column])]
+                chosen = feature_of[_codes_to_indices(x[block, column])]
                 values[block, column] = chosen >= 0
                 features[block, column] = np.where(chosen < 0, self._starts[column], chosen)
         starts = np.arange(len(x) + 1, dtype=np.int64) * x.shape[1]
@@ -208,9 +210,9 @@ class Encoding:
         if not isinstance(x, np.ndarray):
             return counts
         for column in self._categories:
-            is_unknown = self._features_by_code(column, categories[column])[_indices(x[:, column])] < 0
+            is_unknown = self._features_by_code(column, categories[column])[_codes_to_indices(x[:, column])] < 0
             name = self.stats.columns[column] if self.stats.columns else str(column)
-            for category, count in categories_in(x[is_unknown, column], categories[column]).items():
+            for category, count in count_categories(x[is_unknown, column], categories[column]).items():
                 counts[name, category] += count
         return counts
 
@@ -222,7 +224,7 @@ class Encoding:
 
     def _features_by_code(self, column: int, categories: Sequence[str]) -> NDArray[np.int64]:
         """Return the feature of each category of a source, or −1 if it is unknown. The last is for missing values."""
-        cached_categories, features = self._known.get(column, (None, np.empty(0, np.int64)))
+        cached_categories, features = self._feature_cache.get(column, (None, np.empty(0, np.int64)))
         if cached_categories is not categories:
             assert self._starts is not None
             described = self._categories[column]
@@ -230,11 +232,11 @@ class Encoding:
             unknown = len(order) if described.rest else -1
             codes = np.array([order.get(category, unknown) for category in [*categories, ""]], np.int64)
             features = np.where(codes < 0, -1, codes + self._starts[column])
-            self._known[column] = categories, features
+            self._feature_cache[column] = categories, features
         return features
 
 
-def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
+def warn_of_unknown_categories(unknown: Counter[tuple[str, str]]) -> None:
     """Tell the user about categories that the training data did not have, once for each column."""
     for name in dict.fromkeys(name for name, _ in unknown):
         counts = {category: count for (each, category), count in unknown.items() if each == name}
@@ -247,7 +249,7 @@ def log_unknown(unknown: Counter[tuple[str, str]]) -> None:
         )
 
 
-def _filled(x: Features, means: NDArray[np.float64]) -> Features:
+def _impute_means(x: Features, means: NDArray[np.float64]) -> Features:
     """Return rows, dense or csr, with each missing value replaced by its column's mean."""
     if isinstance(x, np.ndarray):
         return np.where(np.isnan(x), means, x)
@@ -256,18 +258,18 @@ def _filled(x: Features, means: NDArray[np.float64]) -> Features:
     return mapped_csr(np.where(np.isnan(x.data), entry_means, x.data), x.indices, x.indptr, x.shape[1])
 
 
-def categories_in(codes: NDArray[np.float64], categories: Sequence[str]) -> dict[str, int]:
+def count_categories(codes: NDArray[np.float64], categories: Sequence[str]) -> dict[str, int]:
     """Return the distinct categories of some rows in ascending order, with their row counts.
 
     Args:
         codes: the index of each row's category in `categories`, NaN if missing, which counts as the category "".
         categories: a list of `Source.categories`.
     """
-    distinct, counts = np.unique(_indices(codes), return_counts=True)
+    distinct, counts = np.unique(_codes_to_indices(codes), return_counts=True)
     names = (categories[code] if code >= 0 else "" for code in distinct.tolist())
     return dict(sorted(zip(names, counts.tolist(), strict=True)))
 
 
-def _indices(codes: NDArray[np.float64]) -> NDArray[np.int64]:
+def _codes_to_indices(codes: NDArray[np.float64]) -> NDArray[np.int64]:
     """Return codes as integers. A missing value gets −1, the index of the last element."""
     return np.where(np.isnan(codes), -1, codes).astype(np.int64)

@@ -1,6 +1,6 @@
 """Converts the parameters of a built-in linear model between training and the units of the data.
 
-Training sees standardised features and labels. Users get slopes and intercepts that apply to their data as it is:
+Training sees standardised features and labels. Users get slopes and intercepts that apply to their unscaled data:
 in results, in files, and from `Client.pull`. The parameters of all other models are the same on both sides.
 """
 
@@ -18,13 +18,13 @@ from paramserver.wire.tensors.layout import Array
 LINEAR_MODELS = frozenset({"linear_regression", "logistic_regression", "softmax_regression"})
 
 
-def is_converted(job: Job) -> bool:
+def needs_unit_conversion(job: Job) -> bool:
     """Return whether the parameters that a job trains differ from those in the units of its data."""
     return job.task.use in LINEAR_MODELS and (job.data.standardize or job.data.standardize_label)
 
 
 def has_linear_shapes(theta: Mapping[str, Array], encoding: Encoding) -> bool:
-    """Return whether parameters can be those of a linear model with the features of `encoding`."""
+    """Return whether the parameter shapes match a linear model with the features of `encoding`."""
     if not {"w", "b"} <= theta.keys():
         return False
     return theta["w"].shape[:1] == (encoding.features,) and theta["b"].shape == (theta["w"].shape[1:] or (1,))
@@ -35,7 +35,7 @@ def to_data_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> d
 
     Converted parameters are float64, because the intercept may cancel large products, as with dates.
     """
-    if not is_converted(job) or not theta:
+    if not needs_unit_conversion(job) or not theta:
         return dict(theta)
     features = encoding.scales()
     mean, deviation = label_scaling(encoding.stats) or (0.0, 1.0)
@@ -53,7 +53,7 @@ def to_data_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> d
 
 def to_training_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> dict[str, Array]:
     """Return the parameters that the model computes with, in the job's dtype; this undoes `to_data_units`."""
-    if not is_converted(job) or not theta:
+    if not needs_unit_conversion(job) or not theta:
         return dict(theta)
     features = encoding.scales()
     w = theta["w"]
@@ -63,5 +63,5 @@ def to_training_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) 
 
 
 def _dot(w: Array, mean: Array) -> Array:
-    # Not `np.dot`, whose last bits depend on the number of threads.
+    # Avoid `np.dot`: its rounding depends on the number of threads.
     return np.asarray(np.add.reduce(w.T * mean, axis=-1))

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from paramserver.models.built_in import BUILT_IN
-from paramserver.tabular.columns.column_roles import EVERY
+from paramserver.tabular.columns.column_roles import ALL_FEATURES
 from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.schema import DataSection, Job
@@ -23,13 +23,13 @@ Sections = dict[str, dict[str, Any]]
 #: Built-in models with a weight for each feature.
 DENSE_MODELS = LINEAR_MODELS | {"mlp"}
 #: The penalty `alpha` of a linear classifier. It matches scikit-learn's LogisticRegression.
-CLASSES_ALPHA = 0.5
+CLASSIFIER_ALPHA = 0.5
 #: The penalty `alpha` of a linear regression. It only makes the solution unique if features are collinear.
-VALUES_ALPHA = 0.001
+REGRESSION_ALPHA = 0.001
 #: The penalty `l2` of a matrix factorization: users and items with few ratings stay near the mean.
-PAIRS_L2 = 0.1
+FACTORIZATION_L2 = 0.1
 #: The number of factors of a matrix factorization.
-PAIRS_RANK = 16
+FACTORIZATION_RANK = 16
 #: The options of a model that penalise large weights.
 _PENALTIES = frozenset({"l2", "alpha"})
 
@@ -45,24 +45,24 @@ def apply_recipe(sections: Sections, use: str, is_sparse: bool, earlier: Job | N
     """
     data = sections["data"]
     if earlier is not None:
-        # The earlier model's parameters only fit data that is scaled in the same way.
+        # Inherit the scaling: the earlier model's parameters only fit data that is scaled in the same way.
         data.setdefault("standardize", earlier.data.standardize and sections.get("privacy") is None)
         if earlier.task.use == use and use in BUILT_IN:
-            sections["task"]["options"] = _with_earlier(sections["task"].get("options", {}), earlier.task.options)
+            sections["task"]["options"] = _inherit_options(sections["task"].get("options", {}), earlier.task.options)
     if use == "matrix_factorization":
         # Each feature column is one side of the (user, item) pairs.
-        data.setdefault("hash", [EVERY])
+        data.setdefault("hash", [ALL_FEATURES])
         data.setdefault("max_categories", MAX_CATEGORIES)
         options = sections["task"].setdefault("options", {})
-        options.setdefault("l2", PAIRS_L2)
-        options.setdefault("rank", PAIRS_RANK)
+        options.setdefault("l2", FACTORIZATION_L2)
+        options.setdefault("rank", FACTORIZATION_RANK)
     if use not in DENSE_MODELS or data.get("hash"):
         return
     if use in LINEAR_MODELS and find_spec("scipy"):
-        # Rows with many categories are sparse, so they take no more time or memory.
+        # Allow many categories: such rows are stored sparsely, so they cost no extra time or memory.
         data.setdefault("max_categories", MAX_CATEGORIES)
     if sections.get("privacy") is not None:
-        # Means and deviations would reveal rows, and the penalty depends on their exact number.
+        # Skip scaling and the penalty: means and deviations would leak rows, and the penalty needs the exact row count.
         return
     options = sections["task"].get("options", {})
     is_poisson = options.get("loss") == "poisson"
@@ -70,19 +70,19 @@ def apply_recipe(sections: Sections, use: str, is_sparse: bool, earlier: Job | N
         # `standardize = false` asks for the data exactly as it is.
         default = data.get("standardize", True) if earlier is None else earlier.data.standardize_label
         data.setdefault("standardize_label", default)
-    # Sparse data, such as the words of a text, is usually weighted already.
+    # Do not standardise sparse data, such as text features, which is usually weighted already.
     data.setdefault("standardize", not is_sparse)
     # A job that was read from JSON sets every key. If it names no penalty, it has none.
     is_complete = DataSection.model_fields.keys() <= data.keys()
     if use in LINEAR_MODELS and _PENALTIES.isdisjoint(options) and not is_complete:
-        alpha = CLASSES_ALPHA
+        alpha = CLASSIFIER_ALPHA
         if use == "linear_regression":
-            alpha = 0.0 if is_poisson else VALUES_ALPHA
+            alpha = 0.0 if is_poisson else REGRESSION_ALPHA
         sections["task"]["options"] = {**options, "alpha": alpha}
 
 
-def _with_earlier(options: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of a model that starts from an earlier one, whose options give its parameters their meaning.
+def _inherit_options(options: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
+    """Fill in `options` from the earlier model, except for penalties, so that its parameters keep their meaning.
 
     Raises:
         JobError: if the parameters do not fit the loss that the user has named.

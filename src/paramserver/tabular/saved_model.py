@@ -29,10 +29,10 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 
-JOB = "job.json"
-DATA = "data.json"
-SCALING = "scaling.safetensors"
-THETA = "theta.safetensors"
+JOB_FILE = "job.json"
+DATA_FILE = "data.json"
+SCALING_FILE = "scaling.safetensors"
+THETA_FILE = "theta.safetensors"
 
 
 class SavedModel(NamedTuple):
@@ -59,10 +59,10 @@ def read_description(folder: Path) -> tuple[Job, Encoding]:
     Raises:
         RequestError: as `read_saved`.
     """
-    with _reading(folder):
-        job = Job.from_json((folder / JOB).read_text(encoding="utf-8"))
-        stats = ParseDict(json.loads((folder / DATA).read_text(encoding="utf-8"))["stats"], pb.DatasetStats())
-        scaling = read_tensors(folder / SCALING) if (folder / SCALING).exists() else None
+    with _translate_read_errors(folder):
+        job = Job.from_json((folder / JOB_FILE).read_text(encoding="utf-8"))
+        stats = ParseDict(json.loads((folder / DATA_FILE).read_text(encoding="utf-8"))["stats"], pb.DatasetStats())
+        scaling = read_tensors(folder / SCALING_FILE) if (folder / SCALING_FILE).exists() else None
         standardizer = None
         if scaling is not None:
             mean = scaling["mean"]
@@ -76,19 +76,19 @@ def read_theta(folder: Path) -> dict[str, Array]:
     Raises:
         RequestError: as `read_saved`.
     """
-    with _reading(folder):
-        return read_tensors(folder / THETA)
+    with _translate_read_errors(folder):
+        return read_tensors(folder / THETA_FILE)
 
 
 @contextmanager
-def _reading(folder: Path) -> Iterator[None]:
-    """Name the model in errors."""
+def _translate_read_errors(folder: Path) -> Iterator[None]:
+    """Turn read errors into a `RequestError` that names the model's folder."""
     try:
         yield
     except FileNotFoundError as error:
         raise RequestError(
-            f"{folder} has no trained model: {Path(error.filename or THETA).name} is missing. Give the run directory "
-            "of a finished run, or a directory that result.save has written"
+            f"{folder} has no trained model: {Path(error.filename or THETA_FILE).name} is missing. Give the run "
+            "directory of a finished run, or a directory that result.save has written"
         ) from None
     except (OSError, ValueError, KeyError, TypeError, RecursionError, ParseError) as error:
         raise RequestError(f"{folder} has no readable model: {safe_error_text(error)}") from None
@@ -115,10 +115,10 @@ def read_tensors(path: Path) -> dict[str, Array]:
         raise RequestError(f"{path}: no readable tensors: {safe_error_text(error)}") from None
 
 
-def publishable(saved: SavedModel) -> SavedModel:
+def redact_private_model(saved: SavedModel) -> SavedModel:
     """Return a private model without the checksums of its data or the notes about the data. Both could reveal a row."""
     sections = saved.job.model_dump(exclude={"versions", "project"})
-    # The names of temporary files have checksums too.
+    # Hide the file names as well, because temporary files have checksums in their names.
     sections["data"] |= {key: f"hidden {key}" for key in ("source", "validation", "test") if sections["data"][key]}
     job = Job.from_dict(sections)
     stats = pb.DatasetStats()
@@ -165,10 +165,10 @@ def _write_safetensors(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> Non
     from safetensors import SafetensorError
     from safetensors.numpy import save_file
 
-    # The library renames a file of its own to this name, which Windows refuses while the file is open.
+    # Close the file first: safetensors renames a temporary file over it, which fails on Windows if it is open.
     file.close()
     try:
-        # Writing to the open file would need three times the memory.
+        # Save by path: writing to the open file would need three times the memory.
         save_file({name: np.asarray(values, order="C") for name, values in theta.items()}, file.name)
     except SafetensorError as error:
         raise OSError(str(error)) from None

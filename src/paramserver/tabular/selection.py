@@ -1,4 +1,4 @@
-"""Some rows of a matrix, which are copied only when they are needed."""
+"""A lazy selection of matrix rows, which are copied only when they are read."""
 
 from __future__ import annotations
 

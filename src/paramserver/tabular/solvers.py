@@ -1,4 +1,4 @@
-"""How each built-in model is trained where the user has chosen nothing: optimizer, epochs and local steps.
+"""The default training settings of each built-in model: optimizer, epochs and local steps.
 
 `recipes` defines the problem that is solved.
 `training.settings.defaults` adds what all models need, such as shards and batches.
@@ -28,22 +28,22 @@ LINEAR_RATES = {"sgd": 0.1, "adam": 0.01, "adamw": 0.01, "adagrad": 0.5, "rmspro
 NETWORK_RATES = {"sgd": 0.1, "adam": 0.003, "adamw": 0.003, "adagrad": 0.03, "rmsprop": 0.003, "ftrl": 0.1}
 
 #: Number of rounds that L-BFGS needs to come close to the minimum. Each round is an epoch.
-ENOUGH_ROUNDS = 10
+MIN_LBFGS_ROUNDS = 10
 #: Larger files may not fit in memory, which a full-batch round requires.
-_MEMORY_BYTES = 1 << 31
+_MAX_IN_MEMORY_BYTES = 1 << 31
 #: Files of sparse data.
 SPARSE_SUFFIXES = frozenset({".svm", ".svmlight", ".libsvm"})
 
 #: Without early stopping, a network takes about this many steps.
 NETWORK_STEPS = 3000
 #: The minimum and the maximum number of default epochs without early stopping.
-EPOCHS = (10, 100)
+DEFAULT_EPOCH_RANGE = (10, 100)
 #: In its default epochs, a wide network would memorise this many rows at the usual learning rate.
 FEW_ROWS = 600
 #: The learning rate of a wide network with at most `FEW_ROWS` rows.
 FEW_ROWS_RATE = 0.001
 #: A wide network has a layer of at least this size.
-WIDE = 256
+WIDE_LAYER_SIZE = 256
 #: The approximate minimum number of steps for a linear model that trains on mini-batches.
 LINEAR_STEPS = 500
 #: Maximum number of epochs for a network with early stopping.
@@ -53,26 +53,26 @@ MAX_EPOCHS = 1000
 _SMALL_DATA_EPOCHS = 10
 #: Models with embedding tables, with their number of epochs for large data, and the learning rate for one shard.
 #: With n shards, their changes are averaged, so the rate can be √n times as large.
-_SPARSE = {
+_SPARSE_MODEL_DEFAULTS = {
     "sparse_logistic_regression": (1, 0.2),
     "factorization_machine": (1, 0.2),
     "matrix_factorization": (20, 0.07),
 }
 #: Keys of the section `train` that can be set without turning off local SGD.
-_COMPATIBLE = frozenset({"epochs", "steps", "seed", "dtype", "local_steps", "local_learning_rate"})
+_LOCAL_SGD_COMPATIBLE_KEYS = frozenset({"epochs", "steps", "seed", "dtype", "local_steps", "local_learning_rate"})
 #: Examples per shard between two exchanges in local SGD. A larger number is faster, but each shard then learns
 #: longer without the updates of the others.
 _LOCAL_EXAMPLES = 25_000
 
 #: Rows are counted only in files up to this size. Larger files have enough rows for the usual settings.
-_SMALL_BYTES = 1 << 24
+_SMALL_FILE_BYTES = 1 << 24
 
 
 def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, earlier: Job | None) -> str:
     """Apply the recipe of a model, choose L-BFGS if it suits, and return the name of the model that is trained.
 
     For the arguments, see `training.settings.defaults.fill_in`.
-    Any name but that of a built-in model stands for the user's own.
+    A name that is not built in refers to a user-defined model.
 
     Raises:
         JobError: if the model cannot be trained privately.
@@ -80,13 +80,13 @@ def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, ea
     data = sections["data"]
     optimizer = sections["optimizer"]
     is_sparse = is_sparse or not SPARSE_SUFFIXES.isdisjoint(Path(str(data["source"])).suffixes)
-    is_large = is_sparse and _size(base / str(data["source"])) > _MEMORY_BYTES
+    is_large = is_sparse and _file_size(base / str(data["source"])) > _MAX_IN_MEMORY_BYTES
     if use == "logistic_regression" and (data.get("hash") or is_large):
-        # The same model for an unbounded number of features, or data that do not fit in memory.
+        # Switch to the sparse variant, which handles any number of features and data that does not fit in memory.
         use = sections["task"]["use"] = "sparse_logistic_regression"
-    if sections.get("privacy") is not None and use in _SPARSE:
+    if sections.get("privacy") is not None and use in _SPARSE_MODEL_DEFAULTS:
         raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
-    apply_recipe(sections, use, is_sparse, earlier or _job_at_start(_earlier_model(sections), base))
+    apply_recipe(sections, use, is_sparse, earlier or _read_warm_start_job(_earlier_model(sections), base))
     if _uses_lbfgs(use, sections, base):
         optimizer["name"] = "lbfgs"
         if use in LINEAR_MODELS:
@@ -97,11 +97,11 @@ def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, ea
 def choose_steps(sections: Sections, use: str, rows: int, base: Path) -> None:
     """Choose the epochs and the local steps of a built-in model, once its shards and batches are chosen."""
     takes_steps = use in DENSE_MODELS and sections["optimizer"].get("name") != "lbfgs"
-    if use in _SPARSE or takes_steps:
-        rows = _rows_of_file(sections["data"], base) or rows
+    if use in _SPARSE_MODEL_DEFAULTS or takes_steps:
+        rows = _count_rows(sections["data"], base) or rows
     if takes_steps:
         _choose_epochs(sections, rows, has_layers=use == "mlp")
-    for section, chosen in _local_sgd(use, sections, rows).items():
+    for section, chosen in _local_sgd_settings(use, sections, rows).items():
         sections.setdefault(section, {}).update(chosen)
 
 
@@ -147,18 +147,18 @@ def _uses_lbfgs(model: str, sections: Sections, base: Path) -> bool:
     if prefers_mini_batches(train.get("epochs")):
         return False
     if _earlier_model(sections):
-        # The minimum of the new data does not depend on the start, so the earlier data would be forgotten.
+        # L-BFGS reaches the same minimum from any starting point, so it would forget the earlier data.
         return False
     keys = (key.split(".") for key in NEEDED_BY_SEARCH)
     settings = {f"{section}.{key}": sections.get(section, {}).get(key) for section, key in keys}
     if any(value not in (None, NEEDED_BY_SEARCH[key]) for key, value in settings.items()):
         return False
-    return _size(base / str(sections["data"]["source"])) <= _MEMORY_BYTES
+    return _file_size(base / str(sections["data"]["source"])) <= _MAX_IN_MEMORY_BYTES
 
 
 def prefers_mini_batches(epochs: Any) -> bool:
     """Return whether `epochs` is so low that mini-batches learn more than full-batch rounds. None means no limit."""
-    return isinstance(epochs, int | float) and epochs < ENOUGH_ROUNDS
+    return isinstance(epochs, int | float) and epochs < MIN_LBFGS_ROUNDS
 
 
 def _earlier_model(sections: Sections) -> str:
@@ -167,25 +167,25 @@ def _earlier_model(sections: Sections) -> str:
     return start if isinstance(start, str) else ""
 
 
-def _job_at_start(start: str, base: Path) -> Job | None:
+def _read_warm_start_job(start: str, base: Path) -> Job | None:
     """Return the job that trained the model in a file or folder; None if there is none. Workers report that error."""
     with suppress(ParamserverError):
         return open_start_at(start, base / start).job if start else None
     return None
 
 
-def _size(path: Path) -> int:
+def _file_size(path: Path) -> int:
     """Return the number of bytes of a file; 0 if there is none."""
     with suppress(OSError):
         return path.expanduser().stat().st_size
     return 0
 
 
-def rows_in(path: Path) -> int:
+def count_lines(path: Path) -> int:
     """Return the number of lines of a small text file; 0 for any other source."""
     path = path.expanduser()
     with suppress(OSError):
-        if path.is_file() and path.stat().st_size <= _SMALL_BYTES:
+        if path.is_file() and path.stat().st_size <= _SMALL_FILE_BYTES:
             content = path.read_bytes()
             return 0 if b"\0" in content else content.count(b"\n")
     return 0
@@ -200,43 +200,44 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
     if has_layers and sections.get("stop", {}).get("early_stopping"):
         train["epochs"] = MAX_EPOCHS
     elif sections["data"].get("sites") and sections.get("privacy") is None and not _earlier_model(sections):
-        # Only the server learns the number of rows.
+        # Ask for steps instead of epochs, because only the server will know the total row count.
         train.setdefault("min_steps", NETWORK_STEPS if has_layers else LINEAR_STEPS)
     elif has_layers and rows and batch:
-        min_epochs, max_epochs = EPOCHS
+        min_epochs, max_epochs = DEFAULT_EPOCH_RANGE
         train["epochs"] = max(min_epochs, min(max_epochs, NETWORK_STEPS * batch // rows))
         if rows <= FEW_ROWS and _is_wide(sections) and sections["optimizer"].get("name", "adam") == "adam":
             sections["optimizer"].setdefault("learning_rate", FEW_ROWS_RATE)
     elif not has_layers and rows and sections.get("privacy") is None and not _earlier_model(sections):
-        # More steps would spend more privacy, or forget the earlier model.
-        train["epochs"] = max(EPOCHS[0], LINEAR_STEPS * min(batch or rows, rows) // rows)
+        # Private jobs and warm starts get no extra epochs, which would spend privacy budget or forget the earlier
+        # model.
+        train["epochs"] = max(DEFAULT_EPOCH_RANGE[0], LINEAR_STEPS * min(batch or rows, rows) // rows)
 
 
 def _is_wide(sections: Sections) -> bool:
-    hidden = sections["task"].get("options", {}).get("hidden", [WIDE])
-    return isinstance(hidden, list | tuple) and any(positive_or_zero(size) >= WIDE for size in hidden)
+    hidden = sections["task"].get("options", {}).get("hidden", [WIDE_LAYER_SIZE])
+    return isinstance(hidden, list | tuple) and any(positive_or_zero(size) >= WIDE_LAYER_SIZE for size in hidden)
 
 
-def _rows_of_file(data: Mapping[str, Any], base: Path) -> int:
+def _count_rows(data: Mapping[str, Any], base: Path) -> int:
     """Return the exact number of rows of a small file; 0 for any other source."""
-    if data.get("sites") or not 0 < _size(base / str(data["source"])) <= _SMALL_BYTES:
+    if data.get("sites") or not 0 < _file_size(base / str(data["source"])) <= _SMALL_FILE_BYTES:
         return 0
     choice = {key: data[key] for key in ("label", "hash", "features", "ignore", "weight") if key in data}
-    # Workers report what is wrong with the data.
+    # Ignore errors in the data here; the workers will report them.
     with suppress(ParamserverError, TypeError):
         return open_source(str(data["source"]), access=replace(ANY_FILE, base=base), allow_missing=True, **choice).rows
     return 0
 
 
-def _local_sgd(use: str, sections: Sections, rows: int) -> Sections:
+def _local_sgd_settings(use: str, sections: Sections, rows: int) -> Sections:
     """Return the settings for local SGD, with which a sparse model learns one example at a time.
 
     The result is {} for other models, and if the user has chosen another way of learning.
     """
     data, train, optimizer = (sections.get(section, {}) for section in ("data", "train", "optimizer"))
-    if use not in _SPARSE or "local_update" in train:
+    if use not in _SPARSE_MODEL_DEFAULTS or "local_update" in train:
         return {}
-    if any(train[key] != TrainSection.default_of(key) for key in train.keys() - _COMPATIBLE):
+    if any(train[key] != TrainSection.default_of(key) for key in train.keys() - _LOCAL_SGD_COMPATIBLE_KEYS):
         return {}
     if any(optimizer[key] != OptimizerSection.default_of(key) for key in optimizer.keys() - {"learning_rate"}):
         return {}
@@ -247,7 +248,7 @@ def _local_sgd(use: str, sections: Sections, rows: int) -> Sections:
         # A batch size of 0 means all rows. Invalid values are reported when the job is created.
         return {}
     batches = max(1, _LOCAL_EXAMPLES * shards // batch)
-    epochs, usual_rate = _SPARSE[use]
+    epochs, usual_rate = _SPARSE_MODEL_DEFAULTS[use]
     if rows:
         epoch = math.ceil(rows / batch)
         if epoch <= batches:

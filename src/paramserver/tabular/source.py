@@ -17,7 +17,7 @@ from paramserver.tabular.sparse import HASHED_FEATURES, Features, row_range
 from paramserver.wire.errors import DataError
 
 #: The advice for rows without a label.
-WITHOUT_LABEL = 'Remove the rows without a label, or set missing="mean", which leaves out only these rows'
+MISSING_LABEL_ADVICE = 'Remove the rows without a label, or set missing="mean", which leaves out only these rows'
 #: The attributes of a source that describe its columns.
 COLUMN_ATTRIBUTES = (
     "columns",
@@ -67,8 +67,8 @@ class SelectedRows(NamedTuple):
         return SelectedRows(self.x.only(rows), self.y[rows], None if self.weights is None else self.weights[rows])
 
 
-def place_in(name: str) -> Callable[[int], str]:
-    """Return a function that says for error messages where a row of a source is."""
+def row_locator(name: str) -> Callable[[int], str]:
+    """Return a function that describes a row's location in a source, for error messages."""
     return lambda row: f"{name}: row {row}, counted from 0"
 
 
@@ -77,7 +77,7 @@ class Source:
 
     Args:
         name: the source, for error messages.
-        x: the features, dense or csr. Further axes are flattened.
+        x: the features, dense or csr. Extra axes are flattened.
         y: the labels.
         columns: names of the features.
         label: name of the label.
@@ -130,7 +130,7 @@ class Source:
         allow_missing: bool = False,
         place: Callable[[int], str] | None = None,
     ) -> None:
-        self.place = place or place_in(name)
+        self.place = place or row_locator(name)
         self._name = name
         self._allow_missing = allow_missing
         check_has_rows(name, x)
@@ -236,10 +236,10 @@ class Source:
                     f"{cell} is infinite, but a finite number is expected. Leave out such rows; numpy.isinf finds them"
                 )
             if self.features == HASHED_FEATURES:
-                # Means are not available with `data.hash`.
+                # Do not suggest missing="mean", which is not available with `data.hash`.
                 raise EmptyCell(cell, 'Fill such cells, or set missing="drop" to leave out their rows')
             if column is None:
-                raise EmptyCell(cell, WITHOUT_LABEL)
+                raise EmptyCell(cell, MISSING_LABEL_ADVICE)
             raise EmptyCell(
                 cell,
                 'Set missing="mean" to fill such cells, or missing="drop" to leave out their rows. If most cells of '

@@ -18,7 +18,7 @@ Features: TypeAlias = Any
 HASHED_FEATURES = 2**63 - 1
 
 
-def hashed(column: str, categories: Sequence[str], codes: NDArray[np.int64]) -> NDArray[np.int64]:
+def hash_categories(column: str, categories: Sequence[str], codes: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return a key from 0 to 2⁶³ − 2 for each row of a column: a hash of the column's name and the row's category.
 
     `codes` has the index of each row's category in `categories`, or −1 for a missing value.

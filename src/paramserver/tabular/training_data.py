@@ -18,10 +18,10 @@ from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import classifies
 from paramserver.server.controller.statistics.data_statistics import CollectedStats
 from paramserver.tabular.encoding import Encoding
-from paramserver.tabular.linear_units import is_converted
+from paramserver.tabular.linear_units import needs_unit_conversion
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.shard import Shard
-from paramserver.tabular.sparse import hashed
+from paramserver.tabular.sparse import hash_categories
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.labels import FEW_TEXTS, MANY_CLASSES, format_labels, kind_of_labels, labels_of
@@ -29,12 +29,12 @@ from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.notes import left_out_note
 
 #: What other programs write for a missing value. It may also be a real class, as "NA" is for North America.
-_LIKE_MISSING = {"NA", "N/A", "#N/A", "<NA>", "n/a", "NaN", "nan", "NULL", "null", "?"}
+_MISSING_VALUE_MARKERS = {"NA", "N/A", "#N/A", "<NA>", "n/a", "NaN", "nan", "NULL", "null", "?"}
 
 #: A description of the data names at most this many sites.
-_MAX_SITES = 20
-#: There is a warning if the rows of a site count more than this many times as much as those of the largest one.
-_TOLERATED_WEIGHT = 1.2
+_MAX_SITES_SHOWN = 20
+#: Warn if a row at the smallest site outweighs a row at the largest site by more than this factor.
+_MAX_ROW_WEIGHT_RATIO = 1.2
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -85,7 +85,7 @@ class TrainingData:
         notes = [*stats.notes, *filter(None, [single_label_warning(job, stats), _small_site_warning(job, stats)])]
         if stats.left_out_rows:
             notes.append(left_out_note(job.data.missing, stats.left_out_rows))
-        for name in sorted(_LIKE_MISSING.intersection(stats.names)):
+        for name in sorted(_MISSING_VALUE_MARKERS.intersection(stats.names)):
             notes.append(
                 f"the label {name!r} counts as a class. If it stands for a missing label, remove these rows, or empty "
                 'their label cells and set missing="drop"'
@@ -117,7 +117,7 @@ class TrainingData:
             mean=scaling.get("mean"),
             deviation=scaling.get("deviation"),
             encoded=encoding.feature_names() if stats.categories and stats.features else (),
-            keys=_keys(stats) if job.data.hash else {},
+            keys=_category_keys(stats) if job.data.hash else {},
             stats=stats,
         )
 
@@ -141,8 +141,8 @@ class TrainingData:
     def describe_sites(self) -> str:
         """Return the rows of the sites in words, such as `100 at north, 300 at south`."""
         parts = [f"{rows} at {name}" for name, rows in self.sites.items()]
-        if len(parts) > _MAX_SITES:
-            parts = [*parts[:_MAX_SITES], "…"]
+        if len(parts) > _MAX_SITES_SHOWN:
+            parts = [*parts[:_MAX_SITES_SHOWN], "…"]
         return ", ".join(parts)
 
     def summary(self) -> dict[str, Any]:
@@ -218,7 +218,7 @@ def _small_site_warning(job: Job, stats: pb.DatasetStats) -> str:
         needed = math.ceil(stats.rows * data.shards_per_site / small.rows)
         factor = min(factor, needed / (data.batch_size or stats.rows))
         why = f"every step takes a row from each of its shards. Use batch_size={needed} or more"
-    if factor <= _TOLERATED_WEIGHT:
+    if factor <= _MAX_ROW_WEIGHT_RATIO:
         return ""
     return f"a row of site {small.name} counts about {factor:,.1f} times as much as one of {large.name}: {why}"
 
@@ -246,12 +246,12 @@ def read_encoding(job: Job, access: Access) -> Encoding:
     return Encoding.from_moments(job.data, stats, moments)
 
 
-def _keys(stats: pb.DatasetStats) -> dict[str, int]:
+def _category_keys(stats: pb.DatasetStats) -> dict[str, int]:
     """Return the keys of the categories of hashed columns."""
     key_of: dict[str, int] = {}
     for categories in stats.categories:
         name = stats.columns[categories.column] if categories.column < len(stats.columns) else str(categories.column)
-        keys = hashed(name, categories.values, np.arange(len(categories.values)))
+        keys = hash_categories(name, categories.values, np.arange(len(categories.values)))
         key_of |= {f"{name}={category}": key for category, key in zip(categories.values, keys.tolist(), strict=True)}
     return key_of
 
@@ -261,7 +261,7 @@ def scaling_for_export(status: pb.StatusResponse) -> dict[str, NDArray[np.float6
     job = Job.from_json(status.job_json)
     stats = status.stats
     tensors = encoding_of(job, status).scaling_tensors
-    if is_converted(job):
+    if needs_unit_conversion(job):
         return {"mean": tensors["mean"]} if job.data.missing == "mean" else {}
     if stats.label_deviation and not predicts_classes(job, stats):
         tensors |= {"label_mean": np.array([stats.label_mean]), "label_deviation": np.array([stats.label_deviation])}

@@ -22,7 +22,15 @@ from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.model import Model, Params
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import has_linear_shapes, to_training_units
-from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, read_description, read_tensors, read_theta
+from paramserver.tabular.saved_model import (
+    DATA_FILE,
+    JOB_FILE,
+    SCALING_FILE,
+    THETA_FILE,
+    read_description,
+    read_tensors,
+    read_theta,
+)
 from paramserver.tabular.shards.warm_start_statistics import adopt_categories, adopt_labels, with_earlier_scaling
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError, RequestError, how_to_set
@@ -57,7 +65,7 @@ class WarmStart(NamedTuple):
         """Copy the encoding of the earlier data into a shard's statistics, and return the shard's adjusted moments.
 
         Raises:
-            DataError: if the data has other columns or another kind of label.
+            DataError: if the data has different columns or a different kind of label.
             ModelError: if the data has classes or categories that the earlier model has no parameters for.
         """
         if self.encoding is None:
@@ -106,13 +114,13 @@ class WarmStart(NamedTuple):
             # Only the encoding is known.
             return initial
         if self.job is None:
-            start = {name: _shaped(values, initial.get(name, values).shape) for name, values in start.items()}
+            start = {name: _coerce_shape(values, initial.get(name, values).shape) for name, values in start.items()}
         # Parameters that belong to no run are assumed to fit this job's data.
         trained_by = (job, encoding) if self.job is None or self.encoding is None else (self.job, self.encoding)
         if has_linear_shapes(start, trained_by[1]):
             start = to_training_units(*trained_by, start)
         if reads_examples(model):
-            # The other tensors are those of layers that are not trained.
+            # Drop the tensors of layers that are not trained.
             start = {name: values for name, values in start.items() if name in initial}
         if job.task.use in BUILT_IN and encoding.features > trained_by[1].features:
             start = _with_new_features(start, initial)
@@ -126,23 +134,23 @@ class WarmStart(NamedTuple):
         }
         if len(theta) < len(initial) or start.keys() - map(versions_name, tables) != theta.keys() | table_tensors:
             raise ModelError(
-                f"{self} has the parameters {_listed(start)}, but this model and its data need "
-                + ", ".join([_listed(initial), *sorted(table_tensors)])
+                f"{self} has the parameters {_format_shapes(start)}, but this model and its data need "
+                + ", ".join([_format_shapes(initial), *sorted(table_tensors)])
             )
         for name, table in tables.items():
             keys, rows = tensor_names(name)
             theta[keys] = start[keys]
-            theta[rows] = self._rows(job, name, table, start[keys], start[rows])
+            theta[rows] = self._adapt_rows(job, name, table, start[keys], start[rows])
             if (versions := start.get(versions_name(name))) is not None:
-                theta[versions_name(name)] = self._versions(name, start[keys], versions)
+                theta[versions_name(name)] = self._rebase_versions(name, start[keys], versions)
         return theta
 
-    def _rows(self, job: Job, name: str, table: Table, keys: Keys, rows: Array) -> Array:
+    def _adapt_rows(self, job: Job, name: str, table: Table, keys: Keys, rows: Array) -> Array:
         """Return the rows of a table, with the `memory` columns if this job uses them."""
-        bare = table.dim - table.memory
-        allowed = {table.dim, bare}
+        dim_without_memory = table.dim - table.memory
+        allowed = {table.dim, dim_without_memory}
         if self.job is not None:
-            allowed = {table.dim if self.job.train.uses_local_steps else bare}
+            allowed = {table.dim if self.job.train.uses_local_steps else dim_without_memory}
         if rows.shape not in [(keys.size, dim) for dim in allowed] or keys.dtype != np.int64 or not ascending(keys):
             raise ModelError(
                 f"{self}: table {name!r} has keys of shape {keys.shape} and rows of shape {rows.shape}; "
@@ -150,10 +158,10 @@ class WarmStart(NamedTuple):
             )
         rows = rows.astype(job.train.dtype, copy=False)
         if not job.train.uses_local_steps:
-            return rows[:, :bare]
+            return rows[:, :dim_without_memory]
         return np.pad(rows, ((0, 0), (0, table.dim - rows.shape[1]))) if rows.shape[1] < table.dim else rows
 
-    def _versions(self, name: str, keys: Keys, versions: Array) -> Array:
+    def _rebase_versions(self, name: str, keys: Keys, versions: Array) -> Array:
         """Return the versions of the rows' last updates, shifted so that the newest is 0, where this job begins."""
         if versions.shape != keys.shape or versions.dtype != np.int64:
             raise ModelError(
@@ -165,7 +173,7 @@ class WarmStart(NamedTuple):
     def __str__(self) -> str:
         if not self.name:
             return "start"
-        # The name of an object in memory means nothing to the user.
+        # Hide the internal name of an in-memory object, which means nothing to the user.
         return "the earlier model" if self.name.startswith(PREFIX) else f"task.start = {self.name!r}"
 
 
@@ -184,8 +192,11 @@ def open_start(job: Job, access: Access) -> WarmStart:
     else:
         try:
             path = access.data_path(name)
-            for file in ((path if path.is_dir() else path.parent) / each for each in (JOB, DATA, SCALING, THETA)):
-                # A file of the model can be a link to somewhere else.
+            for file in (
+                (path if path.is_dir() else path.parent) / each
+                for each in (JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE)
+            ):
+                # Check access to each file separately, because it may be a symlink to somewhere else.
                 if os.path.lexists(file):
                     access.data_path(str(file.absolute()))
             start = open_start_at(name, path)
@@ -214,11 +225,11 @@ def open_start_at(name: str, path: Path) -> WarmStart:
     if not path.exists():
         raise RequestError(f"no such file or directory: {path}")
     # A file in a run directory comes with the encoding of the run.
-    job, encoding = read_description(path.parent) if (path.parent / DATA).exists() else (None, None)
+    job, encoding = read_description(path.parent) if (path.parent / DATA_FILE).exists() else (None, None)
     return WarmStart("" if path.name == START_FILE else name, job, encoding, partial(read_tensors, path))
 
 
-def _shaped(values: Array, shape: tuple[int, ...]) -> Array:
+def _coerce_shape(values: Array, shape: tuple[int, ...]) -> Array:
     """Return a number repeated to a shape, or an array with axes of length 1 added or removed; else the values."""
     if not values.ndim:
         return np.full(shape, values)
@@ -234,5 +245,5 @@ def _with_new_features(start: Mapping[str, Array], initial: Params) -> Mapping[s
     return grown
 
 
-def _listed(theta: Mapping[str, Array]) -> str:
+def _format_shapes(theta: Mapping[str, Array]) -> str:
     return ", ".join(f"{name} {values.shape}" for name, values in sorted(theta.items()))

@@ -43,7 +43,7 @@ def long_job() -> ps.Job:
 def made_up_trials(monkeypatch: pytest.MonkeyPatch) -> None:
     """Trials of a job with 1,000 steps on a busy machine, where four workers are fastest and `async` diverges."""
 
-    def in_real_time(method: str, job: ps.Job, *_: object, workers: int) -> Trial:
+    def run_in_real_time(method: str, job: ps.Job, *_: object, workers: int) -> Trial:
         if job.train.mode == "async":
             raise NotFinite("the loss is nan")
         step_s = {0: 1.0, 2: 0.6, 4: 0.4, 8: 0.5}[workers]
@@ -52,7 +52,7 @@ def made_up_trials(monkeypatch: pytest.MonkeyPatch) -> None:
         curve = [(step * step_s, -step * pace) for step in range(1, 101)]
         return Trial(method, 0, 0, 0, 0, 0, 0, 0, 0, 0, "", curve, start_s=workers, total_steps=1000, running=0.4)
 
-    monkeypatch.setattr(planning, "in_real_time", in_real_time)
+    monkeypatch.setattr(planning, "run_in_real_time", run_in_real_time)
 
 
 @pytest.mark.usefixtures("made_up_trials")
@@ -81,8 +81,8 @@ def test_workers_are_doubled_until_they_no_longer_help_and_other_settings_are_tr
 
 def test_a_trial_ends_at_its_target_or_its_time_limit_but_has_a_few_steps() -> None:
     for target, limit_s in ((None, 1e-9), (Target(1e9), 1e9)):
-        trial = runner.in_real_time("one process", long_job(), target, limit_s, workers=0)
-        assert runner.FEW_STEPS <= len(trial.curve) == trial.updates < trial.total_steps == 10**6
+        trial = runner.run_in_real_time("one process", long_job(), target, limit_s, workers=0)
+        assert runner.MIN_TRIAL_STEPS <= len(trial.curve) == trial.updates < trial.total_steps == 10**6
         assert trial.seconds == trial.curve[-1][0]
 
 
@@ -108,7 +108,7 @@ def test_the_command_measures_real_workers(tmp_path: Path, capsys: pytest.Captur
 
 @pytest.mark.long
 def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("LEARN_S", "MAX_S", "SPEED_S"):
+    for name in ("BASELINE_TRIAL_S", "TARGET_TRIAL_TIMEOUT_S", "SPEED_TRIAL_S"):
         monkeypatch.setattr(planning, name, 0.2)
     with ps.LocalCluster(2) as cluster, ps.Client(cluster.address) as client:
         cluster.wait_for_workers(client)

@@ -6,7 +6,7 @@ from scipy.sparse import csr_array
 from sklearn.preprocessing import StandardScaler
 
 from paramserver.tabular.encoding import Standardizer
-from paramserver.tabular.shards.feature_moments import large_feature, moments
+from paramserver.tabular.shards.feature_moments import find_large_feature, moments
 from paramserver.wire.errors import DataError
 from paramserver.wire.statistics.moments import combine
 
@@ -110,6 +110,6 @@ def test_a_feature_that_is_not_finite_is_named():
 @pytest.mark.parametrize("kind", [np.asarray, csr_array])
 def test_the_first_feature_that_is_too_large_to_train_on_is_found(kind):
     x = np.array([[1.0, 0.0, 1500.0, 2019.0], [0.5, -90.0, 700.0, 2020.0]])
-    assert large_feature(kind(x)) == 2
-    assert large_feature(kind(x.astype(np.int16))) == 2
-    assert large_feature(kind(x[:, :2])) is None
+    assert find_large_feature(kind(x)) == 2
+    assert find_large_feature(kind(x.astype(np.int16))) == 2
+    assert find_large_feature(kind(x[:, :2])) is None

@@ -240,7 +240,7 @@ def test_the_demonstration_reaches_the_closed_form(capsys: pytest.CaptureFixture
 def test_the_live_demonstration_kills_a_worker_and_still_reaches_the_closed_form(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    short = {"STEP_S": 0.05, "SLOW_STEP_S": 0.2, "SCENE_S": 1.2, "_SHORT_STEP_S": 0.003, "_KILL_AFTER_S": 0.3}
+    short = {"STEP_S": 0.05, "SLOW_STEP_S": 0.2, "MODE_DURATION_S": 1.2, "_SHORT_STEP_S": 0.003, "_KILL_AFTER_S": 0.3}
     for name, seconds in short.items():
         monkeypatch.setattr(show, name, seconds)
     # The view has characters that not every console has.

@@ -48,7 +48,7 @@ def draw_bands(
         axes.set_autoscaley_on(False)
     bottom, top = axes.get_ylim()
     for number, (method, colour) in enumerate(colours_of(methods).items()):
-        grid, scores = _aligned(methods[method], QUANTITIES[x])
+        grid, scores = _align_curves(methods[method], QUANTITIES[x])
         middle = np.median(scores, axis=0)
         label = method if ((bottom <= middle) & (middle <= top)).any() else f"{method} (off the scale)"
         axes.plot(grid, middle, DASHES[number % len(DASHES)], color=colour, label=label)
@@ -62,7 +62,7 @@ def draw_bands(
     axes.legend(frameon=False, fontsize=8)
 
 
-def _aligned(runs: Sequence[Trial], quantity: Quantity) -> tuple[NDArray[Any], NDArray[Any]]:
+def _align_curves(runs: Sequence[Trial], quantity: Quantity) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return common x values for all runs, and the interpolated scores, of shape (runs, x values)."""
     x_by_run = [quantity.at_scores(run) for run in runs]
     grid = np.unique(np.concatenate(x_by_run))

@@ -12,7 +12,7 @@ from typing import Any, Unpack
 
 from paramserver.lab.comparing.comparison import Comparison
 from paramserver.lab.simulation import Duration, Moment, SimulatedWorker
-from paramserver.lab.trials.pool import on_all_cores
+from paramserver.lab.trials.pool import run_on_all_cores
 from paramserver.lab.trials.runner import job_of
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.models.loading.user_code import check_may_start
@@ -95,33 +95,35 @@ def compare(
         "model": model, "data": data, "labels": labels, "workers": workers, "validation": validation,
         "options": options, "base": base, "until": until, **settings,
     }  # fmt: skip
-    complete = {name: {**common, **overrides} for name, overrides in methods.items()}
-    for arguments in complete.values():
+    method_arguments = {name: {**common, **overrides} for name, overrides in methods.items()}
+    for arguments in method_arguments.values():
         refuse_repeats(arguments.get("privacy") or getattr(arguments["model"], "privacy", None), "compare")
         if not isinstance(arguments["model"], Job) and "max_seconds" in arguments and "epochs" not in arguments:
             # With the default number of epochs, fast methods would end before the time is up.
             arguments.setdefault("steps", MAX_STEPS)
-    _use_one_optimizer(complete)
-    tuned = [name for name, arguments in complete.items() if learning_rates and "learning_rate" not in arguments]
+    _use_one_optimizer(method_arguments)
+    methods_to_tune = [
+        name for name, arguments in method_arguments.items() if learning_rates and "learning_rate" not in arguments
+    ]
     tuning = [
-        (name, {**complete[name], "learning_rate": rate, "seed": max(run_seeds) + 1 + number})
-        for name in tuned
+        (name, {**method_arguments[name], "learning_rate": rate, "seed": max(run_seeds) + 1 + number})
+        for name in methods_to_tune
         for rate in learning_rates
         for number in range(TUNING_RUNS)
     ]
     goal = None if target is None else Target(target)
-    after_run = _counter(len(tuning) + len(methods) * len(run_seeds), progress)
-    tried = iter(on_all_cores(tuning, goal, after_run) if tuning else ())
-    for name in tuned:
-        costs = {rate: _cost([*islice(tried, TUNING_RUNS)], is_higher_better) for rate in learning_rates}
-        best = complete[name]["learning_rate"] = min(costs, key=costs.__getitem__)
+    after_run = _progress_counter(len(tuning) + len(methods) * len(run_seeds), progress)
+    tuning_trials = iter(run_on_all_cores(tuning, goal, after_run) if tuning else ())
+    for name in methods_to_tune:
+        costs = {rate: _cost([*islice(tuning_trials, TUNING_RUNS)], is_higher_better) for rate in learning_rates}
+        best = method_arguments[name]["learning_rate"] = min(costs, key=costs.__getitem__)
         if len(costs) > 1 and best in (min(costs), max(costs)):
             edge, further = ("largest", "larger") if best == max(costs) else ("smallest", "smaller")
             log.warning(
                 "%s: the best learning rate, %g, is the %s that was tried: add %s ones", name, best, edge, further
             )
-    cases = [(name, {**complete[name], "seed": seed}) for name in methods for seed in run_seeds]
-    return Comparison(on_all_cores(cases, goal, after_run), target, watch)
+    cases = [(name, {**method_arguments[name], "seed": seed}) for name in methods for seed in run_seeds]
+    return Comparison(run_on_all_cores(cases, goal, after_run), target, watch)
 
 
 def _use_one_optimizer(methods: Mapping[str, dict[str, Any]]) -> None:
@@ -147,7 +149,7 @@ def _cost(runs: Sequence[Trial], is_higher_better: bool) -> tuple[float, float]:
     return median(run.seconds for run in runs), -score if is_higher_better else score
 
 
-def _counter(total: int, progress: bool | None) -> Callable[[], None]:
+def _progress_counter(total: int, progress: bool | None) -> Callable[[], None]:
     """Return a function that counts runs, and shows their number if wanted."""
     is_notebook = notebook_progress() is not None
     is_shown = (is_notebook or sys.stderr.isatty()) if progress is None else progress
@@ -156,7 +158,7 @@ def _counter(total: int, progress: bool | None) -> Callable[[], None]:
     def after_run() -> None:
         number = next(numbers)
         if is_shown:
-            # Notebooks show errors in red.
+            # Use stdout in notebooks, which show stderr in red.
             file = sys.stdout if is_notebook else sys.stderr
             print(f"\r{number} of {total} runs", end="\n" if number == total else "", file=file, flush=True)
 

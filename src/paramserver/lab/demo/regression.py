@@ -27,12 +27,12 @@ SHARDS = 4
 #: The loss is quadratic with curvatures of about 2.5 and 0.13. Each step of full gradient descent with rate 0.7 leaves
 #: at most 0.91 of the error, and 400 steps leave 1e-16.
 STEPS = 400
-RATE = 0.7
-_SYNC = STEPS, {"learning_rate": RATE}
+LEARNING_RATE = 0.7
+_SYNC_SETTINGS = STEPS, {"learning_rate": LEARNING_RATE}
 #: In the other modes each shard pulls θ towards its own solution, and these solutions are up to 0.04 apart. A learning
 #: rate that decays to zero makes θ converge to their mean. Smaller rates average over more updates, but forget the
 #: initial θ more slowly.
-_ASYNC = 800, {"learning_rate": 0.04, "schedule": "cosine"}
+_ASYNC_SETTINGS = 800, {"learning_rate": 0.04, "schedule": "cosine"}
 
 
 class DemoResult(NamedTuple):
@@ -55,7 +55,7 @@ def demo_job(mode: str = "sync", **changes: dict[str, Any]) -> Job:
     Raises:
         JobError: if the mode is unknown.
     """
-    steps, optimizer = _SYNC if mode == "sync" else _ASYNC
+    steps, optimizer = _SYNC_SETTINGS if mode == "sync" else _ASYNC_SETTINGS
     sections: dict[str, Any] = {
         "task": {"use": "linear_regression"},
         "data": {"source": SOURCE, "shards": SHARDS, "batch_size": 0},
@@ -117,8 +117,8 @@ def closed_form(x: NDArray[Any], y: NDArray[Any]) -> dict[str, float]:
 
 def round_ms(history: Sequence[Point]) -> float:
     """Return the median duration of a step in milliseconds."""
-    pauses = [
+    step_durations = [
         (later.seconds - earlier.seconds) / (later.step - earlier.step)
         for earlier, later in itertools.pairwise(history)
     ]
-    return 1000 * statistics.median(pauses) if pauses else 0.0
+    return 1000 * statistics.median(step_durations) if step_durations else 0.0

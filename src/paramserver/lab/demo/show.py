@@ -12,7 +12,7 @@ from paramserver.client.connection.updates import Point
 from paramserver.client.progress.live import live_view
 from paramserver.client.progress.view import View
 from paramserver.lab.demo import paced
-from paramserver.lab.demo.regression import RATE, STEPS, compare, demo_job, exact_line, print_demo
+from paramserver.lab.demo.regression import LEARNING_RATE, STEPS, compare, demo_job, exact_line, print_demo
 from paramserver.launch.local.cluster import LocalCluster, check_counts
 from paramserver.system.processes import kill
 from paramserver.training.client import Client
@@ -24,7 +24,7 @@ STEP_S = 0.4
 #: Seconds per step of the slow worker.
 SLOW_STEP_S = 1.2
 #: Seconds for which each mode runs.
-SCENE_S = 6.0
+MODE_DURATION_S = 6.0
 
 #: Steps that a worker may be ahead in mode ssp.
 STALENESS = 2
@@ -36,7 +36,7 @@ _KILL_AFTER_S = 1.5
 
 
 def show_demo(workers: int) -> None:
-    """Train in every mode for some seconds, then kill a worker in a training that ends at the exact solution.
+    """Train in every mode for some seconds, then kill a worker in a run that ends at the exact solution.
 
     Args:
         workers: number of worker processes, at least 2. The last one is slow.
@@ -54,16 +54,16 @@ def show_demo(workers: int) -> None:
     table.add_column("mode")
     for heading in ("gradients computed", "loss", "fast workers waited"):
         table.add_column(heading, justify="right")
-    # The killed worker stays dead.
+    # Disable restarts, so that the killed worker stays dead.
     with LocalCluster(workers, restarts=0) as cluster, Client(cluster.address) as client:
         cluster.wait_for_workers(client)
         for number, (mode, text) in enumerate(_modes(slow).items(), 1):
             console.print(f"\n[bold]{number}. {text}")
-            # Without rounds, each gradient changes the parameters separately.
-            rate = RATE if mode == "sync" else RATE / workers
+            # Outside sync, divide the rate by the number of workers, because each gradient is a separate update.
+            rate = LEARNING_RATE if mode == "sync" else LEARNING_RATE / workers
             pace = {"seconds": STEP_S, "slow_worker": workers - 1, "slow_seconds": SLOW_STEP_S}
             # Even a fast worker cannot finish its steps before the time is up.
-            job = _job(workers, mode, rate, round(SCENE_S / STEP_S) + 1, SCENE_S, **pace)
+            job = _job(workers, mode, rate, round(MODE_DURATION_S / STEP_S) + 1, MODE_DURATION_S, **pace)
             view, _ = _train(console, cluster, client, job)
             fast = [row.seconds for row in view.rows if row.worker.name != slow]
             waited = mean(each.waiting / (each.total or 1) for each in fast)
@@ -73,10 +73,10 @@ def show_demo(workers: int) -> None:
             f"\n[bold]4. A crash: {victim} is killed during training (kill -9), and another worker takes over its "
             "shard. The mode is sync again, but now all workers are fast, and a step takes a few milliseconds."
         )
-        job = _job(workers, "sync", RATE, STEPS, 0.0, seconds=_SHORT_STEP_S)
+        job = _job(workers, "sync", LEARNING_RATE, STEPS, 0.0, seconds=_SHORT_STEP_S)
         _, history = _train(console, cluster, client, job, victim)
         theta, _ = client.pull()
-    console.print(f"\n[bold]Each mode after {SCENE_S:g} s (a lower loss is better)", table)
+    console.print(f"\n[bold]Each mode after {MODE_DURATION_S:g} s (a lower loss is better)", table)
     console.print("\nHere, the slow worker kept its data. By default, sync moves data to the faster workers.")
     console.print("\n[bold]The result after a worker was killed, compared with the exact solution")
     print_demo(compare(theta, history))
@@ -121,7 +121,7 @@ def _train(
             if update.seconds >= _KILL_AFTER_S and victim in (pids := cluster.pids()):
                 kill(pids[victim])
     if not console.is_terminal:
-        # Rich leaves the last line open.
+        # Add the final newline, which Rich omits.
         console.print()
     if update.state != "done":
         raise JobFailed(update.status.reason)

@@ -12,7 +12,7 @@ from typing import Any
 from paramserver.client.connection.client import ENDED
 from paramserver.lab.planner.recipes import RECIPES, as_toml, for_workers, with_changes
 from paramserver.lab.planner.set_ups import SetUp, choose, note, relative_steps, step_seconds, target_of
-from paramserver.lab.trials.runner import in_real_time
+from paramserver.lab.trials.runner import run_in_real_time
 from paramserver.lab.trials.table import as_cell, as_table
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.launch.local.cluster import check_counts
@@ -26,15 +26,15 @@ from paramserver.wire.errors import Busy, NotFinite, NotReady, RequestError
 from paramserver.wire.job.schema import Job
 
 #: Seconds for the trial that sets the target loss.
-LEARN_S = 3.0
+BASELINE_TRIAL_S = 3.0
 #: The time limit for a trial to reach the target loss.
-MAX_S = 6.0
+TARGET_TRIAL_TIMEOUT_S = 6.0
 #: Seconds of the trials that only measure the speed.
-SPEED_S = 2.0
+SPEED_TRIAL_S = 2.0
 #: A server ends a trial after this time, even if the process that started the trial has died.
-LONGEST_S = 60.0
+SERVER_TRIAL_TIMEOUT_S = 60.0
 #: If a process gets a core for less than this share of the time, other programs are disturbing the measurement.
-MIN_RUNNING = 0.85
+MIN_CPU_SHARE = 0.85
 
 log = logging.getLogger(__name__)
 
@@ -131,7 +131,7 @@ def plan(
         max_workers = usable_cores() if workers is None else workers
         counts = _counts_up_to(max_workers)
     else:
-        counts = [_workers_of(server)]
+        counts = [_count_available_workers(server)]
     trials = _Trials(job, server, progress)
     fastest = trials.add(counts[0])
     for count in counts[1:]:
@@ -148,7 +148,7 @@ def plan(
     target = f"reach the loss that one process has after {alone.total_steps:,} steps"
     if len(alone.curve) < alone.total_steps:
         target += f" (estimated from {len(alone.curve):,} steps)"
-    return Plan(choose(set_ups), set_ups, target, _warning(alone), server or "")
+    return Plan(choose(set_ups), set_ups, target, _cpu_contention_warning(alone), server or "")
 
 
 class _Trials:
@@ -158,7 +158,7 @@ class _Trials:
         self._job = job
         self._server = server
         self._progress = progress
-        alone = self.alone = self._run("one process", job, 0, None, LEARN_S)
+        alone = self.alone = self._run("one process", job, 0, None, BASELINE_TRIAL_S)
         self._target = target_of(alone.curve)
         self.set_ups = [SetUp(alone.method, 0, "", {}, alone.total_steps, step_seconds(alone.curve), alone.start_s)]
 
@@ -171,19 +171,19 @@ class _Trials:
         title = f"{workers} {noun}" if workers else "one process"
         set_up = SetUp(f"{title}, {recipe}" if recipe else title, workers, recipe, changes)
         try:
-            set_up = self._measured(set_up)
+            set_up = self._measure(set_up)
         except NotFinite:
             if not recipe:
                 raise
         self.set_ups.append(set_up)
         return set_up
 
-    def _measured(self, set_up: SetUp) -> SetUp:
+    def _measure(self, set_up: SetUp) -> SetUp:
         # The steps depend only on the recipe, and the start only on the workers. Measuring again would only add noise.
         steps = next((each.steps for each in self.set_ups if each.recipe == set_up.recipe), None)
         if steps == math.inf:
             return set_up
-        target, limit_s = (self._target, MAX_S) if steps is None else (None, SPEED_S)
+        target, limit_s = (self._target, TARGET_TRIAL_TIMEOUT_S) if steps is None else (None, SPEED_TRIAL_S)
         trial = self._run(set_up.title, with_changes(self._job, set_up.changes), set_up.workers, target, limit_s)
         if steps is None:
             steps = self.alone.total_steps * relative_steps(self._target, self.alone.curve, trial.curve)
@@ -194,11 +194,11 @@ class _Trials:
         self._progress(title)
         job = with_changes(job, {"data.test": "", "server.durability": "none"})
         if self._server is None or not workers:
-            return in_real_time(title, job, target, limit_s, workers=workers)
-        # Another job may have started since the last trial.
-        _workers_of(self._server)
-        job = with_changes(job, {"stop.max_seconds": LONGEST_S})
-        return in_real_time(title, job, target, limit_s, server=self._server)
+            return run_in_real_time(title, job, target, limit_s, workers=workers)
+        # Check again that the server is free: another job may have started since the last trial.
+        _count_available_workers(self._server)
+        job = with_changes(job, {"stop.max_seconds": SERVER_TRIAL_TIMEOUT_S})
+        return run_in_real_time(title, job, target, limit_s, server=self._server)
 
 
 def _counts_up_to(max_workers: int) -> list[int]:
@@ -207,7 +207,7 @@ def _counts_up_to(max_workers: int) -> list[int]:
     return sorted({*(1 << power for power in range(1, max_workers.bit_length())), max_workers})
 
 
-def _workers_of(server: str) -> int:
+def _count_available_workers(server: str) -> int:
     """Check that a server can start a job now, and return the number of its workers."""
     with Client(server) as client:
         status = client.status()
@@ -219,8 +219,8 @@ def _workers_of(server: str) -> int:
     return len(status.workers)
 
 
-def _warning(alone: Trial) -> str:
-    if alone.running >= MIN_RUNNING:
+def _cpu_contention_warning(alone: Trial) -> str:
+    if alone.running >= MIN_CPU_SHARE:
         return ""
     others = 100 * (1 - alone.running)
     return f"one process had to wait for a core {others:.0f} % of the time: repeat this when no other program is busy"

@@ -13,11 +13,11 @@ from paramserver.lab.planner.recipes import Changes
 from paramserver.lab.trials.trial import Curve, Target
 
 #: Share of the time that a set-up with more workers must save to be chosen.
-MIN_SAVED = 0.1
+MIN_TIME_SAVING = 0.1
 #: Share of the time that a set-up with other settings must save to be chosen.
-MIN_SAVED_BY_RECIPE = 0.3
+MIN_RECIPE_TIME_SAVING = 0.3
 #: Share of the steps whose time does not count: the first ones compile code and touch memory for the first time.
-WARM_UP = 0.2
+WARM_UP_FRACTION = 0.2
 
 
 class SetUp(NamedTuple):
@@ -44,15 +44,15 @@ class SetUp(NamedTuple):
 
 def choose(set_ups: Sequence[SetUp]) -> SetUp:
     """Return the set-up to use. One with other settings is chosen only if it saves a lot of time."""
-    plain = _simplest([each for each in set_ups if not each.recipe])
+    baseline = _simplest([each for each in set_ups if not each.recipe])
     best = _simplest(set_ups)
-    return best if best.seconds < plain.seconds * (1 - MIN_SAVED_BY_RECIPE) else plain
+    return best if best.seconds < baseline.seconds * (1 - MIN_RECIPE_TIME_SAVING) else baseline
 
 
 def _simplest(set_ups: Sequence[SetUp]) -> SetUp:
     """Return the set-up with the fewest workers that is about as fast as the fastest."""
     best_s = min(each.seconds for each in set_ups)
-    fast = [each for each in set_ups if each.seconds * (1 - MIN_SAVED) <= best_s]
+    fast = [each for each in set_ups if each.seconds * (1 - MIN_TIME_SAVING) <= best_s]
     return min(fast, key=lambda each: (each.workers, each.seconds))
 
 
@@ -64,21 +64,21 @@ def note(other: SetUp, best: SetUp) -> str:
         return "diverges"
     if other.seconds >= best.seconds:
         return ""
-    is_close = other.seconds > best.seconds * (1 - MIN_SAVED)
+    is_close = other.seconds > best.seconds * (1 - MIN_TIME_SAVING)
     return "hardly faster" if is_close else "saves too little to change settings"
 
 
 def step_seconds(curve: Curve) -> float:
     """Return the seconds per step, excluding the warm-up steps. The curve has a point for each step."""
     times = [0.0, *(seconds for seconds, _ in curve)]
-    first = min(math.ceil(len(curve) * WARM_UP), len(curve) - 1)
+    first = min(math.ceil(len(curve) * WARM_UP_FRACTION), len(curve) - 1)
     return (times[-1] - times[first]) / (len(curve) - first)
 
 
 def target_of(curve: Curve) -> Target:
     """Return the loss after four fifths of the steps as a target, averaged over a tenth of the steps.
 
-    Another training that learns as much in the same number of steps then reaches the target too, despite noise.
+    Another run that learns as much in the same number of steps then reaches the target too, despite noise.
     """
     return Target.at_end(curve[: max(1, len(curve) * 4 // 5)], max(1, len(curve) // 10))
 

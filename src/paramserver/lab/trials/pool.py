@@ -17,7 +17,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from paramserver.lab.trials.runner import in_virtual_time
+from paramserver.lab.trials.runner import run_in_virtual_time
 from paramserver.lab.trials.trial import Target, Trial
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.stale_modules import loaded_user_modules
@@ -31,7 +31,7 @@ from paramserver.wire import errors
 Case: TypeAlias = tuple[str, Mapping[str, Any]]
 
 
-def on_all_cores(cases: Sequence[Case], target: Target | None, after_trial: Callable[[], object]) -> list[Trial]:
+def run_on_all_cores(cases: Sequence[Case], target: Target | None, after_trial: Callable[[], object]) -> list[Trial]:
     """Run all cases, and return their trials in order. Each of n processes runs every nth case.
 
     Raises:
@@ -73,9 +73,9 @@ def _next_trial(process: subprocess.Popen[str]) -> Trial:
 def main(file: str, first: str, count: str) -> None:
     """Run a share of the cases, and print each trial. If the parent has died, printing ends this process."""
     answers = os.fdopen(os.dup(1), "w", encoding="utf-8")
-    # Output of the user's model must not mix with the answers.
+    # Redirect stdout to stderr, so that output from the user's model does not mix with the results.
     os.dup2(2, 1)
-    # Many trials would repeat the same warnings. If a trial fails, its record says why.
+    # Silence warnings, which every trial would repeat. If a trial fails, its record says why.
     logging.disable(logging.WARNING)
     cases, _ = session_objects.read(Path(file))
     for number in range(int(first), len(cases), int(count)):
@@ -85,7 +85,7 @@ def main(file: str, first: str, count: str) -> None:
         cases, target = session_objects.read(Path(file))
         method, arguments = cases[number]
         try:
-            answer: tuple[str, object] = Trial.__name__, in_virtual_time(method, arguments, target)
+            answer: tuple[str, object] = Trial.__name__, run_in_virtual_time(method, arguments, target)
         except errors.ParamserverError as error:
             answer = type(error).__name__, f"{method}: {error}"
         print(json.dumps(answer), file=answers, flush=True)

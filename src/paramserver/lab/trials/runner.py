@@ -18,19 +18,19 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.job.watched import Watched
 
 #: Epochs between two scores in virtual time, if the user does not set `validate_every`.
-SCORE_EVERY = 0.1
+SCORE_INTERVAL_EPOCHS = 0.1
 #: A trial in real time has at least this number of steps, however long they take.
-FEW_STEPS = 3
+MIN_TRIAL_STEPS = 3
 
 
-def in_virtual_time(method: str, arguments: Mapping[str, Any], target: Target | None) -> Trial:
-    """Simulate until the validation score reaches the target, or to the end. A failed training is a result too.
+def run_in_virtual_time(method: str, arguments: Mapping[str, Any], target: Target | None) -> Trial:
+    """Simulate until the validation score reaches the target, or to the end. A failed run is a result too.
 
     Raises:
         ParamserverError: if the training cannot start, for example because an argument of `simulate` is invalid.
     """
     recorder = _ValidationRecorder(arguments, target)
-    # The simulated workers need not score the parameters too.
+    # Turn off the workers' periodic validation, because the recorder scores the parameters itself.
     others = {"until": recorder, "validate_every": 1e9, "progress": False}
     try:
         result = simulate(**{**arguments, **others})
@@ -51,11 +51,11 @@ def in_virtual_time(method: str, arguments: Mapping[str, Any], target: Target | 
 
 def job_of(arguments: Mapping[str, Any]) -> Job:
     """Return the job that `simulate` trains with these arguments."""
-    of_job = {key: value for key, value in arguments.items() if key not in ("until", "progress")}
-    return simulated_arguments(**of_job).in_this_process()
+    job_arguments = {key: value for key, value in arguments.items() if key not in ("until", "progress")}
+    return simulated_arguments(**job_arguments).in_this_process()
 
 
-def in_real_time(method: str, job: Job, target: Target | None, limit_s: float, **where: Any) -> Trial:
+def run_in_real_time(method: str, job: Job, target: Target | None, limit_s: float, **where: Any) -> Trial:
     """Train for `limit_s` seconds, or until the training loss reaches the target. `where` is passed to `train`.
 
     Raises:
@@ -77,7 +77,7 @@ def in_real_time(method: str, job: Job, target: Target | None, limit_s: float, *
 
 
 class _Recorder:
-    """Collects the scores and the totals of a training, and notices when it reaches the target."""
+    """Collects the scores and the totals of a run, and notices when it reaches the target."""
 
     def __init__(self, watch: str, target: Target | None) -> None:
         self.name, is_higher_better = Watched.parse(watch)
@@ -115,7 +115,7 @@ class _ValidationRecorder(_Recorder):
 
     def __init__(self, arguments: Mapping[str, Any], target: Target | None) -> None:
         super().__init__(arguments.get("watch", "loss"), target)
-        self._every = arguments.get("validate_every", SCORE_EVERY)
+        self._every = arguments.get("validate_every", SCORE_INTERVAL_EPOCHS)
         self._until = arguments.get("until")
         self._intervals = 0
         self._unscored: Moment | None = None
@@ -179,4 +179,4 @@ class _LossRecorder(_Recorder):
         first_cpu_s, first = self._clocks
         if now > first:
             self.running = min(1.0, (cpu_s - first_cpu_s) / (now - first))
-        return len(self.curve) >= FEW_STEPS and (self.has_reached or self.seconds >= self._limit_s)
+        return len(self.curve) >= MIN_TRIAL_STEPS and (self.has_reached or self.seconds >= self._limit_s)

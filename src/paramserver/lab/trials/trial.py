@@ -15,7 +15,7 @@ Curve: TypeAlias = Sequence[tuple[float, float]]
 
 
 class Trial(NamedTuple):
-    """One training with one method, in virtual or in real time.
+    """One training run with one method, in virtual or in real time.
 
     Attributes:
         method: the name of the method.
@@ -68,8 +68,8 @@ class Target(NamedTuple):
         """
         sums = np.cumsum([0.0, *(score for _, score in curve)])
         means = (sums[self.points :] - sums[: -self.points]) / self.points
-        places = np.flatnonzero(sign * means <= sign * self.score)
-        return int(places[0]) + self.points if len(places) else None
+        indices = np.flatnonzero(sign * means <= sign * self.score)
+        return int(indices[0]) + self.points if len(indices) else None
 
     @classmethod
     def at_end(cls, curve: Curve, points: int) -> Target:

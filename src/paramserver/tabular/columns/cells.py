@@ -31,7 +31,7 @@ _NA_VALUES = _strings(*NA_VALUES)
 _EMPTY = pa.nulls(1, pa.string())[0]
 _FIRST_DAY, _SPACE = _strings("1970-01-01", " ")
 #: The types that are tried for text that is not numeric.
-OTHER_TYPES = pa.bool_(), pa.timestamp("us"), pa.timestamp("us", "UTC")
+NON_NUMERIC_TYPES = pa.bool_(), pa.timestamp("us"), pa.timestamp("us", "UTC")
 
 
 def kind_of(type_: Any) -> Kind | None:
@@ -51,9 +51,9 @@ def is_text(type_: Any) -> bool:
     return bool(types.is_string(type_) or types.is_large_string(type_) or types.is_string_view(type_))
 
 
-def numbers(cells: Any) -> NDArray[np.float64]:
+def to_floats(cells: Any) -> NDArray[np.float64]:
     """Return the numbers of an Arrow array, or the days since 1970; NaN for missing values."""
-    cells = plain(cells)
+    cells = to_plain_array(cells)
     if pa.types.is_temporal(cells.type):
         return _days(cells)
     if pa.types.is_boolean(cells.type):
@@ -90,7 +90,7 @@ def with_nulls(strings: Any) -> Any:
     return pc.if_else(pc.is_in(cells, _NA_VALUES), _EMPTY, cells)
 
 
-def typed(strings: Any, decimal: str = ".") -> Any:
+def parse_strings(strings: Any, decimal: str = ".") -> Any:
     """Parse text as an Arrow array of numbers, booleans or dates; return it unchanged unless every cell parses."""
     cells = with_nulls(strings)
     if decimal == ",":
@@ -101,7 +101,7 @@ def typed(strings: Any, decimal: str = ".") -> Any:
             # Cast only whole numbers: a cast that fails on fractions is slow.
             return cells.cast(pa.int64()) if pc.all(pc.equal(pc.floor(floats), floats)).as_py() else floats
         return floats
-    for type_ in OTHER_TYPES:
+    for type_ in NON_NUMERIC_TYPES:
         with suppress(pa.ArrowInvalid):
             return cells.cast(type_)
     with suppress(pa.ArrowInvalid):
@@ -112,13 +112,13 @@ def typed(strings: Any, decimal: str = ".") -> Any:
 
 def as_text(cells: Any) -> Any:
     """Return an Arrow array as text. Integers have no decimal point, even if a missing value has made them floats."""
-    cells = plain(cells)
+    cells = to_plain_array(cells)
     if pa.types.is_floating(cells.type) and pc.all(pc.equal(pc.floor(cells), cells), min_count=0).as_py():
         cells = cells.cast(pa.int64(), safe=False)
     return cells.cast(pa.string())
 
 
-def plain(cells: Any) -> Any:
+def to_plain_array(cells: Any) -> Any:
     """Return an Arrow array in one piece, without a dictionary."""
     if isinstance(cells, pa.ChunkedArray):
         cells = pa.concat_arrays(cells.chunks) if cells.num_chunks else pa.nulls(0, cells.type)
@@ -138,4 +138,4 @@ def _days(cells: Any) -> NDArray[np.float64]:
         unit = pa.time64("us")
     else:
         unit = pa.timestamp("us", getattr(cells.type, "tz", None))
-    return np.asarray(numbers(cells.cast(unit, safe=False).cast(pa.int64())) / DAY_US)
+    return np.asarray(to_floats(cells.cast(unit, safe=False).cast(pa.int64())) / DAY_US)

@@ -13,13 +13,13 @@ from paramserver.wire.errors import DataError, did_you_mean
 from paramserver.wire.security.printable import printable
 
 #: Names that pandas and pyarrow give to row numbers and other columns without a name.
-UNNAMED = re.compile(r"Unnamed: \d+(\.\d+)*|__index_level_\d+__")
+UNNAMED_COLUMN_PATTERN = re.compile(r"Unnamed: \d+(\.\d+)*|__index_level_\d+__")
 
 #: In a table without a header, the label's name is this prefix followed by its column number.
-UNNAMED_LABEL = "column "
+UNNAMED_LABEL_PREFIX = "column "
 
 #: Stands for all features in `ColumnChoice.hash`.
-EVERY = "*"
+ALL_FEATURES = "*"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,7 +73,7 @@ class Columns:
 
     Args:
         origin: the source, for error messages.
-        names: the names of the columns, as `cleaned` returns them.
+        names: the names of the columns, as `clean_names` returns them.
         choice: what to read.
         index: the columns that were the index of a pandas table. Like those without a name, they are left out unless
             `choice` asks for them.
@@ -94,7 +94,9 @@ class Columns:
         self.has_header = has_header
         known = () if choice.known is None else (*choice.known.columns, choice.known.label)
         named = {*map(_clean, (choice.label, choice.weight, *choice.features)), *known}
-        self.left_out = [name for name in names if name not in named and (name in index or UNNAMED.fullmatch(name))]
+        self.left_out = [
+            name for name in names if name not in named and (name in index or UNNAMED_COLUMN_PATTERN.fullmatch(name))
+        ]
         self.names = [name for name in names if name not in self.left_out]
 
     def find(self, use: str, wanted: str) -> str:
@@ -108,7 +110,7 @@ class Columns:
         if name not in self.names and name.removeprefix("-").isdigit() and -count <= int(name) < count:
             name = self.names[int(name)]
         if name not in self.names:
-            raise self._missing(name, f"there is no column {name!r} for `{use}`")
+            raise self._missing_column_error(name, f"there is no column {name!r} for `{use}`")
         return name
 
     def roles(self) -> Roles:
@@ -120,12 +122,12 @@ class Columns:
         choice = self.choice
         known = self.choice.known
         if known is not None and known.columns and self.has_header:
-            roles = self._as_known(known)
+            roles = self._roles_from_training(known)
         elif known is not None and not choice.has_label and len(self.names) == known.features:
             # New rows in an array have the columns of the training data, except those that training left out.
             roles = Roles(tuple(self.names), None)
         else:
-            roles = self._chosen()
+            roles = self._roles_from_choice()
         for name, count in Counter(self.names).items():
             if count > 1 and name in (*roles.features, roles.label):
                 raise DataError(
@@ -134,7 +136,7 @@ class Columns:
                 )
         return roles
 
-    def _chosen(self) -> Roles:
+    def _roles_from_choice(self) -> Roles:
         choice = self.choice
         weight = self.find("weight", choice.weight) if choice.weight else None
         ignored = [self.find("ignore", name) for name in choice.ignore]
@@ -142,15 +144,17 @@ class Columns:
         remaining = [name for name in self.names if name not in ignored and name != weight]
         known = choice.known
         number = ""
-        if known is not None and known.label.startswith(UNNAMED_LABEL):
-            number = known.label.removeprefix(UNNAMED_LABEL)
+        if known is not None and known.label.startswith(UNNAMED_LABEL_PREFIX):
+            number = known.label.removeprefix(UNNAMED_LABEL_PREFIX)
         label = None
         # New rows may still include the label column, which is then ignored.
         if choice.has_label or (number and known is not None and len(remaining) == known.features + 1):
             free = [name for name in remaining if name not in chosen] or self.names
             wanted = choice.label or number
             label = self.find("label", wanted) if wanted else free[-1]
-        _refuse_both(self.origin, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen})
+        _check_no_role_conflict(
+            self.origin, {"label": [label], "weight": [weight], "ignore": ignored, "features": chosen}
+        )
         features = tuple(chosen or [name for name in remaining if name != label])
         if not features:
             raise DataError(
@@ -158,13 +162,13 @@ class Columns:
             )
         return Roles(features, label if choice.has_label else None, weight)
 
-    def _as_known(self, known: TrainingColumns) -> Roles:
+    def _roles_from_training(self, known: TrainingColumns) -> Roles:
         """Find the columns by their names in the training data."""
         choice = self.choice
         features = tuple(known.columns)
         for name in features:
             if name not in self.names:
-                raise self._missing(name, f"column {name!r} of the training data is missing")
+                raise self._missing_column_error(name, f"column {name!r} of the training data is missing")
         weight = _clean(choice.weight) if _clean(choice.weight) in self.names else None
         if not choice.has_label:
             return Roles(features, None, weight)
@@ -176,12 +180,12 @@ class Columns:
             raise DataError(f"{self.origin}: the label {problem}; name its column in `label`")
         return Roles(features, (named or others)[0], weight)
 
-    def _missing(self, name: str, problem: str) -> DataError:
+    def _missing_column_error(self, name: str, problem: str) -> DataError:
         hint = did_you_mean(name, self.names) or "."
         return DataError(f"{self.origin}: {problem}{hint} Columns: {', '.join(self.names)}")
 
 
-def _refuse_both(origin: str, uses: Mapping[str, Collection[str | None]]) -> None:
+def _check_no_role_conflict(origin: str, uses: Mapping[str, Collection[str | None]]) -> None:
     """Check that no column is named in two keys of the job.
 
     Raises:
@@ -194,11 +198,11 @@ def _refuse_both(origin: str, uses: Mapping[str, Collection[str | None]]) -> Non
                 raise DataError(f"{origin}: column {name!r} cannot be in `{key_of[name]}` and in `{key}`")
 
 
-def cleaned(names: Sequence[str]) -> list[str]:
+def clean_names(names: Sequence[str]) -> list[str]:
     """Return names without spaces around them. A column without a name is named as pandas would name it."""
     return [_clean(name) or f"Unnamed: {index}" for index, name in enumerate(names)]
 
 
 def _clean(name: str) -> str:
-    # The statistics of the data are sent with printable names.
+    # Make the name printable, so that it matches the names in the dataset statistics.
     return printable(name.strip())

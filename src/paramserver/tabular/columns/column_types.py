@@ -20,16 +20,16 @@ from paramserver.tabular.columns.cells import (
     as_text,
     is_text,
     kind_of,
-    numbers,
-    plain,
+    parse_strings,
+    to_floats,
     to_numpy,
-    typed,
+    to_plain_array,
     with_nulls,
 )
 from paramserver.wire.errors import DataError
 
 #: Patterns of cells that look like dates or numbers, even if they cannot be parsed.
-LOOKS: dict[Kind, str] = {
+LOOKALIKE_PATTERNS: dict[Kind, str] = {
     "date": r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.]\d{2,4})([ T].*)?$",
     "number": r"^[-+$€£¥]*\s*(\d[\d.,' \x{00a0}\x{202f}]*|[.,]\d+)([eE][-+]?\d+)?\s*[%$€£¥]?$",
 }
@@ -64,11 +64,11 @@ class ColumnConverter:
         Raises:
             DataError: if the cells are of another kind than earlier ones.
         """
-        return self._numbers(self._converted(cells, place))
+        return self._numbers(self._convert(cells, place))
 
     def holds_whole_numbers(self, cells: Any) -> bool:
         """Return whether an Arrow array holds integers, or csv text in which every cell is an integer."""
-        cells = plain(cells)
+        cells = to_plain_array(cells)
         if pa.types.is_integer(cells.type):
             return True
         is_csv_text = is_text(cells.type) and not self._is_typed
@@ -78,8 +78,8 @@ class ColumnConverter:
         """Read labels like `read`, but keep integers as integers, because a float may lose digits."""
         if pa.types.is_dictionary(cells.type) and not is_text(cells.type.value_type):
             # For a categorical of numbers, the labels are the numbers themselves.
-            cells = plain(cells)
-        cells = plain(self._converted(cells, place))
+            cells = to_plain_array(cells)
+        cells = to_plain_array(self._convert(cells, place))
         types = pa.types
         if self.kind == "date":
             raise DataError(
@@ -96,15 +96,15 @@ class ColumnConverter:
             self.label_types.add("bool")
         else:
             self.label_types.add("integer" if is_whole else "float")
-        return to_numpy(cells) if is_whole and not cells.null_count else numbers(cells)
+        return to_numpy(cells) if is_whole and not cells.null_count else to_floats(cells)
 
     def _numbers(self, cells: Any, *, is_label: bool = False) -> NDArray[np.float64]:
         if self.kind != "category":
-            return numbers(cells)
+            return to_floats(cells)
         encoded = as_text(cells).dictionary_encode()
         categories = encoded.dictionary
         if not is_label:
-            # pandas writes 1.0 for a 1 if another cell of the column is empty.
+            # Strip a trailing ".0": pandas writes 1 as 1.0 if another cell in the column is empty.
             categories = pc.replace_substring_regex(categories, r"^(-?\d+)\.0+$", r"\1")
         # The last code is for missing values.
         names = [*categories.to_pylist(), ""]
@@ -112,7 +112,7 @@ class ColumnConverter:
         codes = np.array([known.setdefault(name, len(known)) if name else np.nan for name in names])
         return np.asarray(codes[to_numpy(encoded.indices, -1)])
 
-    def _converted(self, cells: Any, place: Callable[[int], str]) -> Any:
+    def _convert(self, cells: Any, place: Callable[[int], str]) -> Any:
         """Convert cells to a type that fits the column's kind."""
         if kind_of(cells.type) is None:
             way = "decode" if pa.types.is_binary(cells.type) else "convert"
@@ -121,42 +121,42 @@ class ColumnConverter:
                 f"{way} it first, or leave it out: ignore = [{self.name!r}]"
             )
         if self.kind is None and not self._is_typed and is_text(cells.type):
-            cells = self._inferred(plain(cells), place)
+            cells = self._infer_and_parse(to_plain_array(cells), place)
         if cells.null_count == len(cells):
             return pa.nulls(len(cells))
         self.kind = self.kind or kind_of(cells.type)
         if self.kind in ("category", kind_of(cells.type)):
             return cells
         strings = as_text(cells)
-        cells = typed(strings, self._decimal)
-        if not self._fit(cells):
-            raise self._wrong_cell(strings, place)
+        cells = parse_strings(strings, self._decimal)
+        if not self._matches_kind(cells):
+            raise self._bad_cell_error(strings, place)
         return cells
 
-    def _inferred(self, strings: Any, place: Callable[[int], str]) -> Any:
+    def _infer_and_parse(self, strings: Any, place: Callable[[int], str]) -> Any:
         """Return text from a csv file with its inferred type."""
-        cells = typed(strings, self._decimal)
+        cells = parse_strings(strings, self._decimal)
         if pa.types.is_integer(cells.type) and pc.any(pc.match_substring_regex(strings, r"^\s*0\d")).as_py():
             # Keep integers with leading zeros, such as zip codes, as text.
             return strings
         if not is_text(cells.type):
             return cells
-        for kind, pattern in LOOKS.items():
+        for kind, pattern in LOOKALIKE_PATTERNS.items():
             if pc.mean(pc.match_substring_regex(with_nulls(strings), pattern).cast(pa.int8())).as_py() > 0.5:
                 self.kind = kind
-                raise self._wrong_cell(strings, place)
+                raise self._bad_cell_error(strings, place)
         return cells
 
-    def _fit(self, cells: Any) -> bool:
+    def _matches_kind(self, cells: Any) -> bool:
         return kind_of(cells.type) == self.kind or cells.null_count == len(cells)
 
-    def _wrong_cell(self, strings: Any, place: Callable[[int], str]) -> DataError:
+    def _bad_cell_error(self, strings: Any, place: Callable[[int], str]) -> DataError:
         """Return an error about the first cell that does not fit the column's kind."""
         start, stop = 0, len(strings)
         while stop - start > 1:
             middle = (start + stop) // 2
-            is_fit = self._fit(typed(strings[start:middle], self._decimal))
-            start, stop = (middle, stop) if is_fit else (start, middle)
+            matches = self._matches_kind(parse_strings(strings[start:middle], self._decimal))
+            start, stop = (middle, stop) if matches else (start, middle)
         others = "dates such as 2024-12-31" if self.kind == "date" else "numbers"
         return DataError(
             f"{place(start)}: column {self.name!r} holds {others}, but also {safe_repr(strings[start].as_py())}: correct "

@@ -12,10 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.tabular.columns.cells import Kind
-from paramserver.tabular.columns.column_roles import EVERY, UNNAMED_LABEL, Columns
-from paramserver.tabular.columns.column_types import LOOKS, ColumnConverter
+from paramserver.tabular.columns.column_roles import ALL_FEATURES, UNNAMED_LABEL_PREFIX, Columns
+from paramserver.tabular.columns.column_types import LOOKALIKE_PATTERNS, ColumnConverter
 from paramserver.tabular.source import Rows, Source
-from paramserver.tabular.sparse import HASHED_FEATURES, Features, hashed, mapped_csr
+from paramserver.tabular.sparse import HASHED_FEATURES, Features, hash_categories, mapped_csr
 from paramserver.wire.errors import DataError
 from paramserver.wire.statistics.labels import MAX_CATEGORIES, common_type
 
@@ -24,14 +24,14 @@ _ID_NAME = re.compile(r"index|level_0|(.*[_ ])?id|row|(row[_ ]?)?(number|num|no|
 #: A text column is useless if more than this share of its values are distinct.
 _MAX_DISTINCT_SHARE = 0.9
 #: With fewer rows than this, the share of distinct values is not checked.
-_FEW_ROWS = 50
+_MIN_ROWS_FOR_DISTINCT_CHECK = 50
 #: A decimal that looks like a measurement.
 _DECIMAL = re.compile(r"-?\d+[.,]\d+")
 #: A column with fewer distinct decimals than this may just hold the names of sizes.
-_FEW_NUMBERS = 10
+_MIN_DISTINCT_DECIMALS = 10
 
 
-def describe_labels(source: Source, column: ColumnConverter) -> None:
+def record_label_kind(source: Source, column: ColumnConverter) -> None:
     """Record the categories or the type of the labels in a source."""
     if column.kind == "category":
         source.label_categories = [*column.categories]
@@ -57,15 +57,15 @@ class TableReader:
         self._origin = origin
         self._place = place
         self._allow_missing = choice.allow_missing
-        self._is_new = choice.known is None
+        self._is_training_data = choice.known is None
         self._left_out = columns.left_out
         features, label, weight = columns.roles()
 
         def named(use: str, wanted: Sequence[str]) -> list[str]:
             # New rows may lack some of these columns.
-            return [columns.find(use, name) for name in wanted if self._is_new or name in columns.names]
+            return [columns.find(use, name) for name in wanted if self._is_training_data or name in columns.names]
 
-        keyed = [*features] if [*choice.hash] == [EVERY] else [*dict.fromkeys(named("hash", choice.hash))]
+        hashed_names = [*features] if [*choice.hash] == [ALL_FEATURES] else [*dict.fromkeys(named("hash", choice.hash))]
         kinds: dict[str, Kind]
         if choice.known is None:
             kinds = dict.fromkeys(named("categories", choice.categories), "category")
@@ -73,22 +73,22 @@ class TableReader:
             kinds = {name: choice.known.kinds.get(number, "number") for number, name in enumerate(features)}
             if label is not None and choice.known.has_text_label:
                 kinds[label] = "category"
-        if unused := {*keyed} - {*features}:
+        if unused := {*hashed_names} - {*features}:
             raise DataError(f"{origin}: column {min(unused)!r} is in `hash`, but is no feature")
-        kinds |= dict.fromkeys(keyed, "category")
+        kinds |= dict.fromkeys(hashed_names, "category")
         self._features = [ColumnConverter(origin, name, kinds.get(name), decimal) for name in features]
         self._label = None if label is None else ColumnConverter(origin, label, kinds.get(label), decimal)
         self._weight = None if weight is None else ColumnConverter(origin, weight, "number", decimal)
         #: The features that become keys.
-        self._hashed = [features.index(name) for name in keyed]
+        self._hashed_columns = [features.index(name) for name in hashed_names]
         #: The names of the columns that are read.
         self.names = [each.name for each in (*self._features, self._label, self._weight) if each is not None]
         #: The names of the features; empty if the table has no header and no hashed columns.
-        self.columns = features if columns.has_header or keyed else ()
+        self.columns = features if columns.has_header or hashed_names else ()
         #: The name of the label; empty if there is none.
         self.label = ""
         if label is not None:
-            self.label = label if columns.has_header else f"{UNNAMED_LABEL}{label}"
+            self.label = label if columns.has_header else f"{UNNAMED_LABEL_PREFIX}{label}"
 
     def read(self, table: Mapping[str, Any], start: int = 0) -> Rows:
         """Return rows as arrays.
@@ -107,8 +107,8 @@ class TableReader:
         rows = len(table[self._features[0].name])
         x: Features = np.empty((rows, len(self._features)))
         for number, column in enumerate(self._features):
-            x[:, number] = 1 if number in self._hashed else column.read(table[column.name], place)
-        if self._hashed:
+            x[:, number] = 1 if number in self._hashed_columns else column.read(table[column.name], place)
+        if self._hashed_columns:
             x = self._with_keys(x, table)
         y = np.zeros(rows) if self._label is None else self._label.read_labels(table[self._label.name], place)
         return Rows(x, y, None if self._weight is None else self._weight.read(table[self._weight.name], place))
@@ -119,16 +119,16 @@ class TableReader:
         source = Source(self._origin, rows.x, rows.y, self.columns, self.label, **options)
         kinds = [column.kind for column in self._features]
         source.categories = {n: [*self._features[n].categories] for n, kind in enumerate(kinds) if kind == "category"}
-        source.whole = [number for number in self._hashed if self._features[number].is_whole]
+        source.whole = [number for number in self._hashed_columns if self._features[number].is_whole]
         source.dates = [number for number, kind in enumerate(kinds) if kind == "date"]
         if self._label is not None:
-            describe_labels(source, self._label)
-        source.notes = tuple(self._notes(rows.x.shape[0])) if self._is_new else ()
+            record_label_kind(source, self._label)
+        source.notes = tuple(self._notes(rows.x.shape[0])) if self._is_training_data else ()
         return source
 
     def _keys(self, column: ColumnConverter, cells: Any) -> NDArray[np.int64]:
         """Return the keys of a hashed column, and remember its first categories to show them to the user."""
-        # Keeping all categories could take too much memory.
+        # Use a new converter for each block, because keeping all categories could take too much memory.
         block = ColumnConverter(self._origin, column.name, "category")
         codes = block.read(cells, self._place)
         column.is_whole &= column.holds_whole_numbers(cells)
@@ -136,21 +136,21 @@ class TableReader:
             # Missing values have a key too.
             empty = [""] if np.isnan(codes).any() else []
             column.categories |= dict.fromkeys([*empty, *block.categories][: MAX_CATEGORIES + 1], 0)
-        return hashed(column.name, [*block.categories], np.where(np.isnan(codes), -1, codes).astype(np.int64))
+        return hash_categories(column.name, [*block.categories], np.where(np.isnan(codes), -1, codes).astype(np.int64))
 
     def _with_keys(self, x: NDArray[np.float64], table: Mapping[str, Any]) -> Features:
         """Return x as csr. The hashed columns come first, in the order of `hash`, and have keys as column numbers."""
         keys = np.tile(np.arange(x.shape[1]), (len(x), 1))
-        for number in self._hashed:
+        for number in self._hashed_columns:
             keys[:, number] = self._keys(self._features[number], table[self._features[number].name])
-        others = [number for number in range(x.shape[1]) if number not in self._hashed]
+        others = [number for number in range(x.shape[1]) if number not in self._hashed_columns]
         for column in (self._features[number] for number in others):
             if column.kind == "category":
                 raise DataError(
                     f"{self._origin}: column {column.name!r} holds text, but `hash` does not name it. Add it there, or "
                     f"leave it out: ignore = [{column.name!r}]"
                 )
-        order = [*self._hashed, *others]
+        order = [*self._hashed_columns, *others]
         starts = np.arange(len(x) + 1, dtype=np.int64) * len(order)
         return mapped_csr(x[:, order].ravel(), keys[:, order].ravel(), starts, HASHED_FEATURES)
 
@@ -162,18 +162,18 @@ class TableReader:
                 f"{origin}: column {self._left_out[0]!r} is left out, like the row numbers that pandas writes. If it "
                 "is a feature, give it a name, in pandas with df.reset_index()"
             )
-        for column in (each for number, each in enumerate(self._features) if number not in self._hashed):
+        for column in (each for number, each in enumerate(self._features) if number not in self._hashed_columns):
             if column.kind == "category" and _are_dates(column.categories):
                 yield (
                     f"{origin}: column {column.name!r} holds dates as text, so each one is a category. Convert it "
                     f"first, in pandas: df[{column.name!r}] = pandas.to_datetime(df[{column.name!r}])"
                 )
-            elif column.kind == "category" and _are_measured(column.categories):
+            elif column.kind == "category" and _are_measurements(column.categories):
                 yield (
                     f"{origin}: column {column.name!r} holds numbers as text, so each one is a category. Convert it "
                     f"first, in pandas: df[{column.name!r}] = pandas.to_numeric(df[{column.name!r}], errors='coerce')"
                 )
-            elif column.kind == "category" and are_unique_texts(column.categories, rows):
+            elif column.kind == "category" and is_mostly_unique_text(column.categories, rows):
                 yield (
                     f"{origin}: column {column.name!r} has a different text in almost every row, so nothing can be "
                     f"learnt from it: leave it out, with ignore = [{column.name!r}], or make features of it first"
@@ -185,18 +185,18 @@ class TableReader:
                 )
 
 
-def are_unique_texts(categories: Collection[str], rows: int) -> bool:
+def is_mostly_unique_text(categories: Collection[str], rows: int) -> bool:
     """Return whether almost every row of a column has a different text, which is neither a date nor a number."""
-    are_unique = rows >= _FEW_ROWS and len(categories) > _MAX_DISTINCT_SHARE * rows
-    return are_unique and not _are_dates(categories) and not _are_measured(categories)
+    are_unique = rows >= _MIN_ROWS_FOR_DISTINCT_CHECK and len(categories) > _MAX_DISTINCT_SHARE * rows
+    return are_unique and not _are_dates(categories) and not _are_measurements(categories)
 
 
-def _are_measured(categories: Iterable[str]) -> bool:
+def _are_measurements(categories: Iterable[str]) -> bool:
     """Return whether most of the first categories of a column are numbers with decimals, unlike codes and versions."""
     first = [name for name in islice(categories, 50) if name]
-    return len(first) >= _FEW_NUMBERS and sum(map(bool, map(_DECIMAL.fullmatch, first))) > len(first) / 2
+    return len(first) >= _MIN_DISTINCT_DECIMALS and sum(map(bool, map(_DECIMAL.fullmatch, first))) > len(first) / 2
 
 
 def _are_dates(categories: Iterable[str]) -> bool:
     first = [name for name in islice(categories, 20) if name]
-    return bool(first) and all(re.match(LOOKS["date"], name) for name in first)
+    return bool(first) and all(re.match(LOOKALIKE_PATTERNS["date"], name) for name in first)

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Layer, Params
-from paramserver.tabular.models.losses import Loss, Penalty, cross_entropy, log_loss, softmax, two_classes
+from paramserver.tabular.models.losses import Loss, Penalty, binary_probabilities, cross_entropy, log_loss, softmax
 from paramserver.tabular.models.option_checks import describe_classes
 from paramserver.tabular.models.value_loss import LossOptions
 from paramserver.wire.errors import ModelError
@@ -150,4 +150,4 @@ class LogisticRegression(_LinearModel):
     def predict_proba(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return the probability of each class, shape (n, classes)."""
         scores = _scores(params, batch)
-        return softmax(scores) if scores.ndim == 2 else two_classes(scores)
+        return softmax(scores) if scores.ndim == 2 else binary_probabilities(scores)

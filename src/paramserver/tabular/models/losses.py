@@ -14,11 +14,11 @@ from paramserver.models.batches import Batch
 from paramserver.tabular.models.option_checks import check_l2
 
 #: Number of examples in a block, small enough to fit in the cache.
-_BLOCK = 1 << 14
+_BLOCK_ROWS = 1 << 14
 #: Number of factors that share one logarithm. Each is at most 2, so their product cannot overflow.
-_FACTORS = 256
+_FACTORS_PER_LOG = 256
 #: A mean up to this value is recomputed precisely, see `_sum_of_log1p`.
-_TINY = 1e-4
+_RECOMPUTE_THRESHOLD = 1e-4
 
 #: Maps the scores, labels and weights of examples to their mean loss and its gradient with respect to the scores.
 Loss: TypeAlias = Callable[[NDArray[Any], NDArray[Any], NDArray[Any] | None], tuple[float, NDArray[Any]]]
@@ -55,7 +55,7 @@ def softmax(scores: NDArray[Any]) -> NDArray[Any]:
     return np.asarray(exponents / exponents.sum(axis=1, keepdims=True))
 
 
-def two_classes(scores: NDArray[Any]) -> NDArray[Any]:
+def binary_probabilities(scores: NDArray[Any]) -> NDArray[Any]:
     """Return the probabilities of class 0 and 1, shape (n, 2), from the logits of class 1, shape (n,)."""
     return softmax(np.column_stack([np.zeros_like(scores), scores]))
 
@@ -107,8 +107,8 @@ def log_loss(
     """Return the mean log loss of scores, shape (n,), for class numbers 0 and 1, and the gradient of this loss."""
     total = 0.0
     slopes = np.empty_like(scores)
-    for start in range(0, len(scores), _BLOCK):
-        block = slice(start, start + _BLOCK)
+    for start in range(0, len(scores), _BLOCK_ROWS):
+        block = slice(start, start + _BLOCK_ROWS)
         # 1 for class 0 and −1 for class 1, so that `signed` is above 0 for a wrong prediction.
         sign = 1 - 2 * (labels[block] > 0).astype(scores.dtype)
         signed = sign * scores[block]
@@ -131,11 +131,15 @@ def log_loss(
 
 def _sum_of_log1p(values: NDArray[Any]) -> float:
     """Return the sum of log(1 + x) over numbers from 0 to 1, with one logarithm for many of them."""
-    rest = len(values) % _FACTORS
-    products = np.multiply.reduce((1 + values[rest:]).reshape(_FACTORS, -1).astype(np.float64), axis=0)
+    rest = len(values) % _FACTORS_PER_LOG
+    products = np.multiply.reduce((1 + values[rest:]).reshape(_FACTORS_PER_LOG, -1).astype(np.float64), axis=0)
     total = float(np.add.reduce(np.log(products)) + np.add.reduce(np.log1p(values[:rest]), dtype=np.float64))
-    # If x is tiny, 1 + x loses most of its digits.
-    return total if total > _TINY * len(values) else float(np.add.reduce(np.log1p(values), dtype=np.float64))
+    # Fall back to `log1p` for tiny x, where 1 + x loses most of its precision.
+    return (
+        total
+        if total > _RECOMPUTE_THRESHOLD * len(values)
+        else float(np.add.reduce(np.log1p(values), dtype=np.float64))
+    )
 
 
 def squared_loss(

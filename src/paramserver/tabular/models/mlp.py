@@ -67,7 +67,7 @@ class Mlp(LossOptions):
         sizes = [batch.flat.shape[1], *self.hidden, batch.classes if self.classifies(batch) else 1]
         params: Params = {}
         for layer, (inputs, outputs) in enumerate(pairwise(sizes)):
-            # Without hidden layers the loss is convex, and random weights would only have to be unlearnt.
+            # Start at zero if there are no hidden layers: the loss is convex, so random weights would not help.
             deviation = (2 / (inputs + outputs)) ** 0.5 if self.hidden else 0.0
             weights = deviation * rng.standard_normal((inputs, outputs))
             params[f"w{layer}"] = weights.astype(batch.y.dtype)

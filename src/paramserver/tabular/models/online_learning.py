@@ -48,7 +48,7 @@ def learn_scores(
     target = batch.labels.astype(dtype) if is_logistic else batch.y
     factors = params.get("v", np.empty((0, 1), dtype))
     arrays = params["w"], factors, places["w"], x.data, x.indptr.astype(np.int64), target, weights, params["b"]
-    return float(_loop("scores", dtype)(*arrays, rate, l2, is_logistic))
+    return float(_compile_loop("scores", dtype)(*arrays, rate, l2, is_logistic))
 
 
 def learn_pairs(rows: NDArray[Any], places: NDArray[np.int32], batch: Batch, rate: float, l2: float) -> float:
@@ -62,11 +62,11 @@ def learn_pairs(rows: NDArray[Any], places: NDArray[np.int32], batch: Batch, rat
         l2: strength of the L2 penalty on the rows that an example uses.
     """
     weights = np.empty(0, rows.dtype) if batch.weights is None else batch.weights
-    return float(_loop("pairs", rows.dtype)(rows, places, batch.y, weights, rate, l2))
+    return float(_compile_loop("pairs", rows.dtype)(rows, places, batch.y, weights, rate, l2))
 
 
 @lru_cache
-def _loop(name: str, dtype: np.dtype[Any]) -> Callable[..., Any]:
+def _compile_loop(name: str, dtype: np.dtype[Any]) -> Callable[..., Any]:
     import numba  # an extra, and slow to import
 
     def read_only(scalar: Any, dimensions: int = 1) -> Any:

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
 from paramserver.models.model import Params
-from paramserver.tabular.models.losses import Penalised, log_loss, squared_loss, two_classes
+from paramserver.tabular.models.losses import Penalised, binary_probabilities, log_loss, squared_loss
 from paramserver.tabular.models.online_learning import learn_scores
 from paramserver.tabular.models.option_checks import (
     check_choice,
@@ -79,7 +79,7 @@ class _SparseModel:
         """Return the probability of each class, shape (n, classes)."""
         if not self.classifies(batch):
             raise ModelError("this model predicts values, which have no probabilities")
-        return two_classes(self._scores(params, batch))
+        return binary_probabilities(self._scores(params, batch))
 
     def _scores(self, params: Params, batch: Batch) -> NDArray[Any]:
         return np.asarray(_weighted_sum(params, batch) + params["b"])
@@ -172,7 +172,7 @@ def _weighted_sum(params: Params, batch: Batch) -> NDArray[Any]:
 def sum_rows(values: NDArray[Any], starts: NDArray[Any]) -> NDArray[Any]:
     """Sum `values`, shape (entries, …), over each row of a csr matrix whose `indptr` is `starts`."""
     sums = np.zeros((starts.size - 1, *values.shape[1:]), values.dtype)
-    # `reduceat` cannot sum an empty row.
+    # Skip empty rows, which `reduceat` cannot sum.
     filled = starts[1:] > starts[:-1]
     if filled.any():
         sums[filled] = np.add.reduceat(values, starts[:-1][filled], axis=0)

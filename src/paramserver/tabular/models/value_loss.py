@@ -16,7 +16,7 @@ from paramserver.wire.errors import ModelError, how_to_set
 
 LOSSES = ("squared", "poisson")
 #: Advice for a user who needs a loss that is not built in.
-_OTHER_LOSSES = (
+_CUSTOM_LOSS_ADVICE = (
     "For another loss, write your own model, as examples/huber.py does: see docs/extending.md#your-own-model"
 )
 
@@ -32,7 +32,7 @@ class LossOptions(Penalty):
     loss: str = "squared"
 
     def __post_init__(self) -> None:
-        check_choice("loss", self.loss, LOSSES, _OTHER_LOSSES)
+        check_choice("loss", self.loss, LOSSES, _CUSTOM_LOSS_ADVICE)
         super().__post_init__()
 
     @property

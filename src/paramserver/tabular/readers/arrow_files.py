@@ -11,9 +11,9 @@ import pyarrow as pa
 from pyarrow import ipc, parquet
 
 from paramserver.models.loading.error_text import safe_error_text
-from paramserver.tabular.columns.column_roles import ColumnChoice, cleaned
+from paramserver.tabular.columns.column_roles import ColumnChoice, clean_names
 from paramserver.tabular.readers.parts import TableFile, open_parts
-from paramserver.tabular.source import Source, place_in
+from paramserver.tabular.source import Source, row_locator
 from paramserver.wire.errors import DataError
 
 #: Maximum number of rows that are converted at once.
@@ -24,7 +24,7 @@ def open_arrow(path: Path, parts: Sequence[Path], choice: ColumnChoice) -> Sourc
     """Return the rows of one or several Parquet or Feather files as a source, see `open_parts`."""
     files = [ArrowFile(path, part) for part in parts]
     # An empty part may lack the columns of the others.
-    return open_parts(path, [file for file in files if not file.is_empty] or files[:1], choice, place_in(str(path)))
+    return open_parts(path, [file for file in files if not file.is_empty] or files[:1], choice, row_locator(str(path)))
 
 
 class ArrowFile(TableFile):
@@ -42,7 +42,7 @@ class ArrowFile(TableFile):
                 reader = parquet.ParquetFile(file)
                 self._schema = reader.schema_arrow
                 self.is_empty = not reader.metadata.num_rows
-        super().__init__(table, path, cleaned(self._schema.names))
+        super().__init__(table, path, clean_names(self._schema.names))
         written = self._schema.pandas_metadata or {}
         self.index = [name for name in written.get("index_columns", []) if isinstance(name, str)]
         #: The columns that were pandas categoricals. Parquet has no categorical type for numbers.
@@ -52,7 +52,7 @@ class ArrowFile(TableFile):
 
     def tables(self, names: Sequence[str]) -> Iterator[Any]:
         """Yield all rows as Arrow tables with these columns."""
-        # The names in the file, before `cleaned`.
+        # The names in the file, before `clean_names`.
         field_of = dict(zip(self.names, self._schema.names, strict=False))
         fields = [field_of[name] for name in names]
         for batch in self._batches(fields):

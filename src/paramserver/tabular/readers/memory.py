@@ -12,12 +12,18 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from paramserver.models.loading.error_text import safe_error_text
-from paramserver.tabular.columns.cells import from_numpy, kind_of, numbers
-from paramserver.tabular.columns.column_roles import UNNAMED_LABEL, ColumnChoice, Columns, TrainingColumns, cleaned
+from paramserver.tabular.columns.cells import from_numpy, kind_of, to_floats
+from paramserver.tabular.columns.column_roles import (
+    UNNAMED_LABEL_PREFIX,
+    ColumnChoice,
+    Columns,
+    TrainingColumns,
+    clean_names,
+)
 from paramserver.tabular.columns.column_types import ColumnConverter
-from paramserver.tabular.columns.reader import TableReader, describe_labels
+from paramserver.tabular.columns.reader import TableReader, record_label_kind
 from paramserver.tabular.readers.npy_folder import save
-from paramserver.tabular.source import Source, check_has_rows, place_in
+from paramserver.tabular.source import Source, check_has_rows, row_locator
 from paramserver.tabular.sparse import as_csr
 from paramserver.wire.errors import DataError
 
@@ -70,8 +76,8 @@ def as_source(origin: str, data: Any, choice: ColumnChoice) -> Source:
 def _from_columns(origin: str, header: Sequence[str], columns: Sequence[Any], choice: ColumnChoice) -> Source:
     if len({len(column) for column in columns}) > 1:
         raise DataError(f"{origin}: the columns have different numbers of rows")
-    names = cleaned(header) or [*map(str, range(len(columns)))]
-    reader = TableReader(Columns(origin, names, choice, has_header=bool(header)), place_in(origin))
+    names = clean_names(header) or [*map(str, range(len(columns)))]
+    reader = TableReader(Columns(origin, names, choice, has_header=bool(header)), row_locator(origin))
     cells = {name: arrow_array(f"{origin}, column {name!r}", columns[names.index(name)]) for name in reader.names}
     return reader.source(reader.read(cells))
 
@@ -105,7 +111,7 @@ def _from_array(origin: str, x: Any, choice: ColumnChoice) -> Source:
         features = tuple(map(int, roles.features))
         if roles.label is not None:
             y = x[:, int(roles.label)]
-            label = f"{UNNAMED_LABEL}{roles.label}"
+            label = f"{UNNAMED_LABEL_PREFIX}{roles.label}"
         weights = None if roles.weight is None else x[:, int(roles.weight)]
         # A slice is a view, so a memory-mapped file is not copied.
         is_range = features == tuple(range(features[0], features[-1] + 1))
@@ -118,7 +124,7 @@ def _add_labels(origin: str, source: Source, y: Any, known: TrainingColumns | No
     names, columns = columns_of(y)
     name = names[0] if len(names) == 1 else str(getattr(y, "name", None) or "")
     if columns:
-        several = [numbers(arrow_array(origin, each)) for each in columns if len(columns) > 1]
+        several = [to_floats(arrow_array(origin, each)) for each in columns if len(columns) > 1]
         y = np.column_stack(several) if several else columns[0]
     array = as_array(origin, y)
     is_column = len(columns) == 1 or array.shape[1:] == (1,)
@@ -132,7 +138,7 @@ def _add_labels(origin: str, source: Source, y: Any, known: TrainingColumns | No
     is_plain = array.dtype.kind in "biuf" and not isinstance(y, np.ma.MaskedArray)
     source.set_labels(column.read_labels(arrow_array(origin, array if is_plain else y), source.place), name)
     source.label_is_column = is_column
-    describe_labels(source, column)
+    record_label_kind(source, column)
 
 
 def arrow_array(origin: str, values: Any) -> Any:

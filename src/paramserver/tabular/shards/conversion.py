@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.loading.error_text import safe_repr
-from paramserver.tabular.source import WITHOUT_LABEL, SelectedRows, Source
+from paramserver.tabular.source import MISSING_LABEL_ADVICE, SelectedRows, Source
 from paramserver.tabular.sparse import Features
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
@@ -62,22 +62,23 @@ def batch_labels(
     if np.isnan(y).any():
         row = int(np.flatnonzero(np.isnan(y.reshape(len(y), -1)).any(axis=1))[0])
         raise DataError(
-            f"the label {source.label!r} is empty in {np.isnan(y).sum()} rows, such as row {row}. {WITHOUT_LABEL}"
+            f"the label {source.label!r} is empty in {np.isnan(y).sum()} rows, such as row {row}. "
+            f"{MISSING_LABEL_ADVICE}"
         )
     if (source.label_categories is not None) != bool(stats.names):
         here, before = ("text", "numbers") if not stats.names else ("numbers", "text")
         raise DataError(f"the label {source.label!r} is {here}, but {before} in the training data")
     if source.label_categories is not None:
         known_names = {name: number for number, name in enumerate(stats.names)}
-        places = np.array([known_names.get(name, -1) for name in source.label_categories], np.int64)
-        result = places[y.astype(np.int64)]
+        class_indices = np.array([known_names.get(name, -1) for name in source.label_categories], np.int64)
+        result = class_indices[y.astype(np.int64)]
         return make_read_only(result.astype(dtype)), make_read_only(result) if (result < 0).any() else None
-    # In float32, labels that are far from 0 would lose their differences before they are standardised.
-    labels = make_read_only(np.array(in_dtype(y, np.dtype(np.float64) if stats.label_deviation else dtype)))
+    # Keep labels in float64 until they are standardised: float32 would lose the differences between large values.
+    labels = make_read_only(np.array(cast_checked(y, np.dtype(np.float64) if stats.label_deviation else dtype)))
     if not known and stats.classes and y.ndim == 1 and ((y < 0) | (y >= stats.classes)).any():
         # The classes are 0, 1, 2, …, but there may be new labels if the job starts from an earlier model.
         known = labels_of(stats)
-    numbers = class_numbers(y, known) if known and y.ndim == 1 else _exact(y, labels)
+    numbers = class_numbers(y, known) if known and y.ndim == 1 else _exact_labels_if_rounded(y, labels)
     return labels, None if numbers is None else make_read_only(numbers)
 
 
@@ -86,7 +87,7 @@ def total_weight(stats: pb.DatasetStats) -> float:
     return max(1.0, stats.weight) if stats.weight else stats.rows
 
 
-def _exact(y: NDArray[Any], rounded: NDArray[Any]) -> NDArray[np.int64] | None:
+def _exact_labels_if_rounded(y: NDArray[Any], rounded: NDArray[Any]) -> NDArray[np.int64] | None:
     """Return integer labels as int64 if the job's dtype has rounded any of them; otherwise None."""
     with np.errstate(invalid="ignore"):
         is_exact = (rounded.astype(y.dtype) == y).all()
@@ -116,7 +117,7 @@ def in_source_shape(x: Features, source: Source) -> Features:
     return x.reshape(len(x), *source.shape) if source.shape else x
 
 
-def in_dtype(values: Features, dtype: np.dtype[Any]) -> Features:
+def cast_checked(values: Features, dtype: np.dtype[Any]) -> Features:
     """Return features or labels in the job's dtype, and refuse a value that is too large for it."""
     is_dense = isinstance(values, np.ndarray)
     try:

@@ -17,7 +17,7 @@ from paramserver.models.model import Model, Params, classifies, initial_paramete
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.selection import Selection
-from paramserver.tabular.shards.privacy import check_and_hide_labels, private_advice
+from paramserver.tabular.shards.privacy import check_and_hide_labels, privacy_aware_errors
 from paramserver.tabular.shards.scoring import open_test, read_test
 from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.source import Source
@@ -49,13 +49,13 @@ class TableDataset:
         self._job = job
         self._model = model
         self._access = access
-        with private_advice(job):
+        with privacy_aware_errors(job):
             self._source = open_data(job, access, earlier)
         self._encoding: Encoding | None = None
 
     def open_shard(self, number: int) -> Shard:
         """Read a shard."""
-        with private_advice(self._job):
+        with privacy_aware_errors(self._job):
             return Shard(self._job, number, self._source)
 
     def stats_of(self, shard: Shard) -> tuple[pb.ShardStats, Moments | None]:
@@ -143,26 +143,26 @@ def sketch_of_table(source: Source) -> str:
     if isinstance(x, np.ndarray):
         x = x.astype(np.float64)
         for column, names in source.categories.items():
-            x[:, column] = _by_name(x[:, column], names) % _MODULUS
-        # Workers may have the columns in different orders.
+            x[:, column] = _codes_to_name_hashes(x[:, column], names) % _MODULUS
+        # Sort the columns by name, because their order may differ between workers.
         parts = [x[:, np.argsort(source.columns, kind="stable")] if len(source.columns) == x.shape[1] else x]
     else:
         parts = [x.data, x.indices % _MODULUS]
-    parts.append(y if source.label_categories is None else _by_name(y, source.label_categories) % _MODULUS)
+    parts.append(y if source.label_categories is None else _codes_to_name_hashes(y, source.label_categories) % _MODULUS)
     return sketch(source.rows, [*map(sums_of, parts if weights is None else [*parts, weights[rows]])])
 
 
 def _row_hashes(source: Source) -> Iterator[NDArray[np.uint64]]:
     """Yield a hash of each row, in blocks. The order of the columns and the file format do not matter."""
     x, y, weights = source.unchecked
-    y = y if source.label_categories is None else _by_name(y, source.label_categories)
+    y = y if source.label_categories is None else _codes_to_name_hashes(y, source.label_categories)
     others = np.column_stack([y] if weights is None else [y, weights])
     names = {column: _name_hashes(each) for column, each in source.categories.items()}
     for rows, block in Selection(x).blocks():
         if isinstance(block, np.ndarray):
             values = block.astype(np.float64)
             for column, hashes in names.items():
-                values[:, column] = _looked_up(values[:, column], hashes)
+                values[:, column] = _look_up_hashes(values[:, column], hashes)
             has_names = len(source.columns) == source.features
             columns = _name_hashes(source.columns)[:-1] if has_names else np.arange(source.features)
             feature_hashes = value_hashes(values, columns).sum(axis=1)
@@ -172,15 +172,15 @@ def _row_hashes(source: Source) -> Iterator[NDArray[np.uint64]]:
         yield feature_hashes + value_hashes(others[rows], -2 - np.arange(others.shape[1])).sum(axis=1)
 
 
-def _by_name(codes: NDArray[Any], names: Sequence[str]) -> NDArray[np.float64]:
+def _codes_to_name_hashes(codes: NDArray[Any], names: Sequence[str]) -> NDArray[np.float64]:
     """Replace the codes of categories, which may differ between processes, with hashes of their names."""
-    return _looked_up(codes.ravel(), _name_hashes(names))
+    return _look_up_hashes(codes.ravel(), _name_hashes(names))
 
 
 def _name_hashes(names: Sequence[str]) -> NDArray[np.float64]:
-    """Return a hash of each name, followed by that of the empty name."""
+    """Return a hash of each name, followed by the hash of the empty name."""
     return np.array([zlib.crc32(name.encode(errors="replace")) for name in (*names, "")], np.float64)
 
 
-def _looked_up(codes: NDArray[Any], hashes: NDArray[np.float64]) -> NDArray[np.float64]:
+def _look_up_hashes(codes: NDArray[Any], hashes: NDArray[np.float64]) -> NDArray[np.float64]:
     return hashes[np.where((codes >= 0) & (codes < len(hashes)), codes, -1).astype(np.int64)]

@@ -17,7 +17,7 @@ from paramserver.wire.statistics.moments import Moments, combine
 LARGE_SCALE = 100.0
 
 
-def large_feature(x: Features) -> int | None:
+def find_large_feature(x: Features) -> int | None:
     """Return the first column, dense or csr, with values that are too large to train on without scaling, if any."""
     sample = row_range(x, 0, min(rows_in_block(x, BLOCK_VALUES), x.shape[0]))
     if isinstance(sample, np.ndarray):
@@ -42,7 +42,7 @@ def moments(x: Features | Selection, weights: NDArray[Any] | None = None, column
     with np.errstate(invalid="ignore", over="ignore"):
         for rows, block in (x if isinstance(x, Selection) else Selection(x)).blocks():
             wanted = block if columns is None else block[:, :columns]
-            part = _of_block(wanted, None if weights is None else weights[rows])
+            part = _block_moments(wanted, None if weights is None else weights[rows])
             total = part if total is None else combine([total, part])
     assert total is not None
     bad = total.overflown
@@ -51,21 +51,22 @@ def moments(x: Features | Selection, weights: NDArray[Any] | None = None, column
     return total
 
 
-def _of_block(x: Features, weights: NDArray[Any] | None) -> Moments:
+def _block_moments(x: Features, weights: NDArray[Any] | None) -> Moments:
     if weights is not None and not weights.all():
-        # A row of weight 0 counts like an absent one.
+        # Drop the rows of weight 0, which are treated as absent.
         chosen = np.flatnonzero(weights)
         x = copy_rows(x, chosen)
         weights = weights[chosen]
         if not len(chosen):
             return Moments(*np.zeros((3, x.shape[1])))
     if not isinstance(x, np.ndarray):
-        return _sparse(x, weights)
-    # numpy sums in memory order, which is row-major for arrays from files but column-major for pandas tables.
-    return _dense(np.ascontiguousarray(x), weights)
+        return _sparse_moments(x, weights)
+    # Force row-major order for reproducible sums. numpy sums in memory order, which is row-major for arrays from files
+    # but column-major for pandas tables.
+    return _dense_moments(np.ascontiguousarray(x), weights)
 
 
-def _dense(x: NDArray[Any], weights: NDArray[Any] | None) -> Moments:
+def _dense_moments(x: NDArray[Any], weights: NDArray[Any] | None) -> Moments:
     has_value = ~np.isnan(x)
     cell_weights = None
     if weights is not None or not has_value.all():
@@ -83,7 +84,7 @@ def _dense(x: NDArray[Any], weights: NDArray[Any] | None) -> Moments:
     return Moments(count, shift + mean, total(np.square(shifted - mean)))
 
 
-def _sparse(x: Features, weights: NDArray[Any] | None) -> Moments:
+def _sparse_moments(x: Features, weights: NDArray[Any] | None) -> Moments:
     """Return the moments of csr rows. The implicit zeros take no memory."""
     rows, features = x.shape
     total = partial(np.bincount, minlength=features)
@@ -99,7 +100,8 @@ def _sparse(x: Features, weights: NDArray[Any] | None) -> Moments:
         values = values[~is_empty]
         entry_weights = entry_weights[~is_empty]
     counts: NDArray[np.float64] = zeros + total(columns, entry_weights)
-    # Shift as in `_dense`, but only features without zeros. If an index is repeated, numpy assigns the last value.
+    # Shift as in `_dense_moments`, but only features without zeros. If an index is repeated, numpy assigns the last
+    # value.
     shift = np.zeros(features)
     shift[columns[::-1]] = values[::-1]
     shift[has_zeros] = 0

@@ -40,10 +40,10 @@ def label_scaling(stats: pb.DatasetStats) -> tuple[float, float] | None:
 
 def class_sizes(y: NDArray[Any], weights: NDArray[Any] | None, names: Sequence[str] | None) -> list[pb.ClassSize]:
     """Return the size of each class in labels of shape (n,). With `names`, the labels are indices into it."""
-    labels, places = np.unique(y, return_inverse=True)
+    labels, class_indices = np.unique(y, return_inverse=True)
     return [
         pb.ClassSize(label=label_text(label) if names is None else names[int(label)], weight=size)
-        for label, size in zip(labels.tolist(), np.bincount(places, weights).tolist(), strict=True)
+        for label, size in zip(labels.tolist(), np.bincount(class_indices, weights).tolist(), strict=True)
     ]
 
 

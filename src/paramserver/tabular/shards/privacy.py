@@ -31,7 +31,7 @@ def check_and_hide_labels(job: Job, stats: pb.ShardStats, model: Model) -> None:
             "them occur. Leave it out, or use pandas.get_dummies with a fixed list of categories; see docs/privacy.md"
         )
     # The columns of an array are called 0, 1, 2, …
-    if any(NUMBER.fullmatch(name) and name != str(place) for place, name in enumerate(stats.columns)):
+    if any(NUMBER.fullmatch(name) and name != str(index) for index, name in enumerate(stats.columns)):
         raise DataError(
             "a column name is a number, so the header may be a private row, which the model would reveal: give every "
             "column a name with letters"
@@ -75,8 +75,8 @@ def _may_classify(model: Model, stats: pb.ShardStats) -> bool:
 
 
 @contextmanager
-def private_advice(job: Job) -> Iterator[None]:
-    """Give other advice on an empty cell if the job is private. Sources do not know the job."""
+def privacy_aware_errors(job: Job) -> Iterator[None]:
+    """Replace the advice in an `EmptyCell` error if the job is private, which a source cannot know."""
     try:
         yield
     except EmptyCell as error:

@@ -15,11 +15,11 @@ from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, classifies
-from paramserver.tabular.encoding import Encoding, log_unknown
+from paramserver.tabular.encoding import Encoding, warn_of_unknown_categories
 from paramserver.tabular.readers.formats import known_columns, open_source
 from paramserver.tabular.shards.conversion import (
     batch_labels,
-    in_dtype,
+    cast_checked,
     in_source_shape,
     normalised_weights,
     total_weight,
@@ -27,7 +27,7 @@ from paramserver.tabular.shards.conversion import (
     weighted_by_class,
 )
 from paramserver.tabular.shards.label_statistics import class_factors, label_scaling
-from paramserver.tabular.shards.privacy import private_advice
+from paramserver.tabular.shards.privacy import privacy_aware_errors
 from paramserver.tabular.source import SelectedRows, Source
 from paramserver.tabular.sparse import Features, with_features
 from paramserver.v1 import paramserver_pb2 as pb
@@ -89,8 +89,8 @@ def read_test(
     """
     stats = encoding.stats
     dtype = np.dtype(job.train.dtype)
-    with private_advice(job):
-        selected = _with_weight(source.select(np.arange(source.rows) if rows is None else rows), name)
+    with privacy_aware_errors(job):
+        selected = _drop_zero_weight_rows(source.select(np.arange(source.rows) if rows is None else rows), name)
     notes = []
     if selected.weights is None and job.data.weight:
         notes.append(f"there is no column {job.data.weight!r} with weights, so all rows count alike")
@@ -103,15 +103,15 @@ def read_test(
     notes = [f"{Path(name).name}: {note}" for note in notes]
     for note in notes:
         warn_once(log, note)
-    log_unknown(encoding.unknown(x, source.categories))
+    warn_of_unknown_categories(encoding.unknown(x, source.categories))
     known = () if stats.names else labels_of(stats)
     y, numbers = batch_labels(labels, source, stats, known, dtype)
     batch = replace(batch_without_labels(x, source, encoding, job, name), y=y, numbers=numbers, notes=tuple(notes))
     unseen = y[:0] if numbers is None or not stats.classes else np.flatnonzero(numbers < 0)
     if unseen.size and classifies(model, batch):
-        raise _unseen(name, labels, unseen, source, stats)
+        raise _unseen_class_error(name, labels, unseen, source, stats)
     if key == "validation" and job.data.class_weight:
-        # Validation must judge the loss that training minimises.
+        # Apply the class weights, so that validation measures the same loss that training minimises.
         weights = weighted_by_class(weights, class_factors(job.data, stats)[0], y, numbers)
     if weights is None:
         return batch
@@ -123,7 +123,7 @@ def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: J
     """Return rows of a source as a batch whose labels are 0, encoded like the training data; `name` is for errors.
 
     Raises:
-        DataError: if they have another number of columns than the training data.
+        DataError: if they have a different number of columns from the training data.
     """
     stats = encoding.stats
     count = encoding.stats.features
@@ -132,13 +132,15 @@ def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: J
         x = with_features(x, count)
     elif x.shape[1] != count:
         raise DataError(f"{name}: {x.shape[1]} features, but training has {count}")
-    x = in_source_shape(in_dtype(encoding.apply(x, source.categories), dtype), source)
+    x = in_source_shape(cast_checked(encoding.apply(x, source.categories), dtype), source)
     y = np.zeros(x.shape[0], dtype)
     kind = kind_of_labels(stats)
     return Batch(x, y, stats.classes, kind=kind, total=total_weight(stats), label_scaling=label_scaling(stats))
 
 
-def _unseen(name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, stats: pb.DatasetStats) -> DataError:
+def _unseen_class_error(
+    name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, stats: pb.DatasetStats
+) -> DataError:
     first = y[unseen[0]]
     if source.label_categories is not None:
         example = repr(source.label_categories[int(first)])
@@ -164,8 +166,8 @@ def _test_label(job: Job, key: str) -> str:
     return "" if label.endswith(".npy") else label
 
 
-def _with_weight(rows: SelectedRows, where: str) -> SelectedRows:
-    """Return the rows without those of weight 0, which count like absent ones."""
+def _drop_zero_weight_rows(rows: SelectedRows, where: str) -> SelectedRows:
+    """Drop the rows of weight 0, which are treated as absent."""
     if rows.weights is None or rows.weights.all():
         return rows
     if not rows.weights.any():

@@ -14,7 +14,7 @@ from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.selection import Selection
 from paramserver.tabular.shards.conversion import (
     batch_labels,
-    in_dtype,
+    cast_checked,
     in_source_shape,
     make_read_only,
     normalised_weights,
@@ -36,7 +36,7 @@ from paramserver.wire.statistics.moments import Moments
 from paramserver.worker.data.batch_order import BatchOrder, batches_of, dealt_rows
 
 #: A shard with more encoded values than this is encoded batch by batch, even if it is in memory.
-MAX_ENCODED = 1 << 26
+MAX_ENCODED_VALUES = 1 << 26
 
 
 class Shard:
@@ -53,7 +53,7 @@ class Shard:
 
     def __init__(self, job: Job, shard: int, source: Source) -> None:
         rows = source.select(dealt_rows(job.data, job.train.seed, shard, source.rows))
-        rows, self._left_out = usable_rows(rows, job.data.missing, _name_of(job, shard))
+        rows, self._dropped_row_count = usable_rows(rows, job.data.missing, _describe_shard(job, shard))
         self.rows = len(rows.x)
         self._job = job
         self._data = job.data
@@ -83,7 +83,7 @@ class Shard:
         rows = SelectedRows(self._x, self._y, self._weights)
         stats, moments = statistics_of(self._job, self._source, rows, is_for_framework)
         stats.shard = self._number
-        stats.left_out_rows = self._left_out
+        stats.left_out_rows = self._dropped_row_count
         return stats, moments
 
     def prepare(self, encoding: Encoding) -> None:
@@ -107,14 +107,14 @@ class Shard:
         if not self._x.is_dense and stats.features:
             self._x = Selection(with_features(self._x.matrix, stats.features), self._x.rows)
         self._encoding = encoding if encoding.changes else None
-        is_small = self.file is None and self.rows * encoding.width <= MAX_ENCODED
+        is_small = self.file is None and self.rows * encoding.width <= MAX_ENCODED_VALUES
         needs_conversion = encoding.changes or self._x.matrix.dtype != self._dtype
         if self.order.is_whole or (is_small and needs_conversion):
-            self._x = Selection(make_read_only(self._ready(self._x.read())))
+            self._x = Selection(make_read_only(self._encode(self._x.read())))
             self._encoding = None
 
     def _reorder_columns(self, names: Sequence[str]) -> None:
-        """Bring the columns into the order that they have at the first site."""
+        """Reorder the columns to match the first site."""
         local_names = self._source.columns
         if local_names == tuple(names) or sorted(local_names) != sorted(names) or not self._x.is_dense:
             return
@@ -125,7 +125,7 @@ class Shard:
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
         """Return these rows of the shard as the batch of a step."""
         # A slice always means all rows.
-        x = self._ready(self._x.read() if isinstance(rows, slice) else self._x.copy_rows(rows))
+        x = self._encode(self._x.read() if isinstance(rows, slice) else self._x.copy_rows(rows))
         return Batch(
             in_source_shape(x, self._source),
             self._y[rows],
@@ -143,11 +143,11 @@ class Shard:
         if self.file is not None:
             self.file.check()
 
-    def _ready(self, x: Features) -> Features:
-        return in_dtype(self._encoding.apply(x, self._categories) if self._encoding else x, self._dtype)
+    def _encode(self, x: Features) -> Features:
+        return cast_checked(self._encoding.apply(x, self._categories) if self._encoding else x, self._dtype)
 
 
-def _name_of(job: Job, shard: int) -> str:
+def _describe_shard(job: Job, shard: int) -> str:
     """Name a shard for the error that it has no usable rows."""
     if not job.data.sites:
         return f"shard {shard}"

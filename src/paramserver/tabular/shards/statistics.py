@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from paramserver.tabular.columns.reader import are_unique_texts
-from paramserver.tabular.encoding import categories_in
-from paramserver.tabular.shards.feature_moments import LARGE_SCALE, large_feature, moments
+from paramserver.tabular.columns.reader import is_mostly_unique_text
+from paramserver.tabular.encoding import count_categories
+from paramserver.tabular.shards.feature_moments import LARGE_SCALE, find_large_feature, moments
 from paramserver.tabular.shards.label_statistics import add_label_moments, class_sizes
 from paramserver.tabular.source import SelectedRows, Source
 from paramserver.tabular.sparse import HASHED_FEATURES
@@ -23,11 +23,11 @@ from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.notes import MAX_NOTES
 
 #: Maximum number of features to standardise. The moments of more would not fit in a message.
-MAX_STANDARDIZED = 1_000_000
+MAX_STANDARDIZED_FEATURES = 1_000_000
 #: Maximum number of column names that are sent.
 MAX_COLUMNS = 10_000
 #: If there are text columns, the scale of the numbers is estimated from this many rows.
-SCALE_ROWS = 10_000
+SCALE_SAMPLE_ROWS = 10_000
 #: A private model starts at zero and takes bounded steps, so it may never reach labels larger than this.
 LARGE_PRIVATE_LABEL = 5.0
 #: A column with at most this many distinct values never counts as identifying rows.
@@ -48,10 +48,10 @@ def statistics_of(
     """
     features = 0 if rows.x.matrix.shape[1] == HASHED_FEATURES else rows.x.matrix.shape[1]
     has_moments = job.data.needs_moments
-    if has_moments and features > MAX_STANDARDIZED:
+    if has_moments and features > MAX_STANDARDIZED_FEATURES:
         raise DataError(
-            f"the data have {features:,} features; data.standardize = true takes up to {MAX_STANDARDIZED:,}: set "
-            f"{how_to_set('data.standardize', False)}"
+            f"the data have {features:,} features; data.standardize = true takes up to "
+            f"{MAX_STANDARDIZED_FEATURES:,}: set {how_to_set('data.standardize', False)}"
         )
     names = _class_names(source, rows)
     label_type = source.label_type
@@ -72,9 +72,9 @@ def statistics_of(
         label=source.label,
         notes=(
             *source.notes,
-            *_withheld(job, source, rows),
-            *_unscaled(job, source, rows),
-            *(() if has_classes else _unscaled_label(job, source, rows)),
+            *_withheld_column_notes(job, source, rows),
+            *_feature_scale_notes(job, source, rows),
+            *(() if has_classes else _label_scale_notes(job, source, rows)),
         )[:MAX_NOTES],
         sparse=not rows.x.is_dense,
         source_rows=0 if job.data.sites else source.rows,
@@ -95,7 +95,7 @@ def _class_names(source: Source, rows: SelectedRows) -> list[str]:
     """Return the names of the classes in these rows, if the label is text."""
     if source.label_categories is None:
         return []
-    names = [*categories_in(rows.y, source.label_categories)]
+    names = [*count_categories(rows.y, source.label_categories)]
     if len(names) > MAX_CLASSES:
         raise DataError(
             f"the label {source.label!r} is text with {len(names):,} different values; up to {MAX_CLASSES:,} "
@@ -116,7 +116,7 @@ def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Cat
                 pb.Categories(column=column, values=() if many else sorted(categories), many=many, whole=whole)
             )
             continue
-        counts = {} if is_withheld else categories_in(x.column(column), categories)
+        counts = {} if is_withheld else count_categories(x.column(column), categories)
         if rest := len(counts) > MAX_CATEGORIES:
             counts = dict(sorted(sorted(counts.items(), key=lambda each: -each[1])[:MAX_CATEGORIES]))
         by_column.append(pb.Categories(column=column, values=counts, counts=counts.values(), rest=rest or is_withheld))
@@ -124,16 +124,16 @@ def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Cat
 
 
 def _identifies_rows(job: Job, source: Source, column: int) -> bool:
-    """Return whether the texts of a column, such as names or ids, would reveal the rows of a site."""
+    """Return whether the values of a text column, such as names or ids, would reveal the rows of a site."""
     is_allowed = not job.data.sites or not {*source.columns[column : column + 1]}.isdisjoint(job.data.categories)
     return not is_allowed and len(source.categories[column]) > max(FEW_IDENTIFIERS, IDENTIFYING_SHARE * source.rows)
 
 
-def _withheld(job: Job, source: Source, rows: SelectedRows) -> list[str]:
+def _withheld_column_notes(job: Job, source: Source, rows: SelectedRows) -> list[str]:
     """Return a note on each column whose values stay at this site, unless the source already has one."""
     columns = [column for column in sorted(source.categories) if _identifies_rows(job, source, column)]
     if source.notes:
-        columns = [column for column in columns if not are_unique_texts(source.categories[column], source.rows)]
+        columns = [column for column in columns if not is_mostly_unique_text(source.categories[column], source.rows)]
     return [
         f"column {name!r} has a different text in most rows of a site, so its texts stay there and get no features. If "
         f"they are names or ids, set ignore = [{name!r}]. If they may leave the site, set categories = [{name!r}]"
@@ -153,13 +153,13 @@ def _moments(source: Source, rows: SelectedRows) -> Moments:
     return total
 
 
-def _unscaled(job: Job, source: Source, rows: SelectedRows) -> tuple[str, ...]:
+def _feature_scale_notes(job: Job, source: Source, rows: SelectedRows) -> tuple[str, ...]:
     """Return a warning if the features are too large to train on without scaling."""
     _, sample = next(rows.x.blocks())
     if isinstance(sample, np.ndarray) and (source.categories or job.data.missing == "mean"):
-        sample = np.nan_to_num(sample[:SCALE_ROWS].astype(np.float64))
+        sample = np.nan_to_num(sample[:SCALE_SAMPLE_ROWS].astype(np.float64))
         sample[:, list(source.categories)] = 0
-    column = None if job.data.standardize else large_feature(sample)
+    column = None if job.data.standardize else find_large_feature(sample)
     if column is None:
         return ()
     public = "scale it with public numbers, see docs/privacy.md"
@@ -167,14 +167,14 @@ def _unscaled(job: Job, source: Source, rows: SelectedRows) -> tuple[str, ...]:
     return (f"{source.describe_column(column)} has large values, which make training slow or unstable: {advice}",)
 
 
-def _unscaled_label(job: Job, source: Source, rows: SelectedRows) -> tuple[str, ...]:
-    """Return a warning if the model predicts values that are too large or too small to learn in usual steps."""
+def _label_scale_notes(job: Job, source: Source, rows: SelectedRows) -> tuple[str, ...]:
+    """Return a warning if the model predicts values that are too large or too small for typical learning rates."""
     if job.privacy:
         is_large = not job.privacy.classes and np.abs(rows.y).mean() > LARGE_PRIVATE_LABEL
         note = "the label has large values, which clipped gradients learn slowly: scale it with public numbers"
         return (note,) if is_large else ()
     deviation = float(np.std(rows.y, dtype=np.float64))
-    if not _needs_usual_labels(job, source.label_type) or not deviation or 1 / LARGE_SCALE < deviation <= LARGE_SCALE:
+    if not _needs_scaled_labels(job, source.label_type) or not deviation or 1 / LARGE_SCALE < deviation <= LARGE_SCALE:
         return ()
     size = "large" if deviation > 1 else "small"
     divide = "divide it by its standard deviation first"
@@ -184,7 +184,7 @@ def _unscaled_label(job: Job, source: Source, rows: SelectedRows) -> tuple[str, 
     return (f"the label has {size} values, which most models learn slowly: {advice}",)
 
 
-def _needs_usual_labels(job: Job, label_type: str) -> bool:
+def _needs_scaled_labels(job: Job, label_type: str) -> bool:
     """Return whether the model predicts values, and learns large ones slowly."""
     use = job.task.use
     options = job.task.options

@@ -36,7 +36,7 @@ def adopt_labels(stats: pb.ShardStats, earlier: pb.DatasetStats, model: Model) -
     stats.names[:] = earlier.names
     stats.label_type = earlier.label_type or stats.label_type
     if earlier.label_deviation or stats.HasField("label_variance"):
-        # The earlier parameters predict labels that are scaled in the earlier way.
+        # Reuse the earlier label scaling, which the earlier parameters were trained with.
         stats.label_mean = earlier.label_mean
         stats.label_variance = (earlier.label_deviation or 1) ** 2
     return new
@@ -47,14 +47,14 @@ def adopt_categories(stats: pb.ShardStats, earlier: pb.DatasetStats) -> list[str
     by_column = {current.column: current for current in stats.categories}
     new = []
     adopted = [*earlier.categories]
-    for place, known in enumerate(earlier.categories):
+    for index, known in enumerate(earlier.categories):
         current = by_column.get(known.column, known)
         if not earlier.features:
             # The column is hashed, so any category has a key, and the list is only for display.
             many = current.many or known.many
             whole = current.whole and known.whole
             values = () if many else sorted({*current.values, *known.values})
-            adopted[place] = pb.Categories(column=known.column, values=values, many=many, whole=whole)
+            adopted[index] = pb.Categories(column=known.column, values=values, many=many, whole=whole)
         elif not known.rest:
             name = stats.columns[known.column] if stats.columns else known.column
             new += [f"{value!r} in column {name!r}" for value in sorted({*current.values} - {*known.values})]

@@ -22,7 +22,7 @@ from paramserver.server.storage.run_state import repair_state
 from paramserver.snapshots.files import stored_jobs
 from paramserver.system import disk
 from paramserver.system.new_files import make_private, write_text
-from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, write_theta
+from paramserver.tabular.saved_model import DATA_FILE, JOB_FILE, SCALING_FILE, THETA_FILE, write_theta
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import (
     DATA_FOLDER,
@@ -52,7 +52,9 @@ log = logging.getLogger(__name__)
 LOCK_TIMEOUT_S = 8.0
 
 #: The files that a run writes. Everything else in its directory belongs to the user.
-_RUN_FILES = frozenset((JOB, ORIGIN_FILE, DATA, SCALING, THETA, "theta.npz", HISTORY_FILE, TRACE_FILE, RESULT_FILE))
+_RUN_FILES = frozenset(
+    (JOB_FILE, ORIGIN_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, "theta.npz", HISTORY_FILE, TRACE_FILE, RESULT_FILE)
+)
 _CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
 _LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|failure\.txt")
 #: A file that a killed process was writing, see `new_files.atomically`.
@@ -152,7 +154,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     @property
     def has_script(self) -> bool:
         """Whether this is the run of a script."""
-        return '\n  "script": {' in read_text(self.path / JOB)
+        return '\n  "script": {' in read_text(self.path / JOB_FILE)
 
     @property
     def is_on_server(self) -> bool:
@@ -186,7 +188,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         with wrap_disk_errors(self.path):
             # Do this first, so that the result of a shorter job is never mistaken for this job's.
             (self.path / RESULT_FILE).unlink(missing_ok=True)
-            write_text(self.path / JOB, text)
+            write_text(self.path / JOB_FILE, text)
             write_origin(self.path, self.origin, text)
             self._remove_files(_CODE_FILES, but_named_in=text)
 
@@ -221,10 +223,10 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             RequestError: if the disk is full.
         """
         with wrap_disk_errors(self.path):
-            write_text(self.path / DATA, json.dumps(data.summary(), indent=2) + "\n")
+            write_text(self.path / DATA_FILE, json.dumps(data.summary(), indent=2) + "\n")
             scaling = {"mean": data.mean, "deviation": data.deviation}
             if arrays := {name: values for name, values in scaling.items() if values is not None}:
-                write_theta(self.path / SCALING, arrays)
+                write_theta(self.path / SCALING_FILE, arrays)
 
     def finish(
         self,
@@ -241,7 +243,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         with wrap_disk_errors(self.path):
             if theta:
                 write_theta(self.path / "theta.npz", theta)
-                write_theta(self.path / THETA, theta)
+                write_theta(self.path / THETA_FILE, theta)
             self.history.append([])
             if self.history.unwritten:
                 raise RequestError(f"{self.path / HISTORY_FILE}: the last part of the history could not be written")

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.system.new_files import write_text
-from paramserver.tabular.saved_model import JOB
+from paramserver.tabular.saved_model import JOB_FILE
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import LENGTH_KEYS, Job
 from paramserver.wire.security.keys import ensure_signing_key, is_signed, sign
@@ -90,7 +90,7 @@ def signed_record(run: Path) -> SignedRecord | None:
     """Return the job of a run and how it was started; None unless both can be read and have this user's signature."""
     # Without a key, `is_signed` raises an error, and nothing is trusted.
     with suppress(OSError, ValueError, TypeError, RequestError):
-        job = (run / JOB).read_text(encoding="utf-8")
+        job = (run / JOB_FILE).read_text(encoding="utf-8")
         origin = read_origin(run)
         if is_signed(_signed_text(job, origin), str(origin.signature)):
             return SignedRecord(_relocate_job(job, origin.folder, run.resolve()), origin)

@@ -11,7 +11,7 @@ from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.snapshot import Snapshot, whole_theta
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.tabular.linear_units import to_data_units
-from paramserver.tabular.saved_model import JOB, THETA, SavedModel, read_saved
+from paramserver.tabular.saved_model import JOB_FILE, THETA_FILE, SavedModel, read_saved
 from paramserver.training.directory.files import LOGS_FOLDER, STATE_FOLDER, result_entry
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.wire.errors import RequestError
@@ -30,15 +30,15 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
         RequestError: if there is no model yet.
     """
     # A stopped attempt writes its parameters too.
-    if not (folder / JOB).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):
+    if not (folder / JOB_FILE).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):
         return read_saved(folder), None
     snapshots = newest_snapshots(folder / STATE_FOLDER)
     if not snapshots:
-        if (folder / THETA).exists() or not (folder / LOGS_FOLDER).exists():
+        if (folder / THETA_FILE).exists() or not (folder / LOGS_FOLDER).exists():
             return read_saved(folder), None
         raise RequestError(f"the run in {folder} is not finished, and has no snapshot with parameters yet")
     first = snapshots[0]
-    job = Job.from_json((folder / JOB).read_text(encoding="utf-8"))
+    job = Job.from_json((folder / JOB_FILE).read_text(encoding="utf-8"))
     assert first.engine is not None
     steps = first.engine.finished_steps
     total = first.engine.total_steps

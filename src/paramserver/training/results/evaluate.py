@@ -14,7 +14,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, loss_of, metrics
 from paramserver.models.model import evaluate as evaluate_model
-from paramserver.tabular.linear_units import is_converted, to_data_units
+from paramserver.tabular.linear_units import needs_unit_conversion, to_data_units
 from paramserver.tabular.shards import scoring
 from paramserver.tabular.training_data import encoding_of
 from paramserver.v1 import paramserver_pb2 as pb
@@ -39,7 +39,7 @@ def open_test(job: Job, status: pb.StatusResponse, access: Access, model: Model 
 def in_data_units(status: pb.StatusResponse, theta: dict[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
     """Return the parameters of the job in a status as users get them, see `linear_units`."""
     job = Job.from_json(status.job_json)
-    return to_data_units(job, encoding_of(job, status), theta) if is_converted(job) else theta
+    return to_data_units(job, encoding_of(job, status), theta) if needs_unit_conversion(job) else theta
 
 
 def scores_of_sites(status: pb.StatusResponse) -> dict[str, float]:

@@ -16,8 +16,8 @@ from paramserver.client.connection.updates import Point, Validation
 from paramserver.client.privacy import Privacy, privacy_of, statements_of
 from paramserver.client.progress.words import scores_text, short_seconds
 from paramserver.models.model import Model
-from paramserver.tabular.linear_units import is_converted
-from paramserver.tabular.saved_model import DATA, JOB, SCALING, read_saved
+from paramserver.tabular.linear_units import needs_unit_conversion
+from paramserver.tabular.saved_model import DATA_FILE, JOB_FILE, SCALING_FILE, read_saved
 from paramserver.tabular.training_data import TrainingData
 from paramserver.training.directory.files import RESULT_FILE, TRACE_FILE
 from paramserver.training.directory.history import as_validation, read_history
@@ -158,7 +158,7 @@ class Result:
 
     def summary(self) -> dict[str, Any]:
         """Return the content of `result.json`: everything except parameters and history."""
-        is_scaled = self.data is not None and self.data.deviation is not None and not is_converted(self.job)
+        is_scaled = self.data is not None and self.data.deviation is not None and not needs_unit_conversion(self.job)
         return {
             "status": self.status,
             "cause": self.cause,
@@ -177,7 +177,7 @@ class Result:
             "theta_sha256": self.theta_sha256,
             "platforms": self.platforms,
             "unrepeatable": self.unrepeatable,
-            "scaling": {"file": SCALING, "features": "(x - mean) / deviation"} if is_scaled else None,
+            "scaling": {"file": SCALING_FILE, "features": "(x - mean) / deviation"} if is_scaled else None,
             "run": None if self.run is None else str(self.run),
         }
 
@@ -205,7 +205,7 @@ def read_result(run: Path, job: Job, model: Model) -> Result:
     """
     _, encoding, theta = read_saved(run)
     try:
-        notes = tuple(json.loads((run / DATA).read_text(encoding="utf-8"))["notes"])
+        notes = tuple(json.loads((run / DATA_FILE).read_text(encoding="utf-8"))["notes"])
         return replace(
             _read_summary(run, job),
             theta=theta,
@@ -225,8 +225,8 @@ def read_without_model(run: Path) -> Result:
     Raises:
         RequestError: if the directory has no run that has ended, or a file is damaged.
     """
-    if not (run / JOB).is_file():
-        why = f"has no {JOB}" if run.is_dir() else "is not a directory"
+    if not (run / JOB_FILE).is_file():
+        why = f"has no {JOB_FILE}" if run.is_dir() else "is not a directory"
         raise RequestError(f"{run} {why}; the run directory of `paramserver train` or ps.train is expected")
     if not (run / RESULT_FILE).exists():
         raise RequestError(
@@ -234,7 +234,7 @@ def read_without_model(run: Path) -> Result:
             "training ends, or name the run directory"
         )
     try:
-        return _read_summary(run, Job.from_json((run / JOB).read_text(encoding="utf-8")))
+        return _read_summary(run, Job.from_json((run / JOB_FILE).read_text(encoding="utf-8")))
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError, JobError) as error:
         raise RequestError(f"the files of the run in {run} cannot be read: {error}") from None
 

@@ -31,15 +31,23 @@ from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, call
 from paramserver.system.new_files import write_text
-from paramserver.tabular.columns.column_roles import EVERY
-from paramserver.tabular.encoding import Encoding, log_unknown
+from paramserver.tabular.columns.column_roles import ALL_FEATURES
+from paramserver.tabular.encoding import Encoding, warn_of_unknown_categories
 from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
 from paramserver.tabular.readers.formats import known_columns, open_source
 from paramserver.tabular.readers.memory import open_table
-from paramserver.tabular.saved_model import DATA, JOB, SCALING, THETA, SavedModel, publishable, write_theta
+from paramserver.tabular.saved_model import (
+    DATA_FILE,
+    JOB_FILE,
+    SCALING_FILE,
+    THETA_FILE,
+    SavedModel,
+    redact_private_model,
+    write_theta,
+)
 from paramserver.tabular.shards.scoring import batch_without_labels, read_test
 from paramserver.tabular.source import EmptyCell, Source
-from paramserver.tabular.sparse import hashed
+from paramserver.tabular.sparse import hash_categories
 from paramserver.tabular.training_data import encoding_of, predicts_classes
 from paramserver.training.client import Client
 from paramserver.training.directory.files import job_text
@@ -65,7 +73,12 @@ PRIOR_RATING_COUNT = 20
 PRIVACY_FILE = "privacy.json"
 #: The files of a saved model. Its own code is in `model-HASH.pickle`.
 _MODEL_FILE_PATTERN = re.compile(
-    "|".join([*map(re.escape, (JOB, DATA, SCALING, THETA, ORIGIN_FILE, PRIVACY_FILE)), r"model-[0-9a-f]{32}\.pickle"])
+    "|".join(
+        [
+            *map(re.escape, (JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, ORIGIN_FILE, PRIVACY_FILE)),
+            r"model-[0-9a-f]{32}\.pickle",
+        ]
+    )
 )
 
 #: In JSON: the user and the password of a URL, and the query of a URL of a cloud storage, which may hold a token.
@@ -100,7 +113,7 @@ class TrainedModel:
 
     def __init__(self, model: Model, job: Job, encoding: Encoding, theta: dict[str, Array]) -> None:
         if job.privacy is not None:
-            job, encoding, theta = publishable(SavedModel(job, encoding, theta))
+            job, encoding, theta = redact_private_model(SavedModel(job, encoding, theta))
         self.model = model
         self.job = job
         #: The parameters by name. Those of a built-in linear model apply to the data as it is, without scaling.
@@ -203,7 +216,7 @@ class TrainedModel:
         if self.job.task.use != "matrix_factorization":
             raise ModelError(f"only a matrix_factorization recommends items, and this model is {self.job.task.name}")
         # `hash` lists the column of the users first, then that of the items.
-        order = [*stats.columns] if self.job.data.hash == [EVERY] else self.job.data.hash
+        order = [*stats.columns] if self.job.data.hash == [ALL_FEATURES] else self.job.data.hash
         users, items = sorted(stats.categories, key=lambda each: order.index(stats.columns[each.column]))
         columns = [stats.columns[each.column] for each in (users, items)]
         if items.many:
@@ -218,7 +231,7 @@ class TrainedModel:
         values = self.predict(
             dict(zip(columns, ([_id_text(user)] * len(candidates), candidates.tolist()), strict=True))
         ).ravel()
-        keys = hashed(columns[1], candidates.tolist(), np.arange(len(candidates)))
+        keys = hash_categories(columns[1], candidates.tolist(), np.arange(len(candidates)))
         known = self.theta["factors.keys"]
         row_indices = np.minimum(np.searchsorted(known, keys), len(known) - 1)
         evidence = self.model.evidence(self.theta["factors.rows"][row_indices])  # type: ignore[attr-defined]
@@ -352,7 +365,7 @@ class TrainedModel:
             if output.shape[:1] != (batch.n,):
                 raise ModelError(f"{method} returned shape {output.shape} for {batch.n} rows")
             yield output
-        log_unknown(unknown)
+        warn_of_unknown_categories(unknown)
 
     @property
     def _training_theta(self) -> dict[str, Array]:
@@ -388,17 +401,17 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
         OSError, RequestError: if it cannot be written.
     """
     # A saved model is passed on to others.
-    write_text(folder / JOB, _redacted_job_text(saved.job))
-    write_text(folder / DATA, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
+    write_text(folder / JOB_FILE, _redacted_job_text(saved.job))
+    write_text(folder / DATA_FILE, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
     if arrays := saved.encoding.scaling_tensors:
-        write_theta(folder / SCALING, arrays)
-    write_theta(folder / THETA, saved.theta)
+        write_theta(folder / SCALING_FILE, arrays)
+    write_theta(folder / THETA_FILE, saved.theta)
 
 
 def _warn_of_secrets(folder: Path) -> None:
     """Make a saved model private if it has a secret. Refusing to save could lose the result of a long training."""
     content = b""
-    for file in (folder / JOB, *folder.glob(f"*{session_objects.SUFFIX}")):
+    for file in (folder / JOB_FILE, *folder.glob(f"*{session_objects.SUFFIX}")):
         with file.open("rb") as opened:
             content += opened.read(_SECRET_SCAN_BYTES)
     if key_search()(content) or any(pattern.search(content) for pattern in _SECRET_PATTERNS):

@@ -15,7 +15,7 @@ from paramserver.launch.ranks.leader import Leader
 from paramserver.server.storage.untrusted_state import keep_only_snapshots
 from paramserver.system.cores import usable_cores, visible_gpus
 from paramserver.system.disk import FOLDER_LOCK
-from paramserver.tabular.saved_model import JOB
+from paramserver.tabular.saved_model import JOB_FILE
 from paramserver.training.client import Client
 from paramserver.training.directory.files import job_text, read_text
 from paramserver.training.directory.run_directory import RunDirectory
@@ -41,7 +41,7 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
         JobFailed: if the script has failed or was stopped.
     """
     if launch.group and launch.group.rank:
-        follow(launch, job, job.folder, lambda: read_text(launch.run / JOB) == job_text(job))
+        follow(launch, job, job.folder, lambda: read_text(launch.run / JOB_FILE) == job_text(job))
         return
     has_ranks = bool(launch.group or launch.hosts)
     with ExitStack() as directory_stack, lead_run(launch, job, job.folder) as leader, ExitStack() as stack:

@@ -22,7 +22,7 @@ from paramserver.tabular.readers.formats import column_choice
 from paramserver.tabular.readers.memory import open_table, write_table
 from paramserver.tabular.recipes import Sections
 from paramserver.tabular.saved_model import SavedModel, write_theta
-from paramserver.tabular.solvers import rows_in
+from paramserver.tabular.solvers import count_lines
 from paramserver.tabular.source import Source
 from paramserver.tabular.warm_start import START_FILE
 from paramserver.training.directory.files import DATA_FOLDER
@@ -129,7 +129,7 @@ class Arguments:
         if self._shard_sizes:
             self._section("data").update(keys_for(self._shard_sizes, settings))
         x = source[0] if isinstance(source, tuple) and source else source
-        rows = rows_of(x) or rows_in(base / self._section("data")["source"])
+        rows = rows_of(x) or count_lines(base / self._section("data")["source"])
         use = self._objects.get(("task", "use"), self._section("task")["use"])
         start = self._objects.get(("task", "start"))
         earlier = start.job if isinstance(start, SavedModel) else None

@@ -23,7 +23,7 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.tabular import solvers
 from paramserver.tabular.recipes import Sections
-from paramserver.tabular.solvers import positive_or_zero, rows_in
+from paramserver.tabular.solvers import count_lines, positive_or_zero
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.optimizer_section import ADAMW_DECAY, ALL_OPTIONS, OPTIMIZER_OPTIONS, RATES, OptimizerSection
 from paramserver.wire.job.schema import DataSection, Job
@@ -59,7 +59,7 @@ def complete(job: Job, access: Access) -> Job:
     if job.data.model_fields_set == {*DataSection.model_fields}:
         return job
     sections = job.model_dump(exclude_unset=True)
-    fill_in(sections, job.task.use, rows_in(access.base / job.data.source), access)
+    fill_in(sections, job.task.use, count_lines(access.base / job.data.source), access)
     return Job.from_dict(sections).with_all_set()
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.tabular.saved_model import JOB
+from paramserver.tabular.saved_model import JOB_FILE
 from paramserver.wire.errors import JobError, RequestError
 from paramserver.wire.job.privacy import SCORES_PRIVATE_ROWS
 
@@ -56,7 +56,9 @@ class PrivateCall:
         self._run = _directory(settings.get("run"))
         self._initial = _digests(initial) if self._is_private else set()
         earlier_runs = {_run_by_tensor_digest[digest] for digest in self._initial & _run_by_tensor_digest.keys()}
-        if earlier_runs and not (self._run is not None and earlier_runs == {self._run} and (self._run / JOB).exists()):
+        if earlier_runs and not (
+            self._run is not None and earlier_runs == {self._run} and (self._run / JOB_FILE).exists()
+        ):
             raise RequestError(
                 "these parameters were already trained with privacy, and the ε of this call would not cover the "
                 "earlier one. Start from new parameters and train all epochs in one call, or give every call the same "

@@ -14,12 +14,12 @@ import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
 from paramserver.models.loading.error_text import safe_error_text
-from paramserver.tabular.columns.column_roles import ColumnChoice, cleaned
+from paramserver.tabular.columns.column_roles import ColumnChoice, clean_names
 from paramserver.tabular.readers.parts import TableFile, open_parts
 from paramserver.tabular.readers.text.csv_dialect import NUMBER, is_year, sniff
 from paramserver.tabular.readers.text.streams import open_decompressed, read_from
 from paramserver.tabular.readers.unsupported import unsupported
-from paramserver.tabular.source import Source, place_in
+from paramserver.tabular.source import Source, row_locator
 from paramserver.wire.errors import DataError
 
 #: Number of bytes at the start of a file that determine its dialect.
@@ -56,7 +56,7 @@ class CsvFile(TableFile):
             raise unsupported(path, "its first line does not look like a row of a csv file")
         self._dialect = dialect
         self.decimal = dialect.decimal
-        super().__init__(table, path, cleaned(dialect.names) or [*map(str, range(dialect.width))])
+        super().__init__(table, path, clean_names(dialect.names) or [*map(str, range(dialect.width))])
         self.has_header = bool(dialect.names) or len(self.names) > dialect.width
         self.notes: tuple[str, ...] = ()
         if any(NUMBER.fullmatch(name) and not is_year(name) for name in dialect.names):
@@ -156,7 +156,7 @@ def open_csv(path: Path, parts: Sequence[Path], choice: ColumnChoice) -> Source:
 
     def place(row: int) -> str:
         places = (line for file in files for line, _ in file.rows())
-        return next(islice(places, row, None), place_in(str(path))(row))
+        return next(islice(places, row, None), row_locator(str(path))(row))
 
     source = open_parts(path, files, choice, place)
     source.notes += first.notes

@@ -20,7 +20,7 @@ from pyarrow import csv as arrow_csv
 
 from paramserver.models.loading.error_text import safe_repr
 from paramserver.system.cores import usable_cores
-from paramserver.tabular.columns.cells import plain, to_numpy
+from paramserver.tabular.columns.cells import to_numpy, to_plain_array
 from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.readers.npy_folder import cached_source
 from paramserver.tabular.readers.text.streams import open_decompressed, read_lines
@@ -158,7 +158,7 @@ def parse(text: bytes) -> Rows | None:
         )
     except pa.ArrowInvalid:
         return None
-    indices, numbers = (to_numpy(plain(column)) for column in table.columns)
+    indices, numbers = (to_numpy(to_plain_array(column)) for column in table.columns)
     is_pair = indices >= 0
     heads = np.flatnonzero(~is_pair)
     is_unsorted = (is_pair[1:] & (indices[1:] <= indices[:-1])).any()
