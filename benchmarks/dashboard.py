@@ -18,9 +18,9 @@ from bokeh.client.session import pull_session
 
 from benchmarks.rounds import constant_job
 from paramserver.client.progress.view import View
-from paramserver.dashboard.process import dashboard_of
+from paramserver.dashboard.process import run_dashboard
 from paramserver.launch.local.cluster import LocalCluster
-from paramserver.launch.local.processes import START_S
+from paramserver.launch.local.processes import START_TIMEOUT_S
 from paramserver.system.processes import start_command
 from paramserver.training.client import Client
 
@@ -36,7 +36,7 @@ SETTLE_S = 2.0
 @contextmanager
 def open_page(server: str, viewer: str) -> Iterator[None]:
     """Run the dashboard of a server, and keep its page open."""
-    with dashboard_of(server) as link:
+    with run_dashboard(server) as link:
         if viewer == "browser":
             from benchmarks.browser import chromium
 
@@ -90,7 +90,7 @@ def main() -> None:
     print(f"viewer: {VIEWERS[given.viewer]}")
     job = constant_job(given.size, given.workers, train={"steps": 10**8}, server={"durability": "none"})
     times: dict[bool, list[float]] = {False: [], True: []}
-    with LocalCluster(given.workers) as cluster, Client(cluster.address, START_S, cluster.check) as client:
+    with LocalCluster(given.workers) as cluster, Client(cluster.address, START_TIMEOUT_S, cluster.check) as client:
         cluster.wait_for_workers(client)
         client.submit(job)
         while not View(client.status()).step:

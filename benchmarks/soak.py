@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from paramserver import Client, Job
 from paramserver.launch.local.cluster import LocalCluster
-from paramserver.launch.local.processes import START_S
+from paramserver.launch.local.processes import START_TIMEOUT_S
 from paramserver.wire.tensors.layout import Array, theta_sha256
 
 #: θ has 3 MB, which is two chunks in messages.
@@ -184,7 +184,7 @@ def main() -> int:
         sys.stderr = (folder / "said.log").open("w", encoding="utf-8")
         with (
             LocalCluster(WORKERS, folder / "logs", folder, folder / "state", 10**6, "mixed") as cluster,
-            Client(cluster.address, START_S, cluster.check) as client,
+            Client(cluster.address, START_TIMEOUT_S, cluster.check) as client,
         ):
             cluster.wait_for_workers(client)
             server = cluster.pids()["server"]

@@ -51,10 +51,10 @@ class Privacy:
         return f"ε = {math.ceil(100 * self.epsilon) / 100:.2f}, δ = {self.delta:g}"
 
     def __str__(self) -> str:
-        return "\n".join(statements_of(self))
+        return "\n".join(describe_guarantee(self))
 
 
-def statements_of(privacy: Privacy) -> list[str]:
+def describe_guarantee(privacy: Privacy) -> list[str]:
     """Describe a guarantee: its bound, its neighbouring data sets, and what it does not cover."""
     return [
         f"{privacy.bound} for {privacy.steps} steps",
@@ -70,7 +70,7 @@ def privacy_of(job: Job, rows: int) -> Privacy | None:
     rate = expected_batch_size(job.data.batch_size, rows) / rows
     steps = total_steps(job, [rows])
     return Privacy(
-        epsilon_of(rate, settings.noise, steps, settings.delta),
+        compute_epsilon(rate, settings.noise, steps, settings.delta),
         settings.delta,
         settings.noise,
         settings.clip,
@@ -109,7 +109,7 @@ def noise_for(epsilon: float, *, rows: int, batch_size: int, epochs: float, delt
 
 
 @lru_cache
-def epsilon_of(rate: float, noise: float, steps: int, delta: float) -> float:
+def compute_epsilon(rate: float, noise: float, steps: int, delta: float) -> float:
     """Return an upper bound on ε for `steps` Gaussian mechanisms on Poisson samples.
 
     The first bound is that of Rényi differential privacy (Mironov, Talwar and Zhang 2019). The privacy loss

@@ -25,13 +25,13 @@ from paramserver.wire.security.keys import key_file, old_key_file
 log = logging.getLogger(__name__)
 
 #: Files above this size are not sent.
-LARGE_BYTES = 10**7
-_TOO_LARGE = f"it is larger than {LARGE_BYTES // 10**6} MB"
+MAX_FILE_BYTES = 10**7
+_TOO_LARGE_REASON = f"it is larger than {MAX_FILE_BYTES // 10**6} MB"
 
 #: Names of files that usually hold a key.
 _KEY_NAMES = ("key", "*[._-]key", "*.pem", "*.crt", "id_rsa*", "id_ecdsa*", "id_ed25519*")
 #: A folder with one of these sets of entries is an environment of Python, the state of a server, or a run directory.
-_MARKERS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "address"), ("job.json", "lock"))
+_SPECIAL_FOLDER_MARKERS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "address"), ("job.json", "lock"))
 
 
 def with_project(job: Job) -> Job:
@@ -45,18 +45,18 @@ def with_project(job: Job) -> Job:
     """
     folder = job.folder.resolve()
     try:
-        code = _code_of(job, folder)
+        code = _find_code_files(job, folder)
         # If only the workers have the model, they must run it in their own folders.
-        files, stayed = _choose_files(job, folder, code) if code or not is_custom(job.task.use) else (code, {})
-        if with_keys := _with_keys(folder, files, code):
+        files, excluded = _choose_files(job, folder, code) if code or not is_custom(job.task.use) else (code, {})
+        if with_keys := _find_files_with_keys(folder, files, code):
             files = files - with_keys
-            stayed = stayed | dict.fromkeys(with_keys, "it contains a key")
+            excluded = excluded | dict.fromkeys(with_keys, "it contains a key")
         if not files:
             return job.with_archive("", b"")
-        data = pack(folder, files, stayed)
+        data = pack(folder, files, excluded)
     except OSError as error:
         raise RequestError(f"the files of the job cannot be sent: {error}") from None
-    large = [name for name, why in stayed.items() if why == _TOO_LARGE]
+    large = [name for name, why in excluded.items() if why == _TOO_LARGE_REASON]
     more = ", …" if len(large) > 3 else ""
     note = f"; workers need their own copy of {', '.join(large[:3])}{more}" if large else ""
     level = logging.WARNING if large and job.is_script else logging.INFO
@@ -64,7 +64,7 @@ def with_project(job: Job) -> Job:
     return job.with_archive(hashlib.sha256(data).hexdigest(), data)
 
 
-def _with_keys(folder: Path, files: set[str], code: set[str]) -> set[str]:
+def _find_files_with_keys(folder: Path, files: set[str], code: set[str]) -> set[str]:
     """Return the files that contain a key; raise `RequestError` if the job needs one of them as code."""
     has_key = key_search()
     with_keys = {name for name in files if has_key((folder / name).read_bytes())}
@@ -78,15 +78,17 @@ def _with_keys(folder: Path, files: set[str], code: set[str]) -> set[str]:
     return with_keys
 
 
-def _code_of(job: Job, folder: Path) -> set[str]:
+def _find_code_files(job: Job, folder: Path) -> set[str]:
     """Return the files in the folder that the job names as code, and those that they import."""
     if job.script is not None:
         origins = [job.task.use, job.script.module]
     else:
-        origins = [name.rpartition(":")[0] for name in (job.task.use, *custom_methods(job).values(), *_data_of(job))]
+        origins = [
+            name.rpartition(":")[0] for name in (job.task.use, *custom_methods(job).values(), *_data_file_names(job))
+        ]
     code = set()
     for file in {each.file for origin in origins if origin for each in sources_of(origin, folder).values()}:
-        name = _name_in(folder, file)
+        name = _relative_name(folder, file)
         if is_sendable_path(name):
             code.add(name)
         else:
@@ -94,19 +96,19 @@ def _code_of(job: Job, folder: Path) -> set[str]:
     return code
 
 
-def _data_of(job: Job) -> list[str]:
+def _data_file_names(job: Job) -> list[str]:
     names = [job.data.file_of(key) for key in ("source", "label", "validation", "test")]
     return [name for name in (*names, job.task.start) if name and isinstance(name, str)]
 
 
-def _name_in(folder: Path, path: Path) -> str:
+def _relative_name(folder: Path, path: Path) -> str:
     path = Path(os.path.abspath(path))
     return path.relative_to(folder).as_posix() if path.is_relative_to(folder) else ""
 
 
 def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str, str]]:
     """Return the files that travel, and the reason for each file or folder that stays."""
-    named = [*filter(is_sendable_path, (_name_in(folder, folder / name) for name in _data_of(job)))]
+    named = [*filter(is_sendable_path, (_relative_name(folder, folder / name) for name in _data_file_names(job)))]
     if job.data.sites or job.privacy is not None:
         return code, dict.fromkeys(named, "a job with sites or privacy never sends data")
     is_home = Path(os.path.expanduser("~")).resolve().is_relative_to(folder)
@@ -124,15 +126,15 @@ def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dic
         ):
             return {*sizes}, {name: why for name, why in reasons.items() if why and name not in code}
         if job.is_script:
-            raise RequestError(_too_large(folder, sizes))
+            raise RequestError(_too_large_message(folder, sizes))
         if only is None:
-            log.warning("%s. This job takes only the files that it names or imports", _too_large(folder, sizes))
+            log.warning("%s. This job takes only the files that it names or imports", _too_large_message(folder, sizes))
     return code, dict.fromkeys(
         named, f"the data has more than {MAX_PROJECT_FILES} files or {MAX_PROJECT_BYTES // 10**6} MB"
     )
 
 
-def _too_large(folder: Path, sizes: dict[str, int]) -> str:
+def _too_large_message(folder: Path, sizes: dict[str, int]) -> str:
     total = Counter[str]()
     count = Counter[str]()
     for name, size in sizes.items():
@@ -169,27 +171,27 @@ def _walk(
         if not is_sendable_path(name) or part == "__pycache__" or not os.path.exists(path):
             continue
         is_ignored = is_excluded(rules, name, path.is_dir()) if ignored is None else name in ignored
-        why = ".gitignore lists it" if is_ignored else _why_stays(path, folder)
+        why = ".gitignore lists it" if is_ignored else _exclusion_reason(path, folder)
         if why or not path.is_dir():
             yield name, why
         else:
             yield from _walk(folder, f"{name}/", ignored, rules, only)
 
 
-def _why_stays(path: Path, folder: Path) -> str:
+def _exclusion_reason(path: Path, folder: Path) -> str:
     if path.is_symlink() and (path.is_dir() or not path.resolve().is_relative_to(folder)):
         return "it is a link"
     if not os.access(path, os.R_OK) or not (path.is_dir() or path.is_file()):
         return "it cannot be read"
     if path.is_dir():
-        return "it holds runs or installed packages" if path.name == "runs" or _is_marked(path) else ""
+        return "it holds runs or installed packages" if path.name == "runs" or _is_special_folder(path) else ""
     if _may_be_key(path):
         return "it may be a key"
-    return _TOO_LARGE if path.stat().st_size > LARGE_BYTES else ""
+    return _TOO_LARGE_REASON if path.stat().st_size > MAX_FILE_BYTES else ""
 
 
-def _is_marked(folder: Path) -> bool:
-    return any(all((folder / name).exists() for name in mark) for mark in _MARKERS)
+def _is_special_folder(folder: Path) -> bool:
+    return any(all((folder / name).exists() for name in mark) for mark in _SPECIAL_FOLDER_MARKERS)
 
 
 def _may_be_key(path: Path) -> bool:
@@ -203,14 +205,14 @@ def why_protected(folder: Path, name: str) -> str:
     """Return why a worker's file must not be written to this place in the user's folder; empty if it may be."""
     path = folder / name
     real = folder.resolve()
-    if any(_is_marked(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
+    if any(_is_special_folder(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
         return "is in a Python environment, a run directory or a state directory"
     if not path.is_file():
         return ""
     if path.stat().st_size > MAX_PROJECT_BYTES:
         return f"would replace a file of more than {MAX_PROJECT_BYTES // 10**6} MB"
     with path.open("rb") as file:
-        content = file.read(LARGE_BYTES)
+        content = file.read(MAX_FILE_BYTES)
     if _may_be_key(path) or key_search()(content):
         return "would replace a key"
     return "would replace a program" if content.startswith((b"#!", b"\x7fELF")) else ""

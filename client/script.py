@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.client.connection.client import ENDED, ControlClient
+from paramserver.client.connection.client import FINAL_STATES, ControlClient
 from paramserver.client.project import why_protected
 from paramserver.models.files.archive import unpack, unpack_results
 from paramserver.models.loading.imported_files import sources_of
@@ -30,7 +30,7 @@ from paramserver.wire.security.printable import printable, printable_output
 
 log = logging.getLogger(__name__)
 
-_POLL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 
 
 def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = False, **settings: object) -> Job:
@@ -95,7 +95,7 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
     joins_running_job = False
     if (earlier := _look_up(client, job_id)) is not None:
         after = earlier.newest
-        joins_running_job = has_own_worker and to_word(pb.JobState, earlier.job.state) not in ENDED
+        joins_running_job = has_own_worker and to_word(pb.JobState, earlier.job.state) not in FINAL_STATES
     try:
         client.submit(job, job_id, name=name)
         if detach:
@@ -137,7 +137,7 @@ def _choose_id(client: ControlClient, job: Job) -> str:
         return versioned_id
     if (earlier := _look_up(client, command_id)) is None or not (sent := client.files(command_id)):
         return command_id
-    if to_word(pb.JobState, earlier.job.state) in ENDED:
+    if to_word(pb.JobState, earlier.job.state) in FINAL_STATES:
         results = client.files(command_id, returned=True, unless_fetched=True, is_preview=True)
         try:
             if not unpack_results(results).files:
@@ -198,9 +198,9 @@ def _follow(client: ControlClient, job: Job, job_id: str, after: int) -> pb.Read
             has_waited = True
             log.warning("job %s waits for its turn: %s", reply.job.name, client.status(job_id).reason)
         if not reply.output:
-            if to_word(pb.JobState, reply.job.state) in ENDED:
+            if to_word(pb.JobState, reply.job.state) in FINAL_STATES:
                 return reply
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def _show(piece: pb.Output, text: str) -> None:

@@ -33,7 +33,7 @@ from paramserver.server.rpc.training_service import TrainingService
 from paramserver.server.rpc.unary import service as unary
 from paramserver.server.storage.key_list import KeyList
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.system.new_files import PRIVATE, write_text
+from paramserver.system.new_files import PRIVATE_MODE, write_text
 from paramserver.system.signals import on_end
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.v1.pull_push_pb2_grpc import add_ParameterServiceServicer_to_server
@@ -159,7 +159,7 @@ async def serve(
     if state is not None:
         # This file is optional, so ignore errors such as a full disk.
         with contextlib.suppress(OSError):
-            write_text(state / ADDRESS_FILE, address_for_clients(address), PRIVATE)
+            write_text(state / ADDRESS_FILE, address_for_clients(address), PRIVATE_MODE)
     services = add_services(server, jobs, channels, keys)
     health = HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(health, server)

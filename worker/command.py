@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from paramserver.system.cores import automatic_processes
-from paramserver.system.signals import ENDING, exit_now, handle
+from paramserver.system.signals import TERMINATION_SIGNALS, exit_now, handle
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.wire.command_line import LogFormat, LogFormatOption
 from paramserver.wire.errors import ParamserverError, exit_status
@@ -176,7 +176,7 @@ def _run_worker(options: WorkerOptions, is_insecure: bool) -> int:
         use_no_key()
         log.warning("--insecure: any server that answers at %s can decide what this worker runs", options.server)
     worker = WorkerSupervisor(options)
-    for number in ENDING:
+    for number in TERMINATION_SIGNALS:
         handle(number, lambda *_: worker.stop())
     try:
         return worker.run()

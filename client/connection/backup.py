@@ -9,7 +9,7 @@ from pathlib import Path
 
 from paramserver.client.connection.retry import RetryPolicy, open_channel
 from paramserver.system.disk import sync_folder
-from paramserver.system.new_files import PRIVATE, create
+from paramserver.system.new_files import PRIVATE_MODE, create
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import BackupServiceStub
@@ -63,7 +63,7 @@ def _write_files(replies: Iterator[pb.BackupResponse], folder: Path) -> None:
             raise ProtocolError(f"the server has sent the file {path[:255]!r}, which cannot be part of a backup")
         for parent in reversed(Path(path).parents):
             (folder / parent).mkdir(mode=0o700, exist_ok=True)
-        with create(folder / path, PRIVATE) as file:
+        with create(folder / path, PRIVATE_MODE) as file:
             file.writelines(piece.payload for piece in pieces)
             file.flush()
             os.fsync(file.fileno())

@@ -15,7 +15,13 @@ import grpc
 
 from paramserver.client.connection.ownership import warn_of_other_key
 from paramserver.client.connection.pulled import assemble
-from paramserver.client.connection.retry import ABSENT_S, RetryPolicy, meter_from, open_channel, replies
+from paramserver.client.connection.retry import (
+    OUTAGE_TIMEOUT_S,
+    RetryPolicy,
+    open_channel,
+    start_receive_meter,
+    stream_replies,
+)
 from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.connection.updates import Update, as_update
 from paramserver.client.project import with_project
@@ -48,16 +54,16 @@ from paramserver.wire.transport.address import Server, addresses_of, check_name,
 log = logging.getLogger(__name__)
 
 #: Pause between attempts to read the address of a server.
-_POLL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 
 #: `watch` opens a new stream after this time without an update, to find out whether the server is still up.
-_SILENCE_S = 60.0
+_WATCH_IDLE_TIMEOUT_S = 60.0
 
 #: How long an interrupted client waits for its connection to close.
-_CLOSE_S = 1.0
+_CLOSE_TIMEOUT_S = 1.0
 
 #: Final states of a job.
-ENDED = frozenset({"done", "failed", "stopped"})
+FINAL_STATES = frozenset({"done", "failed", "stopped"})
 
 
 class Checkpoint(NamedTuple):
@@ -79,7 +85,7 @@ class ControlClient:
     """
 
     #: Seconds to wait for a server that is known to exist; 10 minutes unless you set it.
-    absent_s = ABSENT_S
+    absent_s = OUTAGE_TIMEOUT_S
     #: Whether `submit` and `resume` send the code and the small data of a job file. Turn it off if workers have a copy.
     sends_files = True
 
@@ -114,7 +120,7 @@ class ControlClient:
         # A signal can interrupt gRPC while it holds a lock or starts a thread. Its channel then never closes.
         closing = threading.Thread(target=self.close, name="close", daemon=True)
         closing.start()
-        closing.join(_CLOSE_S)
+        closing.join(_CLOSE_TIMEOUT_S)
 
     def check(self) -> None:
         """Call the function `check` of this client, if it has one."""
@@ -257,7 +263,7 @@ class ControlClient:
         request = pb.ReadFilesRequest(job_id=job, **which)
 
         def read(left_s: float) -> Iterator[pb.ReadFilesResponse]:
-            for reply in replies(self._files.ReadFiles(request), left_s, self.address):
+            for reply in stream_replies(self._files.ReadFiles(request), left_s, self.address):
                 self._check_owner(job, reply.key)
                 yield reply
 
@@ -279,7 +285,7 @@ class ControlClient:
         request = pb.StatusRequest(job_id=job_id)
 
         def attempt(left_s: float) -> Any:
-            meter = meter_from(self.address)
+            meter = start_receive_meter(self.address)
             try:
                 return self._control.Status(request, timeout=left_s)
             except grpc.RpcError as failure:
@@ -338,7 +344,9 @@ class ControlClient:
             try:
                 request = pb.WatchRequest(after_step=step, after_validation=validated, job_id=job_id or self._job_id)
                 call = self._control.Watch(request)
-                for reply in replies(call, min(retry.timeout_s if job_id else retry.left_s, _SILENCE_S), self.address):
+                for reply in stream_replies(
+                    call, min(retry.timeout_s if job_id else retry.left_s, _WATCH_IDLE_TIMEOUT_S), self.address
+                ):
                     retry.answered(self.absent_s)
                     has_answered = True
                     make_printable(reply)
@@ -354,7 +362,7 @@ class ControlClient:
                     update = as_update(self._last_status, reply.points, reply.validations, step, validated)
                     step = update.points[-1].step if update.points else step
                     validated = update.validations[-1].version if update.validations else validated
-                    has_ended = update.state in ENDED
+                    has_ended = update.state in FINAL_STATES
                     yield update
                     if check is not None and not has_ended:
                         check()
@@ -533,7 +541,7 @@ class ControlClient:
 
     def _pull_once(self, request: pb.PullRequest, retry: RetryPolicy) -> tuple[dict[str, Array], int, str]:
         def chunks() -> Iterator[pb.PullResponse]:
-            for reply in replies(self._control.Pull(request), retry.left_s, self.address):
+            for reply in stream_replies(self._control.Pull(request), retry.left_s, self.address):
                 retry.answered()
                 self._check_owner(request.job_id, reply.key)
                 yield reply
@@ -557,4 +565,4 @@ def _wait_for_address(server: Server, timeout_s: float, check: Callable[[], None
                 raise
         if check is not None:
             check()
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)

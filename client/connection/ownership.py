@@ -14,7 +14,7 @@ from paramserver.wire.security.keys import own_name
 log = logging.getLogger(__name__)
 
 
-def check_choice(named: str, job: Status | pb.JobSummary, server: str) -> None:
+def check_job_ownership(named: str, job: Status | pb.JobSummary, server: str) -> None:
     """Before a result is fetched, warn if the job belongs to another key.
 
     Raises:

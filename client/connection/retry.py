@@ -27,19 +27,19 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 #: How long a client waits for a server that has its job: long enough for the server's machine to reboot.
-ABSENT_S = 600.0
+OUTAGE_TIMEOUT_S = 600.0
 
 #: A call logs nothing about waiting if its timeout is no longer than this.
-SHORT_S = 30.0
+SHORT_TIMEOUT_S = 30.0
 #: An outage shorter than this is not logged.
-QUIET_S = 3.0
+OUTAGE_LOG_DELAY_S = 3.0
 #: Time between reminders that the client is still waiting.
-REMIND_S = 120.0
+REMINDER_INTERVAL_S = 120.0
 #: Time between reconnects during an outage. An open channel looks up an unknown name only every two minutes.
-_RECONNECT_S = 5.0
+_RECONNECT_INTERVAL_S = 5.0
 
 #: By default gRPC waits up to two minutes between attempts to connect. A server restarts much faster.
-_OPTIONS = (
+_CHANNEL_OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     # Despite its name, this limits the time of one attempt. A handshake on a busy, slow link takes seconds.
     ("grpc.min_reconnect_backoff_ms", 5000),
@@ -56,8 +56,8 @@ _OPTIONS = (
 #: needs this variable, reads it when the process opens its first channel, and has no channel option for it.
 _POLL_VARIABLE = "GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS"
 
-_FIRST_PAUSE_S = 0.05
-_LONGEST_PAUSE_S = 0.5
+_INITIAL_BACKOFF_S = 0.05
+_MAX_BACKOFF_S = 0.5
 
 
 def open_channel(address: str) -> grpc.Channel:
@@ -65,7 +65,7 @@ def open_channel(address: str) -> grpc.Channel:
     before = os.environ.get(_POLL_VARIABLE)
     os.environ.setdefault(_POLL_VARIABLE, "200")
     try:
-        return new_channel(address, _OPTIONS)
+        return new_channel(address, _CHANNEL_OPTIONS)
     finally:
         if before is None:
             os.environ.pop(_POLL_VARIABLE, None)
@@ -104,7 +104,7 @@ class RetryPolicy:
         self.timeout_s = self.timeout_s if timeout_s is None else timeout_s
         self._since = self._connected_at = time.monotonic()
         self._deadline = self._since + self.timeout_s
-        self._pause_s = _FIRST_PAUSE_S
+        self._pause_s = _INITIAL_BACKOFF_S
 
     def answered(self, timeout_s: float | None = None) -> None:
         """Record that the server has answered, and call `reset`."""
@@ -146,7 +146,7 @@ class RetryPolicy:
         # Looking up the address may block while the server moves. That time does not count.
         self._deadline += time.monotonic() - before
         error = from_rpc_error(failure, address)
-        # `replies` cancels a call if the server is silent.
+        # `stream_replies` cancels a call if the server is silent.
         is_timeout = failure.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
         if not is_timeout and not isinstance(error, Unreachable):
             raise error from None
@@ -159,7 +159,7 @@ class RetryPolicy:
             waited = f"no server answers at {address} within {self.timeout_s:g} s"
             raise Unreachable(f"{waited}: {reason}" if reason else waited) from None
         self._log_outage(address, "" if is_timeout else printable(failure.details() or ""))
-        if time.monotonic() - self._connected_at > _RECONNECT_S:
+        if time.monotonic() - self._connected_at > _RECONNECT_INTERVAL_S:
             self._connected_at = time.monotonic()
             self._reconnect()
         self.pause()
@@ -167,7 +167,7 @@ class RetryPolicy:
     def _log_outage(self, address: str, details: str) -> None:
         """Log why the client is waiting, unless the timeout is short."""
         now = time.monotonic()
-        if self.timeout_s <= SHORT_S or now - self._since < QUIET_S:
+        if self.timeout_s <= SHORT_TIMEOUT_S or now - self._since < OUTAGE_LOG_DELAY_S:
             return
         is_unlimited = math.isinf(self.timeout_s)
         if self._logged_at is None:
@@ -178,7 +178,7 @@ class RetryPolicy:
                 # The server may be running, but waiting for another server.
                 log.warning("the server at %s is not ready; %s (%s)", address, waiting, details)
             self._logged_at = now
-        elif now - self._logged_at >= REMIND_S:
+        elif now - self._logged_at >= REMINDER_INTERVAL_S:
             limit = "" if is_unlimited else f", for another {duration(self.left_s)}"
             log.warning("still waiting for the server at %s%s", address, limit)
             self._logged_at = now
@@ -186,17 +186,17 @@ class RetryPolicy:
     def pause(self) -> None:
         """Pause before the next attempt, longer each time, with jitter so that clients do not all retry at once."""
         time.sleep(min(self._pause_s * random.uniform(0.5, 1.0), self.left_s))
-        self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
+        self._pause_s = min(2 * self._pause_s, _MAX_BACKOFF_S)
 
 
-def meter_from(address: str) -> Meter:
+def start_receive_meter(address: str) -> Meter:
     """Return a meter for the bytes that arrive from a server from now on."""
     meter = Meter(lambda: [end.descriptor for end in sockets((port_of(address),))])
     meter.idle_s()
     return meter
 
 
-def replies(call: Any, silence_s: float, address: str) -> Iterator[Any]:
+def stream_replies(call: Any, silence_s: float, address: str) -> Iterator[Any]:
     """Yield the replies of a streaming call. Cancel it after `silence_s` seconds in which nothing arrives.
 
     gRPC itself only has a deadline for the whole stream.
@@ -207,7 +207,7 @@ def replies(call: Any, silence_s: float, address: str) -> Iterator[Any]:
     #: Monotonic time; infinity while the caller handles a reply.
     deadline = time.monotonic() + silence_s
     ended = threading.Event()
-    meter = meter_from(address)
+    meter = start_receive_meter(address)
 
     def guard() -> None:
         wait_s = silence_s

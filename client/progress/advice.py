@@ -9,8 +9,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport.address import address_for_clients
 
 #: After this time without a worker for a shard, the user is told to start one.
-WITHOUT_WORKER_S = 10.0
-_MAX_NAMED = 4
+NO_WORKER_ADVICE_DELAY_S = 10.0
+_MAX_LISTED_NAMES = 4
 
 
 def start_command(view: View) -> str:
@@ -25,12 +25,12 @@ def start_command(view: View) -> str:
 def missing_sites(view: View) -> list[pb.Wait]:
     """Return the wait for each site that has had no worker for ten seconds, or for those that have not joined."""
     waits = view.status.waiting_for if view.sites else ()
-    return [wait for wait in waits if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
+    return [wait for wait in waits if not wait.worker and wait.since_s >= NO_WORKER_ADVICE_DELAY_S]
 
 
 def missing_workers(view: View) -> str:
     """Return advice to start a worker if a shard on a running server has had none for ten seconds; else nothing."""
-    waits = [wait for wait in view.status.waiting_for if not wait.worker and wait.since_s >= WITHOUT_WORKER_S]
+    waits = [wait for wait in view.status.waiting_for if not wait.worker and wait.since_s >= NO_WORKER_ADVICE_DELAY_S]
     # For a program, `Wait.reason` names the rank, and only the user knows how to start it.
     if not waits or not view.server or view.is_program:
         return ""
@@ -48,8 +48,8 @@ def missing_workers(view: View) -> str:
         return f"no worker is connected any more: find out why the last ones ended, then {start}"
     if not view.rows:
         return f"no worker has joined; {start}"
-    workers = ", ".join(f"{row.worker.name} ({row.state})" for row in view.rows[:_MAX_NAMED])
-    shards = ", ".join(str(wait.shard) for wait in waits[:_MAX_NAMED])
+    workers = ", ".join(f"{row.worker.name} ({row.state})" for row in view.rows[:_MAX_LISTED_NAMES])
+    shards = ", ".join(str(wait.shard) for wait in waits[:_MAX_LISTED_NAMES])
     return f"no worker takes shard {shards}; they failed, or their --shards exclude it: {workers}; {start}"
 
 

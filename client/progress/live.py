@@ -11,20 +11,20 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_workers
-from paramserver.client.progress.view import NOTABLE_S, Row, View
-from paramserver.client.progress.words import ranges, short_seconds, size, time_span
+from paramserver.client.progress.view import MIN_SHOWN_DURATION_S, Row, View
+from paramserver.client.progress.words import format_seconds, ranges, size, time_span
 
 #: Number of workers that are shown on any terminal, however small.
 _MIN_WORKERS = 4
 #: Width of the table of workers when it shows their times, not counting the names.
-_WIDE = 70
-_MAX_DEPARTED = 3
+_WIDE_TABLE_WIDTH = 70
+_MAX_DEPARTED_WORKERS = 3
 _MAX_WAITS = 3
 #: A wait for a worker gets its own line only if its deadline is this close. Until then, the table of workers shows it.
-_SOON_S = 30.0
+_DEADLINE_WARNING_S = 30.0
 _COLOURS = {
     "computes": "green",
     "waits": "yellow",
@@ -66,7 +66,7 @@ def fit_to_terminal(console: Console, view: View) -> RenderableType:
     """Return the view with as many workers as fit on the terminal. A file or pipe gets all workers."""
     if not console.is_terminal:
         return render(view)
-    is_wide = console.width >= _WIDE + max((len(row.worker.name) for row in view.rows), default=0)
+    is_wide = console.width >= _WIDE_TABLE_WIDTH + max((len(row.worker.name) for row in view.rows), default=0)
     other_lines = len(console.render_lines(render(view, 0, is_wide)))
     return render(view, max(_MIN_WORKERS, console.height - other_lines - 1), is_wide)
 
@@ -80,7 +80,7 @@ def render(view: View, max_workers: int | None = None, is_wide: bool = True) -> 
     if status.state == "waiting":
         return Text(f"job {status.name} waits for its turn: {status.reason}")
     parts: list[RenderableType] = [_headline(view)]
-    if status.reason and status.state in ENDED:
+    if status.reason and status.state in FINAL_STATES:
         # On a line of its own, so that a narrow terminal does not cut it off.
         parts.append(Text(status.reason))
     if status.job_id:
@@ -98,19 +98,19 @@ def render(view: View, max_workers: int | None = None, is_wide: bool = True) -> 
     if status.durability and (view.server or view.setting("server", "durability") != "none"):
         parts.append(Text(f"durability: {status.durability}"))
     if view.rows or status.left:
-        parts.append(_workers(view, max_workers, is_wide))
-    if status.state not in ENDED and (bottleneck := view.bottleneck):
+        parts.append(_workers_table(view, max_workers, is_wide))
+    if status.state not in FINAL_STATES and (bottleneck := view.bottleneck):
         parts.append(Text(f"bottleneck: {bottleneck}"))
     if status.partitions:
-        parts.append(_partitions(view))
+        parts.append(_partitions_table(view))
     parts += [Text(warning, style="yellow") for warning in _warnings(view) if warning]
     if status.table_rows:
         rows = ", ".join(f"{name} {count:,}" for name, count in sorted(status.table_rows.items()))
         parts.append(Text(f"rows of tables: {rows}"))
     if status.rejected:
-        parts.append(Text(f"refused pushes: {_reasons(status.rejected)}", style="yellow"))
-    for worker in [worker for worker in status.left if worker.rejected][-_MAX_DEPARTED:]:
-        parts.append(Text(f"  of {worker.name}, which has left: {_reasons(worker.reasons)}", style="dim"))
+        parts.append(Text(f"refused pushes: {_format_reasons(status.rejected)}", style="yellow"))
+    for worker in [worker for worker in status.left if worker.rejected][-_MAX_DEPARTED_WORKERS:]:
+        parts.append(Text(f"  of {worker.name}, which has left: {_format_reasons(worker.reasons)}", style="dim"))
     return Group(*parts)
 
 
@@ -122,7 +122,7 @@ def _headline(view: View) -> Text:
         parts = "ranks" if view.is_program else "shards"
         text.append(f" · {view.mode} · {view.shards} {parts} · job {status.name or status.job_id} · ")
     text.append(status.state, style=_COLOURS.get(status.state, "cyan"))
-    if status.reason and status.state not in ENDED:
+    if status.reason and status.state not in FINAL_STATES:
         text.append(f": {status.reason}")
     return text
 
@@ -139,7 +139,7 @@ def _bar(view: View) -> RenderableType:
 
 def _numbers(view: View) -> Text:
     status = view.status
-    parts = [short_seconds(status.seconds), *view.numbers]
+    parts = [format_seconds(status.seconds), *view.numbers]
     if not view.is_script:
         parts.append(f"version {status.version}")
     # Tensors in shared memory do not count.
@@ -148,7 +148,7 @@ def _numbers(view: View) -> Text:
     return Text(" · ".join(parts))
 
 
-def _workers(view: View, max_workers: int | None, is_wide: bool) -> Table:
+def _workers_table(view: View, max_workers: int | None, is_wide: bool) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
     table.add_column("worker", no_wrap=True)
     table.add_column("shards", no_wrap=True)
@@ -162,7 +162,7 @@ def _workers(view: View, max_workers: int | None, is_wide: bool) -> Table:
     table.add_column("time", justify="right", no_wrap=True)
     for row in view.rows[:max_workers]:
         worker = row.worker
-        times = [_percent(row)] if has_times else []
+        times = [_format_time_shares(row)] if has_times else []
         since_s = worker.silent_s if worker.state == "silent" else worker.activity_s
         table.add_row(
             Text(worker.name + (f" ×{worker.processes}" if worker.processes > 1 else "")),
@@ -171,11 +171,11 @@ def _workers(view: View, max_workers: int | None, is_wide: bool) -> Table:
             str(worker.pushes),
             *times,
             _activity(row),
-            time_span(round(since_s, 1)) if since_s >= NOTABLE_S else "",
+            time_span(round(since_s, 1)) if since_s >= MIN_SHOWN_DURATION_S else "",
         )
     if max_workers is not None and len(view.rows) > max_workers:
         table.add_row(f"… and {len(view.rows) - max_workers} more")
-    for worker in view.dead[-_MAX_DEPARTED:]:
+    for worker in view.dead[-_MAX_DEPARTED_WORKERS:]:
         died = Text(f"died at {worker.work}" if worker.work else "died", style=_COLOURS["died"])
         times = ["–"] if has_times else []
         counts = "–", "–", str(worker.pushes), *times
@@ -183,7 +183,7 @@ def _workers(view: View, max_workers: int | None, is_wide: bool) -> Table:
     return table
 
 
-def _percent(row: Row) -> str:
+def _format_time_shares(row: Row) -> str:
     seconds = row.seconds
     parts = seconds.computing, seconds.sending, seconds.receiving, seconds.waiting
     return f"{'/'.join(f'{100 * part / seconds.total:.0f}' for part in parts)} %" if seconds.total else "–"
@@ -194,15 +194,15 @@ def _activity(row: Row) -> Text:
     worker = row.worker
     text = Text(row.activity, style=_COLOURS.get(worker.activity if worker.state == "ready" else worker.state, ""))
     if worker.reasons:
-        text.append(f"; refused: {_reasons(worker.reasons)}")
+        text.append(f"; refused: {_format_reasons(worker.reasons)}")
     return text
 
 
-def _reasons(counts: Mapping[str, int]) -> str:
+def _format_reasons(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {reason}" for reason, count in sorted(counts.items()))
 
 
-def _partitions(view: View) -> Table:
+def _partitions_table(view: View) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     table.add_column("server", no_wrap=True)
     for heading in ("parameters", "version", "in", "out"):
@@ -228,7 +228,8 @@ def _warnings(view: View) -> Iterator[str]:
     waits = [
         wait.reason
         for wait in status.waiting_for
-        if wait.since_s >= NOTABLE_S and (not wait.worker or (wait.HasField("due_s") and wait.due_s < _SOON_S))
+        if wait.since_s >= MIN_SHOWN_DURATION_S
+        and (not wait.worker or (wait.HasField("due_s") and wait.due_s < _DEADLINE_WARNING_S))
     ]
     yield from waits[:_MAX_WAITS]
     if len(waits) > _MAX_WAITS:

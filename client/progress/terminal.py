@@ -15,9 +15,9 @@ from paramserver.client.progress.view import View
 Progress: TypeAlias = Callable[[Update], object]
 
 #: Share of the steps between two lines, and limits for the time between them.
-_TENTH = 0.1
-_SOONEST_S = 1.0
-_LATEST_S = 10.0
+_PROGRESS_PER_LINE = 0.1
+_MIN_LINE_INTERVAL_S = 1.0
+_MAX_LINE_INTERVAL_S = 10.0
 #: Shorter waits are not reported.
 _NOTABLE_WAIT_S = 2.0
 
@@ -51,8 +51,8 @@ class PlainLines:
                 _print(f"  worker {worker.name} died" + (f" at {worker.work}" if worker.work else ""))
         pause_s = monotonic() - self._last_s
         share = view.share_done or 0.0
-        has_advanced = pause_s >= _SOONEST_S and round(share - self._last_share, 9) >= _TENTH
-        if status.state != before.status.state or pause_s >= _LATEST_S or has_advanced:
+        has_advanced = pause_s >= _MIN_LINE_INTERVAL_S and round(share - self._last_share, 9) >= _PROGRESS_PER_LINE
+        if status.state != before.status.state or pause_s >= _MAX_LINE_INTERVAL_S or has_advanced:
             self._last_s = monotonic()
             self._last_share = share
             _print(f"{status.state:<10} {'  '.join(phrases(view))}")

@@ -19,19 +19,26 @@ from typing import Any, NamedTuple, Self
 from paramserver.client.connection.status import Status, WorkerStatus
 from paramserver.client.connection.updates import as_validation
 from paramserver.client.privacy import Privacy, privacy_of
-from paramserver.client.progress.words import counted, listed, natural_order, rounded, scores_text, time_span
+from paramserver.client.progress.words import (
+    format_count,
+    format_names,
+    format_number,
+    natural_order,
+    scores_text,
+    time_span,
+)
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.job.timing import Seconds
 from paramserver.wire.security.printable import printable
 
 #: Number of marks over which speeds and shares of time are averaged. Marks are at least a second apart.
-MARKS = 6
+MAX_MARKS = 6
 
 #: Shorter durations are normal, and change too fast to read.
-NOTABLE_S = 0.5
+MIN_SHOWN_DURATION_S = 0.5
 
-_MAX_AWAITED = 2
+_MAX_AWAITED_NAMES = 2
 
 
 class Mark(NamedTuple):
@@ -74,8 +81,8 @@ class Row(NamedTuple):
             case "ready", "computes":
                 return f"computes {self.worker.work}"
             case "ready", "waits":
-                names = ", ".join(awaited[:_MAX_AWAITED])
-                if len(awaited) > _MAX_AWAITED:
+                names = ", ".join(awaited[:_MAX_AWAITED_NAMES])
+                if len(awaited) > _MAX_AWAITED_NAMES:
                     names += ", …"
                 return f"waits for {names or 'a worker to join'}"
             case "ready", "finished":
@@ -192,7 +199,7 @@ class View:
         """The loss, the speed, the time left and the staleness in words, as far as they are known."""
         parts = [] if self.loss is None else [f"loss {self.loss:.6g}"]
         if self.steps_per_s:
-            parts.append(f"{rounded(self.steps_per_s, 3)} steps/s")
+            parts.append(f"{format_number(self.steps_per_s, 3)} steps/s")
         if self.left_s:
             parts.append(f"{time_span(self.left_s)} left")
         counts = self.status.staleness
@@ -236,7 +243,7 @@ class View:
             worker = row.worker
             gradient_s = row.gradient_s
             # The averages do not show a step that has not ended yet.
-            if worker.activity == "computes" and worker.activity_s >= NOTABLE_S:
+            if worker.activity == "computes" and worker.activity_s >= MIN_SHOWN_DURATION_S:
                 gradient_s = max(gradient_s, worker.activity_s / max(1, len(worker.shards)))
             return worker.state != "ready", round(4 * gradient_s / usual_s, 0)
 
@@ -267,8 +274,8 @@ class View:
         counts = [len(each.shards) for each in self.status.workers if each.shards]
         if self.status.bottleneck and len(set(counts)) > 1 and (left_out := self.names("slow")):
             # The worker that has taken over the shards now holds the others up, but it is not the cause.
-            sharing = f"{counted(self.shards, 'shard')} on {counted(len(counts), 'worker')}"
-            return f"computing without {listed(left_out)}, which leaves {sharing}"
+            sharing = f"{format_count(self.shards, 'shard')} on {format_count(len(counts), 'worker')}"
+            return f"computing without {format_names(left_out)}, which leaves {sharing}"
         return self.status.bottleneck
 
 
@@ -288,4 +295,4 @@ def _with_mark(marks: Sequence[Mark], new: Mark) -> Sequence[Mark]:
         return [new]
     if new.done == marks[-1].done or new.seconds < marks[-1].seconds + 1:
         return marks
-    return [*marks, new][-MARKS:]
+    return [*marks, new][-MAX_MARKS:]

@@ -7,23 +7,23 @@ from collections.abc import Mapping, Sequence
 
 from paramserver.v1 import paramserver_pb2 as pb
 
-_MAX_NAMED = 2
+_MAX_LISTED_NAMES = 2
 
 
 def time_span(seconds: float) -> str:
     """Return a duration such as `0.42 ms`, `35 ms`, `2.5 s` or `12 min`."""
     for unit, size, limit in (("ms", 1e-3, 1000), ("s", 1, 120), ("min", 60, 120)):
         if seconds / size < limit:
-            return f"{rounded(seconds / size)} {unit}"
-    return f"{rounded(seconds / 3600)} h"
+            return f"{format_number(seconds / size)} {unit}"
+    return f"{format_number(seconds / 3600)} h"
 
 
-def short_seconds(seconds: float) -> str:
+def format_seconds(seconds: float) -> str:
     """Return a measured time, always in seconds so that results can be compared: `1.25 s` or `1,000 s`."""
-    return f"{rounded(seconds, 3)} s"
+    return f"{format_number(seconds, 3)} s"
 
 
-def rounded(number: float, digits: int = 2) -> str:
+def format_number(number: float, digits: int = 2) -> str:
     """Return a number with these significant digits. Larger ones keep all digits before the point, up to a million."""
     return f"{number:,.0f}" if 10 ** (digits - 1) <= abs(number) < 1e6 else f"{number:.{digits}g}"
 
@@ -48,16 +48,16 @@ def ranges(numbers: Sequence[int]) -> str:
     return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in runs)
 
 
-def counted(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Return a text such as `1 worker` or `3 workers`."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def listed(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """Return a text such as `a and b` or `a, b and 3 more`."""
-    if len(names) <= _MAX_NAMED:
+    if len(names) <= _MAX_LISTED_NAMES:
         return " and ".join(names)
-    return f"{', '.join(names[:_MAX_NAMED])} and {len(names) - _MAX_NAMED} more"
+    return f"{', '.join(names[:_MAX_LISTED_NAMES])} and {len(names) - _MAX_LISTED_NAMES} more"
 
 
 def scores_text(scores: Mapping[str, float], digits: int = 6) -> str:

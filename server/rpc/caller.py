@@ -14,7 +14,7 @@ from urllib.parse import unquote
 
 import grpc
 
-from paramserver.system.linux.progress import Meter, plain_ip, silence_limit, sockets
+from paramserver.system.linux.progress import Meter, idle_timeout, normalise_ip, sockets
 from paramserver.wire.errors import NotAllowed, ParamserverError, RequestError, status_code
 from paramserver.wire.logs import event
 from paramserver.wire.security.certificates import TLS_NAME
@@ -77,7 +77,7 @@ def remote_end(peer: str) -> tuple[str, int]:
     """Return the IP address and the port in gRPC's name of a peer; "" and 0 for a Unix socket."""
     kind, _, address = unquote(peer).partition(":")
     host, port = split_address(address) if kind in ("ipv4", "ipv6") else ("", 0)
-    ip = plain_ip(host) if host else ""
+    ip = normalise_ip(host) if host else ""
     return ip, port
 
 
@@ -95,7 +95,7 @@ def meter_of(context: Context) -> Meter:
 async def next_message(messages: AsyncIterator[T], meter: Meter) -> T | None:
     """Return the next request of a call; None at its end. Raise `RequestError` if the caller stays silent."""
     try:
-        async with silence_limit(SILENCE_S, meter):
+        async with idle_timeout(SILENCE_S, meter):
             return await anext(messages, None)
     except TimeoutError:
         raise RequestError(f"the client has sent nothing for {SILENCE_S:g} s") from None

@@ -11,7 +11,7 @@ from pathlib import Path
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.caller import AbortOnError, Context, completed, identity_of, meter_of, next_message
 from paramserver.server.storage.job_files import write_archive
-from paramserver.system.new_files import PRIVATE
+from paramserver.system.new_files import PRIVATE_MODE
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotAllowed, NotReady, NotSaved, RequestError, StateError
@@ -80,7 +80,7 @@ class FileService(rpc.FileServiceServicer):
                         yield pb.ReadFilesResponse(key=record.key, payload=piece)
                     if request.returned and not (is_running or request.is_preview):
                         with suppress(OSError):
-                            path.with_suffix(".fetched").touch(PRIVATE)
+                            path.with_suffix(".fetched").touch(PRIVATE_MODE)
             except OSError as error:
                 raise StateError(f"the server cannot read the files of job {record.name}: {error.strerror}") from None
 

@@ -15,7 +15,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.caller import Context, abort, caller, meter_of
 from paramserver.server.rpc.caller import identity_of as key_of
 from paramserver.server.rpc.time_slices import slice_of
-from paramserver.system.linux.progress import silence_limit
+from paramserver.system.linux.progress import idle_timeout
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable
 from paramserver.wire.limits import TEXT
@@ -74,7 +74,7 @@ class TrainingService:
     async def _join(self, context: Context, token: bytes) -> Session | None:
         meter = meter_of(context)
         try:
-            async with silence_limit(FIRST_MESSAGE_S, meter):
+            async with idle_timeout(FIRST_MESSAGE_S, meter):
                 data = await context.read()
         except TimeoutError:
             # A worker that was only frozen will reconnect.

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.system import disk
-from paramserver.system.new_files import PRIVATE, atomically
+from paramserver.system.new_files import PRIVATE_MODE, atomically
 from paramserver.system.temporary import TemporaryFolder
 
 #: Files that belong to no job are kept this long, because their job may be about to be submitted.
@@ -68,7 +68,7 @@ def write_archive(file: Path, data: bytearray, replace: bool) -> None:
         file.touch()
         return
     file.parent.mkdir(mode=0o700, exist_ok=True)
-    with atomically(file, PRIVATE) as new:
+    with atomically(file, PRIVATE_MODE) as new:
         new.write(data)
     disk.sync_folder(file.parent)
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from google.protobuf import json_format
 
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.system.new_files import PRIVATE, write_text
+from paramserver.system.new_files import PRIVATE_MODE, write_text
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotAllowed, NotSaved, RequestError, StateError, Unreachable, did_you_mean
 from paramserver.wire.security.named_keys import ROOT, Holder
@@ -125,5 +125,5 @@ class KeyList:
     def _save(self, entries: Iterable[pb.KeyEntry]) -> None:
         assert self._directory is not None
         text = json_format.MessageToJson(pb.KeyEntries(keys=entries), preserving_proto_field_name=True)
-        write_text(self._directory.path / KEYS_FILE, f"{text}\n", PRIVATE)
+        write_text(self._directory.path / KEYS_FILE, f"{text}\n", PRIVATE_MODE)
         self._directory.sync()

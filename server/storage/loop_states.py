@@ -21,7 +21,7 @@ from paramserver.server.script.saved_state import RunIdentity, SavedState, State
 from paramserver.server.storage.state_directory import KEPT_SNAPSHOTS
 from paramserver.system.disk import sync_folder
 from paramserver.system.linux.malloc import release_free_memory
-from paramserver.system.new_files import PRIVATE, atomically
+from paramserver.system.new_files import PRIVATE_MODE, atomically
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import NotReady
 
@@ -202,9 +202,9 @@ def _write_files(file: Path, state: SavedState, chunks: Sequence[bytes]) -> None
     for partial in file.parent.glob(f".{'[0-9]' * 10}[.-]*"):
         partial.unlink()
     text = state.model_dump_json(indent=1).encode()
-    with atomically(file, PRIVATE) as opened:
+    with atomically(file, PRIVATE_MODE) as opened:
         opened.writelines(chunks)
-    with atomically(file.with_name(f"{file.stem}-{checksum_of([text])}.json"), PRIVATE) as opened:
+    with atomically(file.with_name(f"{file.stem}-{checksum_of([text])}.json"), PRIVATE_MODE) as opened:
         opened.write(text)
     sync_folder(file.parent)
 

@@ -39,7 +39,7 @@ from paramserver.snapshots.files import (
 )
 from paramserver.snapshots.snapshot import Snapshot, read_metadata
 from paramserver.system import disk
-from paramserver.system.new_files import PRIVATE, create, make_private
+from paramserver.system.new_files import PRIVATE_MODE, create, make_private
 from paramserver.wire.errors import StateError
 from paramserver.wire.limits import KEPT_JOBS
 
@@ -497,7 +497,7 @@ class StateDirectory:
         digest = hashlib.sha256()
         # A killed server may have left a partial file.
         partial.unlink(missing_ok=True)
-        with create(partial, PRIVATE) as file:
+        with create(partial, PRIVATE_MODE) as file:
             for piece in pieces:
                 digest.update(piece)
                 file.write(piece)

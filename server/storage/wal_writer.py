@@ -12,7 +12,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.server.storage.wal_format import SegmentName, commit_record, opening
 from paramserver.server.storage.wal_reader import segments
 from paramserver.system import disk
-from paramserver.system.new_files import PRIVATE
+from paramserver.system.new_files import PRIVATE_MODE
 from paramserver.wire.job.schema import TrainSection
 
 #: Maximum number of buffers per system call, which is below the limit of every system.
@@ -133,7 +133,7 @@ class WalWriter:
         self.close()
         serial = max((name.serial for name, _ in segments(self._directory.path, self._job)), default=0) + 1
         name = SegmentName(serial, self._job, new.base, new.segment_id)
-        self._file = disk.create_for_appending(self._directory.path / str(name), PRIVATE)
+        self._file = disk.create_for_appending(self._directory.path / str(name), PRIVATE_MODE)
         self._segment = name
         self._is_begun = False
         if new.continues:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from paramserver.client.connection.status import Status
-from paramserver.dashboard.overview import NEWS_S, with_error
+from paramserver.dashboard.overview import NEWS_DURATION_S, with_error
 from tests.support.dashboard.scenes import seen, status
 
 
@@ -13,7 +13,7 @@ def test_a_restart_is_mentioned_for_a_while() -> None:
     assert not view.error
     assert not view.steps_per_s
     assert seen(status(), view=view).news == view.news
-    assert not seen(*[status()] * int(NEWS_S), view=view).news
+    assert not seen(*[status()] * int(NEWS_DURATION_S), view=view).news
 
 
 def test_a_change_of_the_job_is_mentioned() -> None:

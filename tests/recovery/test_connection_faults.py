@@ -114,7 +114,9 @@ def test_a_client_reconnects_after_its_connection_was_silently_dropped(
     proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     quick = {"grpc.keepalive_time_ms": 500, "grpc.http2.ping_timeout_ms": 500}
-    monkeypatch.setattr(retry, "_OPTIONS", tuple((name, quick.get(name, value)) for name, value in retry._OPTIONS))
+    monkeypatch.setattr(
+        retry, "_CHANNEL_OPTIONS", tuple((name, quick.get(name, value)) for name, value in retry._CHANNEL_OPTIONS)
+    )
     with Client(proxy.address, timeout_s=30) as client:
         assert client.status().state == "idle"
         proxy.forget(carries_tensors=False)

@@ -8,7 +8,7 @@ import pytest
 
 import paramserver as ps
 from paramserver.cli.status_json import summary
-from paramserver.client.privacy import epsilon_of
+from paramserver.client.privacy import compute_epsilon
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.servers import kill, start
 from tests.support.workloads.recovery_job import STEPS, slow_job
@@ -41,4 +41,4 @@ def test_kills_change_neither_the_parameters_nor_epsilon(cluster: Cluster) -> No
     assert control.bits() == calm.bits()
     status = summary(control.status())
     assert (status["version"], status["loss"]) == (STEPS, None)
-    assert status["privacy"]["epsilon"] == epsilon_of(6 / ROWS, 1.5, STEPS, 1e-5)
+    assert status["privacy"]["epsilon"] == compute_epsilon(6 / ROWS, 1.5, STEPS, 1e-5)

@@ -201,8 +201,8 @@ def test_the_address_file_of_a_killed_server_is_gone_before_the_next_one_is_read
 def test_a_client_that_waits_for_a_frozen_server_gives_up(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its call has no deadline, because a healthy server may write a snapshot first."""
     # The production settings, but twenty times as fast.
-    options = [(name, value // 20 if value >= 5000 else value) for name, value in retry._OPTIONS]
-    monkeypatch.setattr(retry, "_OPTIONS", options)
+    options = [(name, value // 20 if value >= 5000 else value) for name, value in retry._CHANNEL_OPTIONS]
+    monkeypatch.setattr(retry, "_CHANNEL_OPTIONS", options)
     control = cluster.server()
     with Client(control.address, timeout_s=3.0) as client:
         client.status()

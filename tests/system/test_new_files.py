@@ -46,7 +46,7 @@ def test_a_link_at_the_path_of_the_new_file_is_not_followed(tmp_path: Path, monk
 
 def test_a_private_file_replaces_one_that_others_could_read(tmp_path: Path) -> None:
     (tmp_path / "key").touch(0o644)
-    new_files.write_text(tmp_path / "key", "secret", new_files.PRIVATE)
+    new_files.write_text(tmp_path / "key", "secret", new_files.PRIVATE_MODE)
     assert mode(tmp_path / "key") == 0o600
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.system.supervisor import LONG_LIFE_S, LocalProcess, Supervisor
+from paramserver.system.supervisor import STABLE_UPTIME_S, LocalProcess, Supervisor
 
 DEADLINE_S = 30.0
 
@@ -59,7 +59,7 @@ def test_a_dead_process_is_restarted_a_bounded_number_of_times(
 def test_a_process_that_has_run_for_long_gets_its_restarts_back(sleeper: LocalProcess) -> None:
     supervisor = Supervisor(restarts=1)
     for _ in range(3):
-        sleeper.started_at -= LONG_LIFE_S
+        sleeper.started_at -= STABLE_UPTIME_S
         kill(sleeper)
         assert wait_for_restart(supervisor, sleeper)
     kill(sleeper)

@@ -76,8 +76,8 @@ def test_only_the_same_machine_removes_a_folder_also_after_a_reboot_or_from_anot
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, same: list[int], is_removed: bool
 ) -> None:
     file = abandoned_in(tmp_path)
-    names = [name if place in same else name + b"-other" for place, name in enumerate(temporary._machine())]
-    monkeypatch.setattr(temporary, "_machine", lambda: names)
+    names = [name if place in same else name + b"-other" for place, name in enumerate(temporary._machine_ids())]
+    monkeypatch.setattr(temporary, "_machine_ids", lambda: names)
     remove_abandoned(tmp_path)
     assert file.exists() != is_removed
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.system.new_files import PRIVATE, create
-from paramserver.system.owners import is_own_file, listed_exposure
+from paramserver.system.new_files import PRIVATE_MODE, create
+from paramserver.system.owners import acl_exposure, is_own_file
 from paramserver.system.windows.access import EVERYONE, Permissions, current_user, permissions_of
 from paramserver.wire.errors import RequestError
 from paramserver.wire.security import keys
@@ -24,33 +24,33 @@ on_windows = pytest.mark.skipif(sys.platform != "win32", reason="needs the acces
 @pytest.mark.parametrize("owner", [ANN, ADMINISTRATORS])
 def test_a_file_as_windows_creates_it_in_a_profile_is_safe(owner: str) -> None:
     allowed = (SYSTEM, FULL), (ADMINISTRATORS, FULL), (ANN, FULL), (EVERYONE, READ_ATTRIBUTES)
-    assert not listed_exposure(Path("key"), Permissions(owner, allowed), ANN)
+    assert not acl_exposure(Path("key"), Permissions(owner, allowed), ANN)
 
 
 @pytest.mark.parametrize(
     ("mask", "verb"), [(READ, "read"), (1 << 31, "read"), (APPEND, "change"), (CHANGE_LIST, "change")]
 )
 def test_an_entry_for_another_user_is_named(mask: int, verb: str) -> None:
-    found = listed_exposure(Path("key"), Permissions(ANN, ((ANN, FULL), (BOB, mask))), ANN)
+    found = acl_exposure(Path("key"), Permissions(ANN, ((ANN, FULL), (BOB, mask))), ANN)
     assert found.startswith(f"other users can {verb} the key key, which is open to {BOB}.")
     assert found.endswith(f'`icacls "key" /inheritance:r /grant:r *{ANN}:F /remove:g *{BOB}`')
 
 
 def test_a_key_with_another_owner_is_unsafe_whatever_its_access_list_says() -> None:
-    found = listed_exposure(Path("key"), Permissions(BOB, ((ANN, FULL),)), ANN)
+    found = acl_exposure(Path("key"), Permissions(BOB, ((ANN, FULL),)), ANN)
     assert "can change" in found
     assert f"/setowner *{ANN}" in found
 
 
 @on_windows
 def test_a_private_file_is_private_from_the_start(tmp_path: Path) -> None:
-    with create(tmp_path / "key", PRIVATE) as file:
+    with create(tmp_path / "key", PRIVATE_MODE) as file:
         assert {account for account, _ in permissions_of(file.fileno()).allowed} - {SYSTEM} == {current_user()}
         file.write(b"a\nb")
     assert (tmp_path / "key").read_bytes() == b"a\nb"
     assert is_own_file(tmp_path / "key")
     with pytest.raises(FileExistsError):
-        create(tmp_path / "key", PRIVATE)
+        create(tmp_path / "key", PRIVATE_MODE)
 
 
 @on_windows

@@ -17,7 +17,7 @@ import pytest
 from scipy import sparse, stats
 
 import paramserver as ps
-from paramserver.client.privacy import epsilon_of
+from paramserver.client.privacy import compute_epsilon
 from paramserver.server.partition.noise import Noise
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot
@@ -46,7 +46,7 @@ def _same_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_epsilon_agrees_with_published_values(arguments: Any, expected: float) -> None:
-    assert epsilon_of(*arguments) == pytest.approx(expected, rel=0.01)
+    assert compute_epsilon(*arguments) == pytest.approx(expected, rel=0.01)
 
 
 def test_without_sampling_epsilon_matches_the_closed_form() -> None:
@@ -157,7 +157,7 @@ def test_a_run_reports_epsilon_but_neither_losses_nor_batch_sizes(tmp_path: Path
     history = [*map(json.loads, (result.run / "history.jsonl").read_bytes().splitlines())]
     assert [(point["loss"], point["samples"]) for point in history] == [(None, 20 * n) for n in range(1, 10)]
     summary = json.loads((result.run / "result.json").read_bytes())
-    assert (summary["loss"], summary["privacy"]["epsilon"]) == (None, epsilon_of(0.1, 2.0, 9, 1e-5))
+    assert (summary["loss"], summary["privacy"]["epsilon"]) == (None, compute_epsilon(0.1, 2.0, 9, 1e-5))
     assert not re.search(r"\bnan\b", result._repr_html_())
     assert "privacy" in required_features(result.job)
     with pytest.raises(ps.RequestError, match="plan cannot be combined with privacy"):
@@ -261,7 +261,7 @@ def test_a_finished_job_erases_its_secret_and_continues_with_a_new_one(tmp_path:
     first = train("run", 6)
     shutil.copytree(tmp_path / "run", tmp_path / "copy")
     longer, other = train("run", 9), train("copy", 9)
-    assert longer.privacy.epsilon == epsilon_of(0.1, 2.0, 9, 1e-5) > first.privacy.epsilon
+    assert longer.privacy.epsilon == compute_epsilon(0.1, 2.0, 9, 1e-5) > first.privacy.epsilon
     assert longer.theta_sha256 != other.theta_sha256, "nothing in the state determines the further noise"
 
 
@@ -296,4 +296,4 @@ def test_extreme_settings_get_only_the_bound_that_is_quick_to_compute(
     dp = pytest.importorskip("dp_accounting")
     monkeypatch.delattr(dp.pld, "PLDAccountant")
     event = dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(rate, dp.GaussianDpEvent(noise)), steps)
-    assert epsilon_of(rate, noise, steps, delta) == dp.rdp.RdpAccountant().compose(event).get_epsilon(delta)
+    assert compute_epsilon(rate, noise, steps, delta) == dp.rdp.RdpAccountant().compose(event).get_epsilon(delta)

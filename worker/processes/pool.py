@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.import_path import program_path
-from paramserver.system.linux.malloc import WITHOUT_GAPS
+from paramserver.system.linux.malloc import NO_TCACHE_ENVIRONMENT
 from paramserver.system.processes import start_module
 from paramserver.system.supervisor import MAX_RESTARTS, Supervised, Supervisor
 from paramserver.v1 import paramserver_pb2 as pb
@@ -57,7 +57,7 @@ class ComputingProcess(Supervised):
                 stdin=subprocess.DEVNULL,
                 pass_fds=[other.fileno()],
                 # Disable buffering, or the model's output would be lost when the process gets SIGKILL.
-                env=WITHOUT_GAPS | os.environ | {"LOCAL_RANK": str(self.number), "PYTHONUNBUFFERED": "1"},
+                env=NO_TCACHE_ENVIRONMENT | os.environ | {"LOCAL_RANK": str(self.number), "PYTHONUNBUFFERED": "1"},
             )
         self._setup: Setup | None = None
         with contextlib.suppress(ConnectionError):

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.system.memory import anonymous, grown, prefer_huge_pages
+from paramserver.system.memory import anonymous, grow_mapping, prefer_huge_pages
 from paramserver.wire.tensors.layout import Array
 
 #: From this size on, huge pages pay off: random reads miss the address cache (TLB) less often.
@@ -40,7 +40,7 @@ class GrowingColumn:
         self.values = self._cells = np.empty(0, self._dtype)
         capacity = math.ceil(rows * 1.5)
         pages = math.ceil(capacity * self._row_bytes / mmap.PAGESIZE)
-        self._memory = grown(self._memory, pages * mmap.PAGESIZE)
+        self._memory = grow_mapping(self._memory, pages * mmap.PAGESIZE)
         if len(self._memory) >= HUGE_BYTES:
             prefer_huge_pages(self._memory)
         self._map()

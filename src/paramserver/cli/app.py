@@ -30,7 +30,7 @@ from paramserver.cli.version import describe_version
 from paramserver.launch.local.server import make_loader
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.server.command import serve
-from paramserver.system.signals import ENDING, interrupt_on, signal_of
+from paramserver.system.signals import TERMINATION_SIGNALS, interrupt_on, signal_of
 from paramserver.wire.command_line import HELP_SETTINGS, new_app
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.security.keys import use_no_key
@@ -114,8 +114,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         # Every command that connects accepts `--insecure`, even after the command's name.
         arguments = ["--insecure", *(word for word in arguments if word != "--insecure")]
     try:
-        # `ENDING` includes Ctrl-C. `ps.train` returns on Ctrl-C, but a command exits and says how to resume.
-        with interrupt_on(ENDING), only_the_main_thread_starts():
+        # Handle Ctrl-C too: `ps.train` returns on Ctrl-C, but a command exits and says how to resume.
+        with interrupt_on(TERMINATION_SIGNALS), only_the_main_thread_starts():
             app(args=arguments, prog_name="paramserver")
     except ParamserverError as error:
         print(f"error: {error}", file=sys.stderr)

@@ -14,7 +14,7 @@ import typer
 from paramserver.cli.output import print_json
 from paramserver.cli.server_commands import TIMEOUT_S, AsJson, Server
 from paramserver.client.connection.retry import RetryPolicy, open_channel
-from paramserver.system.new_files import PRIVATE, atomically
+from paramserver.system.new_files import PRIVATE_MODE, atomically
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
 from paramserver.wire.errors import RequestError
@@ -81,7 +81,7 @@ def key(
     try:
         pem.mkdir(parents=True, exist_ok=True)
         for name, content in zip(_PEM_NAMES, certificate, strict=True):
-            with atomically(pem / name, PRIVATE) as file:
+            with atomically(pem / name, PRIVATE_MODE) as file:
                 file.write(content)
     except OSError as error:
         raise RequestError(f"{pem}: {error.strerror}") from None

@@ -13,7 +13,7 @@ import typer
 from paramserver.cli.output import print_answer, print_json, print_result, print_submitted
 from paramserver.cli.server_commands import AsJson, Server
 from paramserver.dashboard.process import check_installed
-from paramserver.system.new_files import PRIVATE, write_text
+from paramserver.system.new_files import PRIVATE_MODE, write_text
 from paramserver.training.progress.stderr import progress_on_stderr
 from paramserver.training.results.result import Result
 from paramserver.wire.errors import JobFailed, RequestError, Unreachable
@@ -226,7 +226,7 @@ def dashboard(
             print(f"warning: other machines can reach the page at {host}, without encryption", file=sys.stderr)
         if address_file is not None:
             try:
-                write_text(address_file, link, PRIVATE)
+                write_text(address_file, link, PRIVATE_MODE)
             except OSError as error:
                 raise RequestError(f"--address-file {address_file}: {error.strerror}") from None
 

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from paramserver.cli.output import print_json, print_metrics
-from paramserver.cli.server_commands import AsJson, client_of
+from paramserver.cli.server_commands import AsJson, open_job_client
 from paramserver.system.new_files import atomically
 from paramserver.system.streams import print_data_as_utf8
 from paramserver.wire.errors import RequestError
@@ -96,7 +96,7 @@ def evaluate(
     if data is not None and run is not None:
         metrics = load(run, server=server, base=base).evaluate(data)
     elif run is None or server:
-        with client_of(run or "", server or DEFAULT_SERVER) as client:
+        with open_job_client(run or "", server or DEFAULT_SERVER) as client:
             metrics = client.evaluate(base)
     else:
         raise RequestError(f"give the data to score the model on, as in: paramserver evaluate {run} test.csv")

@@ -15,8 +15,8 @@ import typer
 from paramserver.cli.output import describe_state, print_answer, print_jobs, print_json, print_status
 from paramserver.cli.status_json import job_summary, summary
 from paramserver.client.connection.backup import back_up
-from paramserver.client.connection.client import ENDED
-from paramserver.client.connection.ownership import check_choice
+from paramserver.client.connection.client import FINAL_STATES
+from paramserver.client.connection.ownership import check_job_ownership
 from paramserver.client.connection.status import Status
 from paramserver.client.script import fetch_results
 from paramserver.training.client import Client
@@ -43,7 +43,7 @@ RECENT_JOBS = 20
 
 
 @contextmanager
-def client_of(job: str, server: str) -> Iterator[Client]:
+def open_job_client(job: str, server: str) -> Iterator[Client]:
     """Yield a client whose calls refer to a job, and wait no longer than `TIMEOUT_S` for the server."""
     with Client(server, TIMEOUT_S) as client:
         client.absent_s = TIMEOUT_S
@@ -62,7 +62,7 @@ def jobs(
     """List the jobs of a server, in the order in which they run."""
     with Client(server, TIMEOUT_S) as client:
         summaries = client.jobs()
-    hidden = 0 if show_all or as_json else max(0, sum(job.state in ENDED for job in summaries) - RECENT_JOBS)
+    hidden = 0 if show_all or as_json else max(0, sum(job.state in FINAL_STATES for job in summaries) - RECENT_JOBS)
     if as_json:
         print_json({"jobs": [*map(job_summary, summaries)]})
     elif not summaries:
@@ -135,7 +135,7 @@ def logs(
     show_all: Annotated[bool, typer.Option("--all", help="Show all processes of a script, with their names.")] = False,
 ) -> None:
     """Show the output and the tracebacks of a job."""
-    with client_of(job, server) as client:
+    with open_job_client(job, server) as client:
         reply = client.output(all=show_all)
         pieces = list(reply.output)
         newest = reply.newest
@@ -179,7 +179,7 @@ def export(
     if out.is_dir() or not out.suffix:
         with Client(server, TIMEOUT_S) as client:
             chosen_job = client.output(job).job
-            check_choice(job, chosen_job, client.address)
+            check_job_ownership(job, chosen_job, client.address)
             if not (files := fetch_results(client, chosen_job.job_id, out)):
                 raise RequestError(
                     "the job has returned no files. To export parameters, name a .npz or .safetensors file"
@@ -233,7 +233,7 @@ def set_policy(
     ] = None,
 ) -> None:
     """Change the mode or the limits of the running job. Options that you leave out keep their values."""
-    with client_of(job, server) as client:
+    with open_job_client(job, server) as client:
         train = client.set_policy(mode, backup_workers=backup_workers, staleness=staleness, max_delay=max_delay).train
     policy = train.model_dump(include={"mode", "backup_workers", "staleness", "max_delay"})
     print(", ".join(f"{name} = {value}" for name, value in policy.items()))
@@ -260,7 +260,7 @@ def checkpoint(server: Server = DEFAULT_SERVER) -> None:
 
 def stop(job: OwnJob = "", server: Server = DEFAULT_SERVER) -> None:
     """Stop a running or waiting job. Its parameters can still be exported, and `resume` continues it."""
-    with client_of(job, server) as client:
+    with open_job_client(job, server) as client:
         version = client.stop()
     print(f"stopped; the parameters have version {version}" if version else "stopped")
 
@@ -270,7 +270,7 @@ def resume(
     server: Server = DEFAULT_SERVER,
 ) -> None:
     """Continue a stopped or failed job. It waits behind the jobs that are already in the queue."""
-    with client_of(job, server) as client:
+    with open_job_client(job, server) as client:
         if not client.resume(None, job):
             raise NotReady(f"the server has no snapshot of job {job}: run its `paramserver train` command again")
         reply = client.status(job)
@@ -282,7 +282,7 @@ def prioritize(
     server: Server = DEFAULT_SERVER,
 ) -> None:
     """Move a waiting job to the front of the queue. This needs an admin's key."""
-    with client_of(job, server) as client:
+    with open_job_client(job, server) as client:
         client.prioritize(job)
         reply = client.status(job)
     print(f"job {reply.name} {describe_state(reply)}")

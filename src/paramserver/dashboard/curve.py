@@ -12,7 +12,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 LOG_RATIO = 300
 
 #: Larger losses are left out, because the arithmetic of the axis would overflow.
-_LARGEST = 1e300
+_MAX_PLOTTED_LOSS = 1e300
 
 
 class Curve(NamedTuple):
@@ -32,5 +32,5 @@ def curve(timeline: pb.TimelineResponse) -> Curve:
 
 
 def _columns(points: Iterable[tuple[int, float]]) -> dict[str, list[float]]:
-    finite = [(step, loss) for step, loss in points if math.isfinite(loss) and abs(loss) < _LARGEST]
+    finite = [(step, loss) for step, loss in points if math.isfinite(loss) and abs(loss) < _MAX_PLOTTED_LOSS]
     return {"step": [step for step, _ in finite], "loss": [loss for _, loss in finite]}

@@ -10,28 +10,28 @@ from collections.abc import Iterator, Sequence
 from statistics import median, median_low
 from typing import Literal, NamedTuple
 
-from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.progress.advice import idle_workers, start_command
 from paramserver.client.progress.view import Row
-from paramserver.client.progress.words import counted, listed, rounded, time_span
+from paramserver.client.progress.words import format_count, format_names, format_number, time_span
 from paramserver.dashboard.overview import Overview
 from paramserver.server.engine.times import STRAGGLER_WAIT_GAP
 
 #: A worker counts as slow only if a gradient takes it this many times as long as the others.
 SLOW_FACTOR = 2.0
 #: A worker counts as slow only if a gradient takes it this much longer than the others.
-SLOW_S = 0.005
+SLOW_MARGIN_S = 0.005
 
 #: A shard may be without a worker for this time, for example while it moves to another one.
-WITHOUT_WORKER_S = 2.0
+UNASSIGNED_GRACE_S = 2.0
 
 #: A step is overdue if it takes this many times as long as usual.
 OVERDUE_FACTOR = 10
 #: A step is never overdue before this time.
-OVERDUE_S = 10.0
+MIN_OVERDUE_TIME_S = 10.0
 
 #: How long the page mentions the death of a worker.
-DIED_S = 60.0
+DEATH_NOTICE_DURATION_S = 60.0
 
 #: The loss is compared between groups of at least this many points.
 MIN_POINTS = 5
@@ -60,8 +60,8 @@ def diagnose(view: Overview) -> list[Finding]:
         return [Finding("note", "The server does not know this job", remedy="Choose one from the list of jobs.")]
     if view.status.state == "waiting":
         return [Finding("note", "The job is waiting for its turn", _sentence(view.status.reason))]
-    findings = [*_failure(view), *_disk(view), *_servers(view)]
-    if view.status.job_id and view.status.state not in ENDED:
+    findings = [*_failure(view), *_disk_errors(view), *_missing_servers(view)]
+    if view.status.job_id and view.status.state not in FINAL_STATES:
         findings += [
             *(_missing_ranks(view) if view.is_program else _no_workers(view)),
             *_divergence(view),
@@ -90,7 +90,7 @@ def _failure(view: Overview) -> Iterator[Finding]:
         yield Finding("fault", "The job has failed", _sentence(status.reason))
 
 
-def _disk(view: Overview) -> Iterator[Finding]:
+def _disk_errors(view: Overview) -> Iterator[Finding]:
     if not (error := view.status.disk_error):
         return
     effect = "A crash would lose all steps since the last snapshot."
@@ -108,9 +108,9 @@ def _disk(view: Overview) -> Iterator[Finding]:
     yield Finding("fault", headline, f"{effect} {_sentence(error)}", f"{remedy} The server then saves again by itself.")
 
 
-def _servers(view: Overview) -> Iterator[Finding]:
+def _missing_servers(view: Overview) -> Iterator[Finding]:
     if missing := [each for each in view.status.partitions if not each.ready]:
-        names = listed([each.address or "the coordinator" for each in missing])
+        names = format_names([each.address or "the coordinator" for each in missing])
         remedy = "Start every server with its state directory."
         yield Finding("fault", f"A part of the parameters is missing: {names}", _sentence(missing[0].state), remedy)
 
@@ -119,14 +119,14 @@ def _no_workers(view: Overview) -> Iterator[Finding]:
     status = view.status
     if not status.workers:
         if status.left:
-            evidence = f"{counted(len(status.left), 'worker')} left or died. The last was {status.left[-1].name}."
+            evidence = f"{format_count(len(status.left), 'worker')} left or died. The last was {status.left[-1].name}."
         else:
             evidence = "The job is ready, but no worker has joined the server."
         yield Finding("fault", "No workers: the job cannot train", evidence, f"Start one: {start_command(view)}")
         return
-    unheld = {each.shard for each in status.shards if not each.worker}
+    unassigned_shards = {each.shard for each in status.shards if not each.worker}
     for wait in status.waiting_for:
-        if wait.shard in unheld and wait.since_s >= WITHOUT_WORKER_S:
+        if wait.shard in unassigned_shards and wait.since_s >= UNASSIGNED_GRACE_S:
             headline = "A site is missing" if view.sites else f"No worker takes shard {wait.shard}"
             remedy = f"Start a worker that can read its data: {start_command(view)}"
             yield Finding("fault", headline, _sentence(wait.reason), remedy)
@@ -135,12 +135,12 @@ def _no_workers(view: Overview) -> Iterator[Finding]:
 
 def _missing_ranks(view: Overview) -> Iterator[Finding]:
     """Find the missing workers of a program, which `paramserver work` cannot replace."""
-    unheld = [str(each.shard) for each in view.status.shards if not each.worker]
-    is_overdue = any(not wait.worker and wait.since_s >= WITHOUT_WORKER_S for wait in view.status.waiting_for)
+    unassigned_shards = [str(each.shard) for each in view.status.shards if not each.worker]
+    is_overdue = any(not wait.worker and wait.since_s >= UNASSIGNED_GRACE_S for wait in view.status.waiting_for)
     if not view.status.workers:
         yield Finding("fault", "No workers: the job cannot train", remedy="Start the program that pulls and pushes.")
-    elif unheld and is_overdue:
-        headline = f"Ranks without a worker: {listed(unheld)}"
+    elif unassigned_shards and is_overdue:
+        headline = f"Ranks without a worker: {format_names(unassigned_shards)}"
         evidence = "The job's step is that of its slowest rank."
         level: Level = "warning" if view.mode == "async" else "fault"
         yield Finding(level, headline, evidence, "Start your program with each missing rank.")
@@ -148,7 +148,10 @@ def _missing_ranks(view: Overview) -> Iterator[Finding]:
 
 def _divergence(view: Overview) -> Iterator[Finding]:
     if (rise := loss_rise(view.timeline.losses)) is not None:
-        evidence = f"It has risen from {rounded(rise[0], 3)} to {rounded(rise[1], 3)}, so the model is getting worse."
+        evidence = (
+            f"It has risen from {format_number(rise[0], 3)} to {format_number(rise[1], 3)}, "
+            "so the model is getting worse."
+        )
         remedy = "Stop the job, lower the learning rate, and submit it again."
         yield Finding("fault", "The loss is diverging", evidence, remedy)
 
@@ -178,20 +181,22 @@ def _absent_workers(view: Overview) -> Iterator[Finding]:
     if failed := [each.worker for each in rows if each.worker.state == "failed"]:
         names = [each.name for each in failed]
         remedy = "Check the data, the code and the options of the worker, then restart it."
-        yield Finding("warning", f"Cannot run this job: {listed(names)}", _sentence(failed[0].failure), remedy, names)
-    if hanging := [each.worker for each in rows if _hangs(each)]:
+        yield Finding(
+            "warning", f"Cannot run this job: {format_names(names)}", _sentence(failed[0].failure), remedy, names
+        )
+    if hanging := [each.worker for each in rows if _is_hanging(each)]:
         names = [each.name for each in hanging]
         first = hanging[0]
         evidence = f"{first.name} has worked on {first.work or 'one step'} for {time_span(first.activity_s)}."
         if first.state != "ready":
             evidence = f"The server has taken the shards away from {first.name}, which is {first.state}."
         remedy = "Check whether its machine is frozen, out of memory or cut off from the network."
-        yield Finding("warning", f"No result from {listed(names)}", evidence, remedy, names)
+        yield Finding("warning", f"No result from {format_names(names)}", evidence, remedy, names)
 
 
-def _hangs(row: Row) -> bool:
+def _is_hanging(row: Row) -> bool:
     worker = row.worker
-    limit_s = max(OVERDUE_S, OVERDUE_FACTOR * row.gradient_s * len(worker.shards))
+    limit_s = max(MIN_OVERDUE_TIME_S, OVERDUE_FACTOR * row.gradient_s * len(worker.shards))
     is_overdue = row.gradient_s > 0 and worker.computes_step and worker.activity_s > limit_s
     return is_overdue or worker.state in ("silent", "stuck")
 
@@ -206,9 +211,9 @@ def _slow_workers(view: Overview) -> Iterator[Finding]:
     is_async = view.mode == "async"
 
     def is_slow(row: Row) -> bool:
-        takes_longer = row.gradient_s >= max(SLOW_FACTOR * usual.gradient_s, usual.gradient_s + SLOW_S)
+        takes_longer = row.gradient_s >= max(SLOW_FACTOR * usual.gradient_s, usual.gradient_s + SLOW_MARGIN_S)
         # A smaller machine with a smaller share of the work holds nobody up.
-        matters = is_async or _waiting([usual]) - _waiting([row]) >= STRAGGLER_WAIT_GAP
+        matters = is_async or _median_waiting_share([usual]) - _median_waiting_share([row]) >= STRAGGLER_WAIT_GAP
         return row is not usual and (row.worker.state == "slow" or (takes_longer and matters))
 
     def is_link(row: Row) -> bool:
@@ -220,17 +225,17 @@ def _slow_workers(view: Overview) -> Iterator[Finding]:
         group = [each for each in slow if is_link(each) == by_link]
         first = group[0]
         names = [each.worker.name for each in group]
-        effect = "" if is_async else f" The others wait for {_waiting(others):.0%} of their time."
+        effect = "" if is_async else f" The others wait for {_median_waiting_share(others):.0%} of their time."
         if first.worker.state == "slow":
             effect = " The server trains without it for now."
         plural = "s" if len(group) > 1 else ""
         if by_link:
-            headline = f"Slow network link{plural}: {listed(names)}"
+            headline = f"Slow network link{plural}: {format_names(names)}"
             times = f"{time_span(first.transfer_s)} to transfer a gradient and the parameters"
             evidence = f"{names[0]} needs {times}, the others {time_span(usual.transfer_s)}.{effect}"
             remedy = "Check the network between that machine and the server, or turn on compression (wire.push)."
         else:
-            headline = f"Slow worker{plural}: {listed(names)}"
+            headline = f"Slow worker{plural}: {format_names(names)}"
             times = f"{time_span(first.compute_s)} to compute a gradient"
             evidence = f"{names[0]} needs {times}, the others {time_span(usual.compute_s)}.{effect}"
             remedy = "Check what else runs on that machine, or stop the worker. The others take over its shards."
@@ -239,15 +244,15 @@ def _slow_workers(view: Overview) -> Iterator[Finding]:
         yield Finding("warning", headline, evidence, remedy, names)
 
 
-def _waiting(rows: Sequence[Row]) -> float:
+def _median_waiting_share(rows: Sequence[Row]) -> float:
     return median(each.seconds.waiting / each.seconds.total for each in rows)
 
 
 def _deaths(view: Overview) -> Iterator[Finding]:
-    if view.rows and (dead := [each for each in view.dead if each.activity_s < DIED_S]):
+    if view.rows and (dead := [each for each in view.dead if each.activity_s < DEATH_NOTICE_DURATION_S]):
         names = [each.name for each in reversed(dead)]
         evidence = f"The server lost contact with {names[0]} {time_span(dead[-1].activity_s)} ago."
-        headline = f"Workers {listed(names)} have died" if len(names) > 1 else f"Worker {names[0]} has died"
+        headline = f"Workers {format_names(names)} have died" if len(names) > 1 else f"Worker {names[0]} has died"
         yield Finding("warning", headline, evidence, "Read the worker's log, and start it again.")
 
 
@@ -257,7 +262,9 @@ def _normal(view: Overview) -> Finding:
         case "train":
             evidence = ""
             if rate := view.steps_per_s:
-                evidence = f"{rounded(rate, 3)} steps per second on {counted(len(status.workers), 'worker')}."
+                evidence = (
+                    f"{format_number(rate, 3)} steps per second on {format_count(len(status.workers), 'worker')}."
+                )
             return Finding("good", "Training runs normally", evidence)
         case "statistics":
             return Finding("note", "The workers are reading the data")
@@ -271,7 +278,9 @@ def _normal(view: Overview) -> Finding:
             remedy = "Start the dashboard with the address of the coordinator."
             return Finding("note", "This server holds only a part of the parameters", remedy=remedy)
     remedy = f"Submit one: paramserver train JOB.toml --server {view.server}"
-    return Finding("note", "The server has no job", f"Connected: {counted(len(status.workers), 'worker')}.", remedy)
+    return Finding(
+        "note", "The server has no job", f"Connected: {format_count(len(status.workers), 'worker')}.", remedy
+    )
 
 
 def _sentence(text: str) -> str:

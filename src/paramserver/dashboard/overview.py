@@ -15,7 +15,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.states import to_enum
 
 #: How long the page mentions a restart of the server or a change of the job.
-NEWS_S = 30.0
+NEWS_DURATION_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ def with_answer(
     until = view.news_until
     if latest := _news(view, newer, now):
         news = latest
-        until = now + NEWS_S
+        until = now + NEWS_DURATION_S
     news = news if now < until else ""
     return replace(newer, timeline=timeline, jobs=jobs, now=now, answered_at=now, news=news, news_until=until)
 

@@ -18,7 +18,7 @@ from paramserver.dashboard.overview import Overview
 from paramserver.dashboard.workers_panel import workers
 
 #: A page looks for a new view this often.
-REFRESH_MS = 200
+REFRESH_INTERVAL_MS = 200
 
 _FILES = files("paramserver.dashboard")
 _TEMPLATE, _STYLE = (_FILES.joinpath(name).read_text(encoding="utf-8") for name in ("page.html", "panels.css"))
@@ -26,8 +26,8 @@ _TEMPLATE, _STYLE = (_FILES.joinpath(name).read_text(encoding="utf-8") for name 
 # The colours of page.html. Colour-blind people can tell this blue from this vermilion (Okabe and Ito, 2008).
 _BLUE = "#0072b2"
 _VERMILION = "#d55e00"
-_MUTED = "#55606e"
-_RULE = "#e3e7ed"
+_LABEL_COLOUR = "#55606e"
+_GRID_COLOUR = "#e3e7ed"
 
 
 class Page:
@@ -58,7 +58,7 @@ class Page:
         document.js_on_event("document_ready", CustomJS(code="window.dashboardIsReady()"))
         for root in (*self._panels.values(), self._linear, self._log):
             document.add_root(root)
-        document.add_periodic_callback(self._refresh, REFRESH_MS)
+        document.add_periodic_callback(self._refresh, REFRESH_INTERVAL_MS)
 
     def _plot(self, axis: Any) -> Any:
         plot: Any = figure(name=axis, y_axis_type=axis, sizing_mode="stretch_both", tools="", toolbar_location=None)
@@ -66,11 +66,11 @@ class Page:
         plot.line("step", "loss", source=self._validation, color=_VERMILION, line_width=3)
         plot.scatter("step", "loss", source=self._validation, color=_VERMILION, size=9)
         plot.outline_line_color = plot.xgrid.grid_line_color = None
-        plot.ygrid.grid_line_color = _RULE
+        plot.ygrid.grid_line_color = _GRID_COLOUR
         plot.x_range.range_padding = 0.03
         plot.min_border_right = 24
         plot.axis.axis_line_color = plot.axis.major_tick_line_color = plot.axis.minor_tick_line_color = None
-        plot.axis.major_label_text_color = _MUTED
+        plot.axis.major_label_text_color = _LABEL_COLOUR
         plot.axis.major_label_text_font = "Inter, system-ui, sans-serif"
         plot.axis.major_label_text_font_size = "1rem"
         plot.xaxis.ticker.desired_num_ticks = plot.yaxis.ticker.desired_num_ticks = 4

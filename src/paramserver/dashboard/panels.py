@@ -11,16 +11,16 @@ from collections.abc import Sequence
 from html import escape
 from urllib.parse import urlencode
 
-from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.status import JobSummary
 from paramserver.client.progress.view import phase
-from paramserver.client.progress.words import rounded, time_span
+from paramserver.client.progress.words import format_number, time_span
 from paramserver.dashboard.diagnosis import Finding
 from paramserver.dashboard.overview import OpenedJob, Overview
 from paramserver.wire.security.printable import printable
 
 #: The page shows this many findings below the first one.
-MAX_OTHERS = 2
+MAX_EXTRA_FINDINGS = 2
 
 #: Commands for a terminal, such as colours.
 _ESCAPE_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -39,13 +39,13 @@ def heading(view: Overview) -> str:
         is_live = status.state == "train" and not view.error
         numbers["step"] = f"{view.step:,}{total}"
         if is_live:
-            numbers["steps per second"] = rounded(view.steps_per_s, 3)
-        numbers["loss"] = "–" if view.loss is None else rounded(view.loss, 3)
+            numbers["steps per second"] = format_number(view.steps_per_s, 3)
+        numbers["loss"] = "–" if view.loss is None else format_number(view.loss, 3)
         for metric in status.validation.metrics[:1]:
-            numbers[f"validation {escape(metric.name)}"] = rounded(metric.value, 3)
+            numbers[f"validation {escape(metric.name)}"] = format_number(metric.value, 3)
         if is_live and view.left_s:
             numbers["time left"] = time_span(view.left_s)
-        if status.HasField("snapshot_age_s") and status.state not in ENDED:
+        if status.HasField("snapshot_age_s") and status.state not in FINAL_STATES:
             numbers["last snapshot"] = f"{time_span(max(1, round(status.snapshot_age_s)))}<small> ago</small>"
     if view.answered_at is not None and view.opened is None:
         numbers["workers"] = f"{len(status.workers):,}"
@@ -62,7 +62,7 @@ def banner(findings: Sequence[Finding]) -> str:
     """Return the first finding in full, and the headlines of the next ones."""
     first, *others = findings
     remedy = f"<p><b>What to do:</b> {escape(first.remedy)}</p>" if first.remedy else ""
-    more = "".join(f'<p class="also"><b>Also:</b> {escape(each.headline)}</p>' for each in others[:MAX_OTHERS])
+    more = "".join(f'<p class="also"><b>Also:</b> {escape(each.headline)}</p>' for each in others[:MAX_EXTRA_FINDINGS])
     return (
         f'<section class="banner {first.level}"><span class="sign">{_SIGNS[first.level]}</span><div>'
         f'<h2>{escape(first.headline)}</h2><p class="evidence">{escape(first.evidence)}</p>{remedy}{more}'
@@ -74,7 +74,9 @@ def loss_legend(view: Overview) -> str:
     """Return the heading of the loss curve."""
     legend = '<span><i class="line"></i>training</span>'
     if not view.timeline.steps:
-        legend = "the server no longer has this curve" if view.step and view.status.state in ENDED else "no steps"
+        legend = (
+            "the server no longer has this curve" if view.step and view.status.state in FINAL_STATES else "no steps"
+        )
     elif view.timeline.validations:
         legend += '<span><i class="dot"></i>validation</span>'
     return f'<div class="caption"><h3>Loss by step</h3><div class="legend">{legend}</div></div>'
@@ -83,7 +85,7 @@ def loss_legend(view: Overview) -> str:
 def jobs(view: Overview) -> str:
     """Return a link for each job: the running one, the waiting ones in order, and the others, newest first."""
     waiting = [each for each in view.jobs if each.state == "waiting"]
-    ended = [each for each in view.jobs if each.state in ENDED]
+    ended = [each for each in view.jobs if each.state in FINAL_STATES]
     running = [each for each in view.jobs if phase(each.state) == "running"]
     shown = [*running, *waiting, *reversed(ended)]
     rows = "".join(_job(each, view) for each in shown) or '<p class="empty">No job was submitted.</p>'
@@ -102,7 +104,7 @@ def _job(job: JobSummary, view: Overview) -> str:
         share = job.steps / job.total_steps
     result = f"{share:.0%}" if share else ""
     if state == "done" and job.HasField("loss"):
-        result = f"loss {rounded(job.loss, 3)}"
+        result = f"loss {format_number(job.loss, 3)}"
     kind = f"{state} opened" if is_shown and view.opened is not None else state
     return (
         f'<a class="job {kind}" href="?{urlencode({"job": job.job_id})}"><span class="state">{state}</span>'

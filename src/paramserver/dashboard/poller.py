@@ -18,30 +18,30 @@ from paramserver.wire.errors import JobFailed, NotAllowed, NotReady, Paramserver
 TIMEOUT_S = 5.0
 
 #: The last poll delays the end of the dashboard by at most this time.
-_LAST_TIMEOUT_S = 0.5
+_FINAL_POLL_TIMEOUT_S = 0.5
 
 #: The timeline covers about this many steps of each shard.
-ROUNDS = 10
+TIMELINE_ROUNDS = 10
 #: The timeline covers at least this many steps of each shard, even if that exceeds `MAX_SPANS`.
 MIN_ROUNDS = 2
 #: Maximum number of spans in the timeline.
 MAX_SPANS = 600
 
 #: Maximum number of points of the loss curve.
-POINTS = 300
+MAX_CURVE_POINTS = 300
 
 #: The list of jobs can be long. It is read when the status says that it has changed, and after this time.
-JOBS_EVERY_S = 15.0
+JOB_LIST_INTERVAL_S = 15.0
 
 #: The page shows this much of the end of a job's output.
-OUTPUT_BYTES = 50_000
+OUTPUT_TAIL_BYTES = 50_000
 
 #: Maximum number of reads of a job's output in one poll. They are enough for all the output that a server keeps.
 #: Without a limit, a job that prints faster than the dashboard reads would block the poll.
-_MAX_ANSWERS = 5
+_MAX_OUTPUT_READS = 5
 
 #: The details of a job are dropped when no page has shown them for this time.
-_OPEN_S = 10.0
+_JOB_DETAILS_TTL_S = 10.0
 
 
 class Poller:
@@ -70,13 +70,15 @@ class Poller:
         """Replace the views. This blocks for some seconds if the server is unreachable."""
         shards = max(1, self.view.shards)
         for job_id, asked_at in self._asked_at.copy().items():
-            if time.monotonic() > asked_at + _OPEN_S:
+            if time.monotonic() > asked_at + _JOB_DETAILS_TTL_S:
                 del self._asked_at[job_id]
         self._opened = {job_id: self._opened.get(job_id, OpenedJob()) for job_id in self._asked_at.copy()}
         try:
             self._client = client = self._client or ControlClient(self.view.server, self._timeout_s)
             client.absent_s = self._timeout_s
-            status, timeline = client.overview(max(MIN_ROUNDS * shards, min(ROUNDS * shards, MAX_SPANS)), POINTS)
+            status, timeline = client.overview(
+                max(MIN_ROUNDS * shards, min(TIMELINE_ROUNDS * shards, MAX_SPANS)), MAX_CURVE_POINTS
+            )
             self.view = with_answer(self.view, status, timeline, self._jobs(client, status), time.monotonic())
             self._opened = {job_id: self._details(client, job_id) for job_id in self._opened}
         except ParamserverError as error:
@@ -88,7 +90,7 @@ class Poller:
     def poll_once_more(self) -> None:
         """Fetch the last state before the dashboard ends. If the server has ended too, keep the view."""
         before = (self.view, self._job_views)
-        self._timeout_s = _LAST_TIMEOUT_S
+        self._timeout_s = _FINAL_POLL_TIMEOUT_S
         self.close()
         self.poll()
         if self.view.error:
@@ -105,7 +107,7 @@ class Poller:
         before = self.view.status
         now = time.monotonic()
         is_same = all(getattr(before, name) == getattr(status, name) for name in ("job_id", "state", "waiting_jobs"))
-        if is_same and now < self._jobs_at + JOBS_EVERY_S:
+        if is_same and now < self._jobs_at + JOB_LIST_INTERVAL_S:
             return self.view.jobs
         self._jobs_at = now
         return client.jobs()
@@ -122,12 +124,12 @@ class Poller:
         # The job may be waiting, or the server may have forgotten it since the list was read.
         with suppress(NotReady, JobFailed):
             opened = opened if opened.is_refused else _with_new_output(opened, client, job_id)
-            opened = replace(opened, curve=self.view.timeline if is_current else client.curve(job_id, POINTS))
+            opened = replace(opened, curve=self.view.timeline if is_current else client.curve(job_id, MAX_CURVE_POINTS))
         return opened
 
 
 def _with_new_output(opened: OpenedJob, client: ControlClient, job_id: str) -> OpenedJob:
-    for _ in range(_MAX_ANSWERS):
+    for _ in range(_MAX_OUTPUT_READS):
         try:
             pieces = client.output(job_id, opened.last_piece).output
         except NotAllowed:
@@ -136,6 +138,6 @@ def _with_new_output(opened: OpenedJob, client: ControlClient, job_id: str) -> O
             break
         chunks = [piece.data + b"\n" if piece.stream == pb.Output.STREAM_NOTICE else piece.data for piece in pieces]
         text = opened.output + b"".join(chunks)
-        is_cut = opened.is_cut or len(text) > OUTPUT_BYTES
-        opened = replace(opened, output=text[-OUTPUT_BYTES:], last_piece=pieces[-1].number, is_cut=is_cut)
+        is_cut = opened.is_cut or len(text) > OUTPUT_TAIL_BYTES
+        opened = replace(opened, output=text[-OUTPUT_TAIL_BYTES:], last_piece=pieces[-1].number, is_cut=is_cut)
     return opened

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 
-from paramserver.launch.local.processes import GRACE_S, START_S
+from paramserver.launch.local.processes import START_TIMEOUT_S, STOP_GRACE_S
 from paramserver.system.supervisor import LocalProcess
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import RequestError
@@ -18,7 +18,7 @@ from paramserver.wire.transport.address import Server, addresses_of
 
 log = logging.getLogger(__name__)
 
-_POLL_S = 0.02
+_POLL_INTERVAL_S = 0.02
 
 
 def check_installed() -> None:
@@ -46,7 +46,7 @@ def check_can_show(workers: int | None) -> None:
 
 
 @contextmanager
-def dashboard_of(server: Server) -> Iterator[str]:
+def run_dashboard(server: Server) -> Iterator[str]:
     """Run the dashboard of a server on a free port of this machine, and log and yield its link.
 
     Raises:
@@ -59,13 +59,13 @@ def dashboard_of(server: Server) -> Iterator[str]:
     arguments = "dashboard", "--server", server, "--listen", "127.0.0.1:0", "--address-file", str(file)
     child = LocalProcess("dashboard", folder.path, "paramserver.cli", *arguments, key=run_key_for(server))
     try:
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while not file.exists():
             if not child.alive:
                 raise RequestError(child.exit_report())
             if time.monotonic() > deadline:
-                raise RequestError(f"the dashboard has not started within {START_S:g} s; train without it")
-            time.sleep(_POLL_S)
+                raise RequestError(f"the dashboard has not started within {START_TIMEOUT_S:g} s; train without it")
+            time.sleep(_POLL_INTERVAL_S)
         link = file.read_text(encoding="utf-8")
         log.warning("the dashboard is at %s until the run ends", link)
         yield link
@@ -73,7 +73,7 @@ def dashboard_of(server: Server) -> Iterator[str]:
         child.process.terminate()
         try:
             with suppress(subprocess.TimeoutExpired):
-                child.process.wait(GRACE_S)
+                child.process.wait(STOP_GRACE_S)
         finally:
             child.process.kill()
             child.process.wait()

@@ -23,20 +23,22 @@ from tornado.netutil import bind_sockets
 from tornado.web import OutputTransform, RedirectHandler, RequestHandler
 
 from paramserver.dashboard.access import RequestFilter
-from paramserver.dashboard.page import REFRESH_MS, Page
+from paramserver.dashboard.page import REFRESH_INTERVAL_MS, Page
 from paramserver.dashboard.poller import Poller
 from paramserver.system.sockets import new_event_loop
 from paramserver.wire.errors import RequestError
 from paramserver.wire.transport.address import address_fault, join_address, split_address
 
 #: Pause between two polls.
-POLL_EVERY_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 #: Maximum number of connections that have not sent the secret. Beyond that, the oldest is closed.
 MAX_UNAUTHENTICATED = 100
 
 #: Even if a name from the server became HTML, it could reach no other host. Bokeh needs inline and generated scripts.
-_POLICY = "default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:; frame-ancestors 'none'; form-action 'none'"
+_CONTENT_SECURITY_POLICY = (
+    "default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:; frame-ancestors 'none'; form-action 'none'"
+)
 
 
 class _Refusal(RequestHandler):
@@ -55,7 +57,7 @@ class _Refusal(RequestHandler):
 
 class _Headers(OutputTransform):
     def transform_first_chunk(self, status_code: int, headers: Any, chunk: bytes, finishing: bool) -> Any:
-        headers["Content-Security-Policy"] = _POLICY
+        headers["Content-Security-Policy"] = _CONTENT_SECURITY_POLICY
         headers["X-Content-Type-Options"] = "nosniff"
         # The address of the page contains the secret.
         headers["Referrer-Policy"] = "no-referrer"
@@ -158,8 +160,8 @@ def _poll_until_interrupted(poller: Poller) -> None:
     with suppress(KeyboardInterrupt):
         while True:
             poller.poll()
-            time.sleep(POLL_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
     if not poller.view.error:
         # The dashboard of a run is stopped right after the job, and open pages should show how that has ended.
         poller.poll_once_more()
-        time.sleep(2 * REFRESH_MS / 1000)
+        time.sleep(2 * REFRESH_INTERVAL_MS / 1000)

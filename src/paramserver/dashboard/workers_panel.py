@@ -10,9 +10,9 @@ from html import escape
 from statistics import median
 from typing import NamedTuple
 
-from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.progress.view import Row
-from paramserver.client.progress.words import counted, time_span
+from paramserver.client.progress.words import format_count, time_span
 from paramserver.dashboard.overview import Overview
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.timing import Seconds
@@ -20,7 +20,7 @@ from paramserver.wire.job.timing import Seconds
 #: Up to this number of workers, each has its own row.
 MAX_ROWS = 8
 #: With more than `MAX_ROWS` workers, this many of the slowest have their own row. The others share one.
-SLOWEST = 4
+SLOWEST_WORKERS_SHOWN = 4
 
 #: The timeline has this many units from left to right.
 _WIDTH = 1000
@@ -66,14 +66,14 @@ def workers(view: Overview, blamed: Collection[str]) -> str:
     if not rows:
         return f'<div class="workers">{caption}<p class="empty">No worker is connected.</p></div>'
     by_name, length_s = busy_spans(view.timeline)
-    count = len(rows) if len(rows) <= MAX_ROWS else SLOWEST
+    count = len(rows) if len(rows) <= MAX_ROWS else SLOWEST_WORKERS_SHOWN
     lines = [_row([each], by_name, each.worker.name in blamed) for each in rows[:count]]
     if rows[count:]:
         lines.append(_row(rows[count:], by_name, is_blamed=False))
     window = f"the last {time_span(length_s)}" if length_s else "no steps yet"
     titles = f"<span></span><span>timeline: {window}</span><span>share of time</span><span>per gradient</span>"
     table = f'<div class="rows"><div class="row titles">{titles}</div>{"".join(lines)}</div>'
-    if view.bottleneck and view.status.state not in ENDED:
+    if view.bottleneck and view.status.state not in FINAL_STATES:
         table += f'<p class="bottleneck"><b>The bottleneck is</b> {escape(view.bottleneck)}.</p>'
     return f'<div class="workers">{caption}{table}</div>'
 
@@ -86,7 +86,7 @@ def _row(rows: Sequence[Row], by_name: Mapping[str, Sequence[BusySpan]], is_blam
         seconds.add(row.seconds)
     name = worker.name
     kind = "blamed" if is_blamed else ""
-    note = {"ready": counted(len(worker.shards), "shard"), "slow": "left out"}.get(worker.state, worker.state)
+    note = {"ready": format_count(len(worker.shards), "shard"), "slow": "left out"}.get(worker.state, worker.state)
     if len(rows) > 1:
         name = f"{len(rows):,} others"
         note = "one line each"

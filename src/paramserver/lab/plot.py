@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from paramserver.client.progress.words import short_seconds
+from paramserver.client.progress.words import format_seconds
 from paramserver.training.results.loss_plot import GREY, colours_of, draw_losses
 from paramserver.training.results.result import Result, read_without_model
 from paramserver.training.results.timeline import (
@@ -257,7 +257,7 @@ def _draw_timelines(
     for axes, (name, result) in zip(panels, named.items(), strict=True):
         first = start_time(result.timeline)
         axes.set_xlim(window or ((0, seconds) if first < seconds else (first, first + seconds)))
-        title = f"{name}: {sum(result.gradient_counts.values())} gradients in {short_seconds(_duration(result))}"
+        title = f"{name}: {sum(result.gradient_counts.values())} gradients in {format_seconds(_duration(result))}"
         title += f" ({result.optimizer})"
         _draw_workers(axes, result, colours[name], title)
     if len({axes.get_xlim() for axes in panels}) == 1:
@@ -290,7 +290,7 @@ def _draw_workers(axes: Axes, result: Result, colour: str, title: str) -> None:
     if result.deaths:
         first = result.deaths[0]
         more = len(result.deaths) - 1
-        title += f"; {first.worker} died at {short_seconds(first.start)}"
+        title += f"; {first.worker} died at {format_seconds(first.start)}"
         if more:
             title += f", and {more} more {'death' if more == 1 else 'deaths'} followed"
     for row, name in enumerate(shown):

@@ -19,7 +19,7 @@ from paramserver.client.connection.client import ControlClient
 from paramserver.client.project import with_project
 from paramserver.client.script import run_script, script_job
 from paramserver.launch.local.cluster import check_counts
-from paramserver.launch.local.processes import GRACE_S, START_S, wait_until
+from paramserver.launch.local.processes import START_TIMEOUT_S, STOP_GRACE_S, wait_until
 from paramserver.launch.ranks.leader import Leader
 from paramserver.launch.ranks.rank import Rank, describe
 from paramserver.models.loading.access import Access
@@ -33,7 +33,7 @@ from paramserver.wire.security.keys import derive_key, ensure_signing_key, new_k
 from paramserver.wire.transport.address import join_address
 from paramserver.wire.transport.interfaces import any_host
 
-_POLL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 
 
 class RayCluster:
@@ -162,7 +162,7 @@ class RayCluster:
             leader.end(waits=False)
             # Ray reports an error for each actor that is killed during a call.
             if started:
-                ray.wait(started, num_returns=len(started), timeout=2 * GRACE_S)
+                ray.wait(started, num_returns=len(started), timeout=2 * STOP_GRACE_S)
             for actor in actors:
                 ray.kill(actor)
 
@@ -170,7 +170,7 @@ class RayCluster:
             if self._is_closed.is_set():
                 raise JobFailed("the cluster was closed")
             try:
-                ray.get(ray.wait(calls, timeout=_POLL_S)[0])
+                ray.get(ray.wait(calls, timeout=_POLL_INTERVAL_S)[0])
             except ray.exceptions.RayError as error:
                 raise JobFailed(f"a process on Ray has ended: {getattr(error, 'cause', error)}") from None
 
@@ -178,12 +178,12 @@ class RayCluster:
         leader.checks.append(check)
         leader.remedy = "Ray starts it when it has room, see `ray status`"
         if self._server_per_machine:
-            leader.divide(ray.get_runtime_context().get_node_id(), START_S)
+            leader.divide(ray.get_runtime_context().get_node_id(), START_TIMEOUT_S)
         if leader.shares_disk:
             resize(folder / "state", leader.partitions, method_loader(Access.unrestricted(base)))
         self.servers = leader.partitions
         leader.start(is_for_one_job=False)
-        with ControlClient(leader.address, START_S, leader.check) as client:
+        with ControlClient(leader.address, START_TIMEOUT_S, leader.check) as client:
             leader.open(client)
         self._address.set_result(leader.address)
         wait_until(self._is_closed.is_set, leader.check)

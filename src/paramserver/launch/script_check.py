@@ -23,16 +23,16 @@ from paramserver.wire.errors import JobFailed, RequestError
 CHECK_VARIABLE = "PARAMSERVER_CHECK"
 
 #: The file with the first gradient of a trial.
-GRADIENT = "gradient.npy"
+GRADIENT_FILE = "gradient.npy"
 #: The file with a trial's warnings about the script.
-WARNINGS = "warnings.txt"
+WARNINGS_FILE = "warnings.txt"
 
 #: A folder of the project with more files or bytes is linked instead of copied.
 _MAX_FILES = 2000
 _MAX_BYTES = 1 << 28
 
 #: Gradients that are closer than this, relative to their length, differ only by rounding.
-_ROUNDING = 1e-4
+_ROUNDING_TOLERANCE = 1e-4
 
 _CAUSE_WITH_PROCESSES = (
     "Probably the inner loop changes something or keeps a value for the next part, or the training depends on "
@@ -95,8 +95,8 @@ def check_script(command: Sequence[str], shards: int, steps: int, report: Callab
         title = f"3. A kill before step {kill_at}, and a restart"
         is_same &= _compare(expected, launch("kill", title, 1, shards, steps, kill_at), _CAUSE_WITH_RESTART, report)
         launch("whole", "4. The whole batch as one part", 1, 1, 1)
-        report(f"   {_describe_distance(root / 'one' / GRADIENT, root / 'whole' / GRADIENT)}")
-        files = sorted(root.glob(f"*/{WARNINGS}"))
+        report(f"   {_describe_distance(root / 'one' / GRADIENT_FILE, root / 'whole' / GRADIENT_FILE)}")
+        files = sorted(root.glob(f"*/{WARNINGS_FILE}"))
         warnings = dict.fromkeys(line for file in files for line in file.read_text(encoding="utf-8").splitlines())
     for line in warnings:
         report(f"Warning: {line}")
@@ -140,7 +140,7 @@ def _describe_distance(parts_file: Path, whole_file: Path) -> str:
     parts = np.load(parts_file)
     whole = np.load(whole_file)
     length = float(np.linalg.norm(whole)) or 1.0
-    if (distance := float(np.linalg.norm(parts - whole)) / length) < _ROUNDING:
+    if (distance := float(np.linalg.norm(parts - whole)) / length) < _ROUNDING_TOLERANCE:
         return f"the parts give the same first gradient, apart from rounding ({distance:.0e})"
     return (
         f"the first gradient of the parts differs by {distance:.2%}, and is {np.linalg.norm(parts) / length:.2f} times "

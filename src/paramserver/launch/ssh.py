@@ -19,7 +19,7 @@ from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 
-from paramserver.launch.local.processes import GRACE_S, stop_processes, wait_until
+from paramserver.launch.local.processes import STOP_GRACE_S, stop_processes, wait_until
 from paramserver.launch.ranks.leader import Leader
 from paramserver.launch.ranks.rank import Rank, describe
 from paramserver.system.processes import start_command
@@ -35,8 +35,8 @@ log = logging.getLogger(__name__)
 THIS_MACHINE = "localhost"
 
 #: A rank ends after this time without an answer. ssh gives up later, so a host never runs two ranks.
-_SILENT_S = 30.0
-_OPTIONS = "BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=10", "ServerAliveCountMax=4"
+_LEADER_TIMEOUT_S = 30.0
+_SSH_OPTIONS = "BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=10", "ServerAliveCountMax=4"
 
 #: Runs this module with the first Python that has it: that of the leader, that of the command, or the default one.
 _FIND_PYTHON = (
@@ -58,7 +58,7 @@ class SshProcess(Supervised):
         command = [sys.executable, "-Pm", __name__]
         if self.name != THIS_MACHINE:
             remote = shlex.join(["exec", "sh", "-c", _FIND_PYTHON, sys.executable])
-            command = ["ssh", "-T", *(f"-o{option}" for option in _OPTIONS), "--", self.name, remote]
+            command = ["ssh", "-T", *(f"-o{option}" for option in _SSH_OPTIONS), "--", self.name, remote]
         with self._log.open("wb") as errors:
             process = start_command(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=errors)
         assert process.stdin is not None
@@ -111,7 +111,7 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
     def stop() -> None:
         for host in hosts:
             host.close_input()
-        wait_until(lambda: not any(host.alive for host in hosts), timeout_s=3 * GRACE_S)
+        wait_until(lambda: not any(host.alive for host in hosts), timeout_s=3 * STOP_GRACE_S)
 
     def check_start() -> None:
         for host in hosts:
@@ -148,10 +148,10 @@ def main() -> None:
         member = describe(setup["rank"], setup["processes"], folder)
         leader = (setup["addresses"], setup["key"])
         with Rank(member, lambda: leader, folder, base, 1, setup["restarts"]) as rank:
-            while not wait_until(lambda: not listener.is_alive(), rank.check, timeout_s=GRACE_S):
+            while not wait_until(lambda: not listener.is_alive(), rank.check, timeout_s=STOP_GRACE_S):
                 # sshd notices a broken connection only when it has something to send.
                 print(flush=True)
-                if rank.silent_s > _SILENT_S:
+                if rank.silent_s > _LEADER_TIMEOUT_S:
                     raise Unreachable(f"nothing answers at {', '.join(leader[0])}; does a firewall block the port?")
 
 

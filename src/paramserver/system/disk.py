@@ -27,8 +27,8 @@ FOLDER_LOCK = ".lock"
 KEEPS_OPEN_FILES = sys.platform != "win32"
 
 #: Windows refuses to replace a file that a reader or a virus scanner has open. This is how long to wait for them.
-_IN_USE_S = 5.0
-_POLL_S = 0.02
+_FILE_IN_USE_TIMEOUT_S = 5.0
+_POLL_INTERVAL_S = 0.02
 
 
 def lock(descriptor: int, wait: bool = False) -> None:
@@ -47,7 +47,7 @@ def lock(descriptor: int, wait: bool = False) -> None:
                 return
             if not wait:
                 raise BlockingIOError(errno.EAGAIN, "the file is locked")
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
     else:
         fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
 
@@ -113,12 +113,12 @@ def write_buffers(descriptor: int, buffers: Sequence[bytes | memoryview]) -> int
 def replace(source: Path, target: Path) -> None:
     """Rename a file atomically. It takes the place of any file that has the new name."""
     if sys.platform == "win32":
-        deadline = time.monotonic() + _IN_USE_S
+        deadline = time.monotonic() + _FILE_IN_USE_TIMEOUT_S
         while time.monotonic() < deadline:
             with suppress(PermissionError):
                 source.replace(target)
                 return
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         source.replace(target)
     else:
         source.rename(target)

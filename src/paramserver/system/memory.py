@@ -12,7 +12,7 @@ from itertools import product
 from paramserver.system.cores import control_groups
 
 #: In versions 2 and 1 of control groups: the file with the limit, and the statistics of memory that is not a cache.
-_LIMITS = ("memory.max", b"anon", b"shmem"), ("memory.limit_in_bytes", b"total_rss", b"total_shmem")
+_CGROUP_MEMORY_FIELDS = ("memory.max", b"anon", b"shmem"), ("memory.limit_in_bytes", b"total_rss", b"total_shmem")
 
 
 def physical_bytes() -> int:
@@ -29,7 +29,7 @@ def available_bytes() -> int:
     import psutil
 
     available: int = psutil.virtual_memory().available
-    for folder, (limit, *kinds) in product(control_groups("memory"), _LIMITS):
+    for folder, (limit, *kinds) in product(control_groups("memory"), _CGROUP_MEMORY_FIELDS):
         with suppress(OSError, ValueError):
             lines = map(bytes.split, (folder / "memory.stat").read_bytes().splitlines())
             used = sum(int(count) for kind, count in lines if kind in kinds)
@@ -44,7 +44,7 @@ def anonymous(length: int) -> mmap.mmap:
     return mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
 
-def grown(memory: mmap.mmap, length: int) -> mmap.mmap:
+def grow_mapping(memory: mmap.mmap, length: int) -> mmap.mmap:
     """Return an `anonymous` mapping, extended to `length` bytes. No view of the old mapping may exist any more.
 
     Linux remaps the pages. The other systems copy them.

@@ -21,10 +21,10 @@ from paramserver.system.windows import access as windows_access
 log = logging.getLogger(__name__)
 
 #: Mode of files that only their owner can read.
-PRIVATE = 0o600
+PRIVATE_MODE = 0o600
 
 #: Windows lacks this flag. Only administrators and developers may create links there.
-_NO_LINK = getattr(os, "O_NOFOLLOW", 0)
+_NOFOLLOW_FLAG = getattr(os, "O_NOFOLLOW", 0)
 
 
 def create(path: Path, mode: int = 0o666) -> BinaryIO:
@@ -35,9 +35,9 @@ def create(path: Path, mode: int = 0o666) -> BinaryIO:
     """
 
     def opener(name: str, flags: int) -> int:
-        if sys.platform == "win32" and mode == PRIVATE:
+        if sys.platform == "win32" and mode == PRIVATE_MODE:
             return windows_access.create_private(name)
-        return os.open(name, flags | _NO_LINK, mode)
+        return os.open(name, flags | _NOFOLLOW_FLAG, mode)
 
     # The mode "x" stands for O_CREAT | O_EXCL.
     return cast(BinaryIO, open(path, "xb", opener=opener))
@@ -71,7 +71,7 @@ def atomically(path: Path, mode: int = 0o666, replace: bool = True, sync: bool =
 
 def _sync_with_mode(path: Path, mode: int) -> None:
     # Windows syncs only files that are open for writing.
-    descriptor = os.open(path, (os.O_RDWR if sys.platform == "win32" else os.O_RDONLY) | _NO_LINK)
+    descriptor = os.open(path, (os.O_RDWR if sys.platform == "win32" else os.O_RDONLY) | _NOFOLLOW_FLAG)
     try:
         if sys.platform != "win32":
             # Some libraries replace the file by one that only the owner can read.

@@ -31,7 +31,7 @@ def is_own_folder(status: os.stat_result) -> bool:
 def key_exposure(path: Path, descriptor: int) -> str:
     """Return what other users can do with an open key file, and how to prevent it; empty if the file is safe."""
     if sys.platform == "win32":
-        return listed_exposure(path, windows_access.permissions_of(descriptor), windows_access.current_user())
+        return acl_exposure(path, windows_access.permissions_of(descriptor), windows_access.current_user())
     status = os.fstat(descriptor)
     # The same rule as in ssh, except for root: secrets in containers belong to root, often with mode 644.
     is_own = status.st_uid == os.geteuid() != 0
@@ -43,7 +43,7 @@ def key_exposure(path: Path, descriptor: int) -> str:
     )
 
 
-def listed_exposure(path: Path, permissions: windows_access.Permissions, user: str) -> str:
+def acl_exposure(path: Path, permissions: windows_access.Permissions, user: str) -> str:
     """Return `key_exposure` for a file with an access list."""
     writers = permissions.other_writers(user)
     if not (others := sorted({*writers, *permissions.other_readers(user)})):

@@ -24,12 +24,12 @@ PR_SET_PDEATHSIG = 1
 #: On Windows, this variable names the event with which the parent asks this process to end.
 EVENT_VARIABLE = "PARAMSERVER_END_EVENT"
 
-_POLL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 _PARENT_ENDED = "the parent process has ended"
 
 if sys.platform == "win32":
 
-    def _end_with(_parent: int) -> None:
+    def _exit_with_parent(_parent: int) -> None:
         """Turn the parent's event into SIGTERM. The parent has arranged the kill, see `windows.children`."""
         import _winapi
 
@@ -46,7 +46,7 @@ if sys.platform == "win32":
 
 elif sys.platform == "linux":
 
-    def _end_with(parent: int) -> None:
+    def _exit_with_parent(parent: int) -> None:
         if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL) != 0:
             sys.exit(f"prctl: {os.strerror(ctypes.get_errno())}")
         # If the parent ended before the prctl call, the signal would never come.
@@ -55,10 +55,10 @@ elif sys.platform == "linux":
 
 else:
 
-    def _end_with(parent: int) -> None:
+    def _exit_with_parent(parent: int) -> None:
         def watch() -> None:
             while os.getppid() == parent:
-                time.sleep(_POLL_S)
+                time.sleep(_POLL_INTERVAL_S)
             # This process leads a group, which includes the command.
             os.killpg(os.getpid(), signal.SIGKILL)
 
@@ -85,7 +85,7 @@ def main() -> None:
     """Arrange to be killed when the parent exits, then run the module."""
     parent = int(sys.argv[1])
     module = sys.argv[2]
-    _end_with(parent)
+    _exit_with_parent(parent)
     if module == "--":
         _run_command(sys.argv[3:])
     sys.argv[:] = [module, *sys.argv[3:]]

@@ -25,14 +25,14 @@ if sys.platform == "win32":
 RUN_VARIABLE = "PARAMSERVER_RUN_KEY"
 
 #: How long a Python process may take to start. On Windows, a virus scanner reads each library when it is first loaded.
-LONGEST_START_S = 180.0 if sys.platform == "win32" else 30.0
+PYTHON_START_TIMEOUT_S = 180.0 if sys.platform == "win32" else 30.0
 
 #: Options of `Popen` for a child that Ctrl-C in the terminal does not reach.
-OWN_SESSION: dict[str, Any]
+NEW_SESSION_OPTIONS: dict[str, Any]
 if sys.platform == "win32":
-    OWN_SESSION = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
+    NEW_SESSION_OPTIONS = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
 else:
-    OWN_SESSION = {"start_new_session": True}
+    NEW_SESSION_OPTIONS = {"start_new_session": True}
 
 
 def start_module(module: str, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
@@ -43,14 +43,14 @@ def start_module(module: str, *arguments: str, **options: Any) -> subprocess.Pop
     """
     command = [sys.executable, "-P", str(parent_death.__file__), str(os.getpid()), module, *arguments]
     if sys.platform == "win32":
-        return children.Child(command, handles_sigterm=True, **OWN_SESSION, **options)
-    return subprocess.Popen(command, **OWN_SESSION, **options)
+        return children.Child(command, handles_sigterm=True, **NEW_SESSION_OPTIONS, **options)
+    return subprocess.Popen(command, **NEW_SESSION_OPTIONS, **options)
 
 
 def start_command(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Like `start_module`, for any command. On Windows, `terminate` kills it."""
     if sys.platform == "win32":
-        return children.Child(command, handles_sigterm=False, **OWN_SESSION, **options)
+        return children.Child(command, handles_sigterm=False, **NEW_SESSION_OPTIONS, **options)
     return start_module("--", *command, **options)
 
 

@@ -19,20 +19,20 @@ from typing import Any
 
 #: A scheduler sends SIGTERM, Ctrl-C sends SIGINT, and a terminal that closes sends SIGHUP, or on Windows SIGBREAK.
 if sys.platform == "win32":
-    ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGBREAK)
+    TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGBREAK)
 else:
-    ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+    TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 #: How often an event loop on Windows wakes up, so that Python can run signal handlers.
-_WAKE_S = 0.1
+_WAKE_INTERVAL_S = 0.1
 
 #: An exception at an arbitrary place in these packages can leave a lock in the wrong state, or be swallowed.
 _UNSAFE_TO_INTERRUPT = ("threading", "grpc")
 #: A signal that could not interrupt the program is sent again after this time.
-_RESEND_S = 0.01
+_RESEND_DELAY_S = 0.01
 #: SIGTERM and SIGHUP are ignored for this long after an interruption. A closing terminal and systemd send two signals,
 #: and the second must not interrupt the cleanup.
-_DUPLICATE_S = 1.0
+_DUPLICATE_WINDOW_S = 1.0
 
 log = logging.getLogger(__name__)
 
@@ -55,21 +55,21 @@ def on_end(callback: Callable[[], object]) -> None:
             if not loop.is_closed():
                 loop.call_soon_threadsafe(callback)
 
-        for number in ENDING:
+        for number in TERMINATION_SIGNALS:
             handle(number, schedule_callback)
         _keep_waking(loop)
         return
-    for number in ENDING:
+    for number in TERMINATION_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:
             loop.add_signal_handler(number, callback)
 
 
 def _keep_waking(loop: asyncio.AbstractEventLoop) -> None:
-    loop.call_later(_WAKE_S, _keep_waking, loop)
+    loop.call_later(_WAKE_INTERVAL_S, _keep_waking, loop)
 
 
 class SignalGuard:
-    """Delays the handlers of `ENDING` while the main thread is inside `with guard`, so that updates stay atomic.
+    """Defers termination signals while the main thread is inside `with guard`, so that updates stay atomic.
 
     The guard is active only inside `installed`. Entering it makes no system call.
     """
@@ -90,7 +90,7 @@ class SignalGuard:
     def installed(self) -> Iterator[None]:
         """Put the guard in front of the program's handlers until the block ends."""
         is_main = threading.current_thread() is threading.main_thread()
-        current = {number: signal.getsignal(number) for number in ENDING}
+        current = {number: signal.getsignal(number) for number in TERMINATION_SIGNALS}
         handlers = {number: handler for number, handler in current.items() if is_main and callable(handler)}
 
         def guarded(number: int, frame: FrameType | None) -> None:
@@ -166,7 +166,7 @@ class _RaisingHandler:
         self._places: dict[int, tuple[CodeType, int]] = {}
 
     def on_signal(self, number: int, frame: FrameType | None) -> None:
-        if number != signal.SIGINT and time.monotonic() < self._raised_at + _DUPLICATE_S:
+        if number != signal.SIGINT and time.monotonic() < self._raised_at + _DUPLICATE_WINDOW_S:
             return
         if frame is not None and self._must_postpone(number, frame):
             self._places[number] = (frame.f_code, frame.f_lasti)
@@ -199,11 +199,11 @@ def signal_of(interruption: KeyboardInterrupt) -> int:
 
 
 def _resend(number: int) -> None:
-    """Send a signal to the calling thread after `_RESEND_S`."""
+    """Send a signal to the calling thread after `_RESEND_DELAY_S`."""
     caller = threading.get_ident()
 
     def send() -> None:
-        time.sleep(_RESEND_S)
+        time.sleep(_RESEND_DELAY_S)
         if sys.platform == "win32":
             signal.raise_signal(number)
         else:
@@ -259,9 +259,12 @@ def exit_on_sigterm() -> Iterator[None]:
 
 
 #: An `Interruption` holds a signal back for this long at most.
-_HELD_S = 30.0
+_MAX_SIGNAL_DELAY_S = 30.0
 
-_DEFAULTS: dict[signal.Signals, Any] = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
+_DEFAULT_HANDLERS: dict[signal.Signals, Any] = {
+    signal.SIGINT: signal.default_int_handler,
+    signal.SIGTERM: signal.SIG_DFL,
+}
 
 
 class Interruption:
@@ -279,8 +282,10 @@ class Interruption:
         #: The signal that was held back, if any.
         self.number = 0
         is_main = threading.current_thread() is threading.main_thread()
-        self._handled = [each for each, default in _DEFAULTS.items() if is_main and signal.getsignal(each) is default]
-        self._timer = threading.Timer(_HELD_S, lambda: os.kill(self._pid, self.number))
+        self._handled = [
+            each for each, default in _DEFAULT_HANDLERS.items() if is_main and signal.getsignal(each) is default
+        ]
+        self._timer = threading.Timer(_MAX_SIGNAL_DELAY_S, lambda: os.kill(self._pid, self.number))
         self._timer.daemon = True
         for number in self._handled:
             signal.signal(number, self._hold)
@@ -300,7 +305,7 @@ class Interruption:
         while self._handled and threading.current_thread() is threading.main_thread():
             handled = self._handled.pop()
             if signal.getsignal(handled) == self._hold:
-                signal.signal(handled, _DEFAULTS[handled])
+                signal.signal(handled, _DEFAULT_HANDLERS[handled])
         number = self.number
         self.number = 0
         if number:

@@ -26,7 +26,7 @@ _MACOS_DESCRIPTORS = 10_240
 _WINDOWS_DESCRIPTORS = 400
 
 #: Windows sends one buffer at a time, so short ones are joined up to this length.
-_JOINED_BYTES = 1 << 16
+_MAX_COALESCED_BYTES = 1 << 16
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -43,16 +43,16 @@ def run(main: Coroutine[Any, Any, T]) -> T:
 def sender(connected: socket.socket) -> Callable[[Buffers], int]:
     """Return a function that sends bytes from the start of several buffers, and returns how many were sent."""
     if sys.platform == "win32":
-        return partial(_send_joined, connected)
+        return partial(_send_coalesced, connected)
     return partial(os.writev, connected.fileno())
 
 
-def _send_joined(connected: socket.socket, buffers: Buffers) -> int:
-    if len(buffers[0]) >= _JOINED_BYTES:
+def _send_coalesced(connected: socket.socket, buffers: Buffers) -> int:
+    if len(buffers[0]) >= _MAX_COALESCED_BYTES:
         return connected.send(buffers[0])
     joined = bytearray()
     for buffer in buffers:
-        joined += memoryview(buffer)[: _JOINED_BYTES - len(joined)]
+        joined += memoryview(buffer)[: _MAX_COALESCED_BYTES - len(joined)]
     return connected.send(joined)
 
 

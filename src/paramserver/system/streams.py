@@ -6,10 +6,10 @@ import codecs
 import io
 import sys
 
-_HANDLER = "paramserver"
+_ERROR_HANDLER_NAME = "paramserver"
 
 #: What is written instead of a symbol that the encoding lacks. Any other character becomes an escape, such as `\u732b`.
-_SPELLED = {
+_ASCII_SPELLINGS = {
     "θ": "theta",
     "ε": "epsilon",
     "δ": "delta",
@@ -30,10 +30,10 @@ _SPELLED = {
 
 def tolerate_any_encoding() -> None:
     """Make stdout and stderr spell out the characters that their encoding lacks, instead of raising an error."""
-    codecs.register_error(_HANDLER, _spell_out)
+    codecs.register_error(_ERROR_HANDLER_NAME, _spell_out)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and codecs.lookup(stream.encoding).name != "utf-8":
-            stream.reconfigure(errors=_HANDLER)
+            stream.reconfigure(errors=_ERROR_HANDLER_NAME)
 
 
 def print_data_as_utf8() -> None:
@@ -45,4 +45,4 @@ def print_data_as_utf8() -> None:
 def _spell_out(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeEncodeError)
     missing = error.object[error.start : error.end]
-    return "".join(_SPELLED.get(char) or ascii(char)[1:-1] for char in missing), error.end
+    return "".join(_ASCII_SPELLINGS.get(char) or ascii(char)[1:-1] for char in missing), error.end

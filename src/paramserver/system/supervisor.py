@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.system.linux.malloc import WITHOUT_GAPS
+from paramserver.system.linux.malloc import NO_TCACHE_ENVIRONMENT
 from paramserver.system.processes import RUN_VARIABLE, start_module
 
 #: Lines of a log that an error message quotes.
@@ -25,7 +25,7 @@ ONE_THREAD = dict.fromkeys(
 )
 
 #: Makes small gRPC messages faster. A gRPC version without this switch logs a warning.
-_GRPC = {"GRPC_EXPERIMENTS": "-event_engine_client"}
+_GRPC_ENVIRONMENT = {"GRPC_EXPERIMENTS": "-event_engine_client"}
 
 log = logging.getLogger(__name__)
 
@@ -33,15 +33,15 @@ log = logging.getLogger(__name__)
 MAX_RESTARTS = 20
 
 #: A process that has run this long has its restart count reset, so that occasional pre-emptions never end a run.
-LONG_LIFE_S = 600.0
+STABLE_UPTIME_S = 600.0
 
-FIRST_PAUSE_S = 0.1
-LONGEST_PAUSE_S = 0.5
+INITIAL_BACKOFF_S = 0.1
+MAX_BACKOFF_S = 0.5
 
 
 def child_environment(added: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a new process."""
-    return {**WITHOUT_GAPS, **os.environ, **ONE_THREAD, **added, "PYTHONUNBUFFERED": "1"}
+    return {**NO_TCACHE_ENVIRONMENT, **os.environ, **ONE_THREAD, **added, "PYTHONUNBUFFERED": "1"}
 
 
 class Supervised(ABC):
@@ -112,7 +112,7 @@ class LocalProcess(Supervised):
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=_GRPC | child_environment({**self._rank(), **self._environment}),
+                env=_GRPC_ENVIRONMENT | child_environment({**self._rank(), **self._environment}),
             )
 
 
@@ -121,7 +121,7 @@ class Supervisor:
 
     Args:
         log: a file for the details, in an existing directory.
-        restarts: maximum number of restarts of each process. The count begins again after `LONG_LIFE_S`.
+        restarts: maximum number of restarts of each process. The count begins again after `STABLE_UPTIME_S`.
         report: gets one line for each restart.
     """
 
@@ -154,9 +154,9 @@ class Supervisor:
         del self._counts[child.name]
         self._due.pop(child.name, None)
 
-    def _count_death(self, child: Supervised, life_s: float) -> float:
+    def _count_death(self, child: Supervised, uptime_s: float) -> float:
         """Report a death, and return the pause before the restart."""
-        count = 0 if life_s >= LONG_LIFE_S else self._counts[child.name]
+        count = 0 if uptime_s >= STABLE_UPTIME_S else self._counts[child.name]
         if count >= self._restarts:
             return math.inf
         self._counts[child.name] = count + 1
@@ -166,4 +166,4 @@ class Supervisor:
             # The process is restarted even if the disk is full.
             with suppress(OSError), self._log.open("a", encoding="utf-8") as file:
                 file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {message}\n{child.exit_report()}\n")
-        return min(FIRST_PAUSE_S * 2.0 ** min(count, 16), LONGEST_PAUSE_S)
+        return min(INITIAL_BACKOFF_S * 2.0 ** min(count, 16), MAX_BACKOFF_S)

@@ -23,8 +23,8 @@ from paramserver.system import disk
 from paramserver.system.linux.namespaces import boot_id
 
 _PREFIX = "paramserver-"
-_OWNER = "owner"
-_FILES = "files"
+_OWNER_FILE = "owner"
+_CONTENT_FOLDER = "files"
 
 
 class TemporaryFolder:
@@ -43,14 +43,14 @@ class TemporaryFolder:
     def __init__(self, parent: Path | None = None) -> None:
         remove_abandoned(parent)
         folder = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent)).absolute()
-        owner = os.open(folder / _OWNER, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        owner = os.open(folder / _OWNER_FILE, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         self._finalizer = weakref.finalize(self, _remove_own, folder, owner, os.getpid())
         # Write the machine's name only under the lock, so that nobody deletes a folder that is new or cannot be locked.
         with suppress(OSError):
             disk.lock(owner, wait=True)
-            os.write(owner, b"\n".join(_machine()))
+            os.write(owner, b"\n".join(_machine_ids()))
             os.fsync(owner)
-        self.path = folder / _FILES
+        self.path = folder / _CONTENT_FOLDER
         self.path.mkdir(mode=0o700)
 
     def __enter__(self) -> Path:
@@ -79,12 +79,12 @@ def remove_abandoned(parent: Path | None = None) -> None:
 def _remove_if_abandoned(folder: Path) -> None:
     if sys.platform == "win32":
         # Each user has a temporary directory of their own, so nobody else can plant a link.
-        with (folder / _OWNER).open("rb") as file:
+        with (folder / _OWNER_FILE).open("rb") as file:
             disk.lock(file.fileno())
-            is_from_here = not set(_machine()).isdisjoint(file.read(1024).splitlines())
+            is_from_here = not set(_machine_ids()).isdisjoint(file.read(1024).splitlines())
         if is_from_here:
             with suppress(FileNotFoundError):
-                shutil.rmtree(folder / _FILES)
+                shutil.rmtree(folder / _CONTENT_FOLDER)
             shutil.rmtree(folder)
         return
     with ExitStack() as opened:
@@ -93,30 +93,30 @@ def _remove_if_abandoned(folder: Path) -> None:
         opened.callback(os.close, directory)
         if os.fstat(directory).st_uid != os.geteuid():
             return
-        owner = os.open(_OWNER, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
+        owner = os.open(_OWNER_FILE, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
         opened.callback(os.close, owner)
-        if set(_machine()).isdisjoint(os.read(owner, 1024).splitlines()):
+        if set(_machine_ids()).isdisjoint(os.read(owner, 1024).splitlines()):
             return
         disk.lock(owner)
         # Delete `owner` last, so that an interrupted removal is retried.
         with suppress(FileNotFoundError):
-            shutil.rmtree(_FILES, dir_fd=directory)
-        os.unlink(_OWNER, dir_fd=directory)
+            shutil.rmtree(_CONTENT_FOLDER, dir_fd=directory)
+        os.unlink(_OWNER_FILE, dir_fd=directory)
     folder.rmdir()
 
 
 def _remove_own(folder: Path, owner: int, pid: int) -> None:
     is_creator = os.getpid() == pid
     if is_creator:
-        shutil.rmtree(folder / _FILES, ignore_errors=True)
+        shutil.rmtree(folder / _CONTENT_FOLDER, ignore_errors=True)
     # NFS cannot delete a folder that holds an open file.
     os.close(owner)
     # Windows cannot delete files that are still open or mapped. Then `owner` stays, and a later run tries again.
-    if is_creator and not os.path.exists(folder / _FILES):
+    if is_creator and not os.path.exists(folder / _CONTENT_FOLDER):
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _machine() -> list[bytes]:
+def _machine_ids() -> list[bytes]:
     """Return the names of this machine: the host name outlasts a reboot, and all its containers share the boot id."""
     names = [b"host " + os.fsencode(socket.gethostname())]
     if boot := boot_id():

@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from paramserver.client.connection.client import ControlClient
-from paramserver.client.connection.ownership import check_choice
+from paramserver.client.connection.ownership import check_job_ownership
 from paramserver.client.connection.status import Status
 from paramserver.models.loading.access import Access
 from paramserver.wire.errors import NotReady, RequestError
@@ -98,7 +98,7 @@ class Client(ControlClient):
 
         job = job or self._job_id
         status = self.status(job)
-        check_choice(job, status, self.address)
+        check_job_ownership(job, status, self.address)
         best = bool(status.job_json) and Job.from_json(status.job_json).returns_best
         theta, version, status = self._pull(status.job_id, best)
         return status, in_data_units(status, theta), version

@@ -14,7 +14,7 @@ from paramserver.client.connection.status import Status
 from paramserver.client.progress.advice import idle_advice
 from paramserver.client.progress.terminal import Progress
 from paramserver.client.project import with_project
-from paramserver.dashboard.process import dashboard_of
+from paramserver.dashboard.process import run_dashboard
 from paramserver.launch.local.cluster import LocalCluster, check_counts
 from paramserver.launch.ray_cluster import RayCluster
 from paramserver.models.embeddings import declared_tables
@@ -57,7 +57,7 @@ def train_on_server(
     with (
         _new_server_attempt(arguments, directory, server, job_name) as attempt,
         Client(server) as client,
-        dashboard_of(server) if dashboard else nullcontext(),
+        run_dashboard(server) if dashboard else nullcontext(),
     ):
         return attempt.train(client, progress)
 

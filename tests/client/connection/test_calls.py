@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from paramserver.client.connection import retry
-from paramserver.client.connection.retry import RetryPolicy, replies
+from paramserver.client.connection.retry import RetryPolicy, stream_replies
 from paramserver.wire.errors import Unreachable
 
 
@@ -43,7 +43,7 @@ def test_one_watchdog_thread_covers_all_replies_of_a_call(monkeypatch: pytest.Mo
     monkeypatch.setattr(threading.Thread, "start", note)
     received: list[int] = []
     with pytest.raises(ConnectionError):
-        received.extend(replies(Counting(500), 0.1, "unix:none"))
+        received.extend(stream_replies(Counting(500), 0.1, "unix:none"))
     assert len(received) == 500
     assert len(started) == 1
     started[0].join(5.0)
@@ -54,7 +54,7 @@ def test_a_slow_consumer_does_not_time_out_the_call(monkeypatch: pytest.MonkeyPa
     now = 0.0
     monkeypatch.setattr(retry, "time", SimpleNamespace(monotonic=lambda: now))
     call = Counting(2)
-    received = replies(call, 0.02, "unix:none")
+    received = stream_replies(call, 0.02, "unix:none")
     next(received)
     now += 100
     assert not call.cancelled.wait(0.1)

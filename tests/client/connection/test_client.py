@@ -217,8 +217,8 @@ def test_a_known_server_is_waited_for_and_the_wait_is_logged_once(
     control: Control, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, method: str, is_followed: bool
 ) -> None:
     service, address = control
-    monkeypatch.setattr("paramserver.client.connection.retry.QUIET_S", 0.0)
-    monkeypatch.setattr("paramserver.client.connection.retry._RECONNECT_S", 0.0)
+    monkeypatch.setattr("paramserver.client.connection.retry.OUTAGE_LOG_DELAY_S", 0.0)
+    monkeypatch.setattr("paramserver.client.connection.retry._RECONNECT_INTERVAL_S", 0.0)
     layout = Layout.from_proto([pb.Tensor(name="w", shape=[2])], "float64")
     answers = {
         "Watch": lambda *_: iter([reply("done", 1)]),

@@ -13,7 +13,7 @@ from paramserver.cli.status_json import summary
 from paramserver.client.connection.status import Status
 from paramserver.client.progress.live import render
 from paramserver.client.progress.terminal import phrases
-from paramserver.client.progress.view import MARKS, View
+from paramserver.client.progress.view import MAX_MARKS, View
 from paramserver.dashboard import panels
 from paramserver.dashboard.diagnosis import diagnose
 from paramserver.dashboard.workers_panel import workers
@@ -27,12 +27,12 @@ def seen(*statuses: Status) -> View:
 
 
 def test_a_worker_that_has_been_fast_for_hours_is_soon_seen_as_slow() -> None:
-    answers = [status(worker("a", 10_000 + second, pushes=10**6 + second)) for second in range(MARKS)]
+    answers = [status(worker("a", 10_000 + second, pushes=10**6 + second)) for second in range(MAX_MARKS)]
     assert seen(status(worker("a")), *answers).rows[0].compute_s == pytest.approx(1.0)
 
 
 def test_an_idle_worker_keeps_its_last_pace() -> None:
-    view = seen(status(worker("a")), *[status(worker("a", 11, pushes=101))] * 3 * MARKS)
+    view = seen(status(worker("a")), *[status(worker("a", 11, pushes=101))] * 3 * MAX_MARKS)
     assert view.rows[0].compute_s == pytest.approx(2.0)
 
 

@@ -130,7 +130,7 @@ def test_child_processes_do_not_receive_the_terminals_ctrl_c(tmp_path: Path) -> 
 def test_an_exception_leaves_no_process_behind_not_even_a_stopped_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("paramserver.launch.local.processes.GRACE_S", 0.2)
+    monkeypatch.setattr("paramserver.launch.local.processes.STOP_GRACE_S", 0.2)
 
     def freeze_one_and_fail() -> None:
         os.kill(pids_of(tmp_path)["paramserver.worker.job_process"][0], signal.SIGSTOP)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from paramserver.launch.ranks.roles import Member, WorkerPlan, plan_followers, plan_workers
-from paramserver.launch.ranks.roster import SILENT_S, Roster, ServerLost
+from paramserver.launch.ranks.roster import RANK_TIMEOUT_S, Roster, ServerLost
 
 
 def on(machines: str, capacity: int = 16) -> list[Member]:
@@ -76,7 +76,7 @@ def test_the_worker_of_a_silent_rank_is_moved_and_its_server_is_reported_missing
     roster.report(third.model_copy(update={"followers": {}}))
     with pytest.raises(ServerLost, match=r"rank 2.*restarted"):
         roster.check()
-    now[0] += SILENT_S + 1
+    now[0] += RANK_TIMEOUT_S + 1
     roster.report(first)
     assert roster.report(second).worker is None
     with pytest.raises(ServerLost, match=r"rank 2.*no longer reports"):

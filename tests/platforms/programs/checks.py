@@ -75,7 +75,7 @@ def last_snapshot():
         }
     )
     Path("closed").touch()
-    local_processes.GRACE_S = DEADLINE_S
+    local_processes.STOP_GRACE_S = DEADLINE_S
     with LocalCluster(1, state=Path("state").absolute()) as cluster, ps.Client(cluster.address) as client:
         client.submit(job)
         until(lambda: list(client.status().clock) == [10])

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from paramserver.client.connection import retry
-from paramserver.system.linux.progress import Meter, limit_unsent, silence_limit, sockets
+from paramserver.system.linux.progress import Meter, idle_timeout, limit_unsent, sockets
 
 Pair = tuple[socket.socket, socket.socket]
 
@@ -81,7 +81,7 @@ def test_a_server_waits_until_the_bytes_stop() -> None:
     meter: Any = Moving()
 
     async def wait() -> None:
-        async with silence_limit(0.001, meter):
+        async with idle_timeout(0.001, meter):
             await asyncio.Event().wait()
 
     with pytest.raises(TimeoutError):
@@ -98,6 +98,6 @@ def test_a_client_waits_until_the_bytes_stop(monkeypatch: pytest.MonkeyPatch) ->
             return iter(())
 
     meter = Moving()
-    monkeypatch.setattr(retry, "meter_from", lambda _: meter)
-    assert not list(retry.replies(Call(), 0.001, "server:1"))
+    monkeypatch.setattr(retry, "start_receive_meter", lambda _: meter)
+    assert not list(retry.stream_replies(Call(), 0.001, "server:1"))
     assert meter.readings == 4

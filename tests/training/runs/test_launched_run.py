@@ -35,8 +35,8 @@ def test_every_rank_refuses_an_impossible_number_of_servers(
 def test_missing_ranks_are_reported_once_with_the_remedy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("paramserver.launch.ranks.leader.START_S", 1)
-    monkeypatch.setattr("paramserver.launch.ranks.leader._LATE_S", 0)
+    monkeypatch.setattr("paramserver.launch.ranks.leader.START_TIMEOUT_S", 1)
+    monkeypatch.setattr("paramserver.launch.ranks.leader._LATE_RANK_TIMEOUT_S", 0)
     job = Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "builtin:linear"}, "train": {"steps": 3}})
     result = launch_job(Launch(tmp_path / "run", Group(0, 3), processes=1), job, tmp_path, None)
     assert result is not None

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from paramserver import Client, Job, JobFailed, train
-from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.models.loading.access import Access
 from paramserver.server.app import OPTIONS, add_services
 from paramserver.server.jobs.job_manager import JobManager
@@ -137,7 +137,7 @@ def test_a_client_whose_job_was_replaced_gets_its_result_and_controls_no_other_j
                 call()
         # A client that names no job gets the current one.
         assert stranger.status().job_id == theirs
-        assert stranger.status().state not in ENDED
+        assert stranger.status().state not in FINAL_STATES
         stranger.stop()
 
 

@@ -7,7 +7,7 @@ from statistics import mean
 from rich.console import Console
 from rich.table import Table
 
-from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.updates import Point
 from paramserver.client.progress.live import live_view
 from paramserver.client.progress.view import View
@@ -116,7 +116,7 @@ def _train(
         for update in client.watch(cluster.check):
             history += update.points
             # The time limit cuts the last steps off, so the final status would not say who waited for whom.
-            if victim or update.state not in ENDED:
+            if victim or update.state not in FINAL_STATES:
                 live.show(update)
             if update.seconds >= _KILL_AFTER_S and victim in (pids := cluster.pids()):
                 kill(pids[victim])

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from textwrap import indent
 from typing import Any
 
-from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.lab.planner.recipes import RECIPES, as_toml, for_workers, with_changes
 from paramserver.lab.planner.set_ups import SetUp, choose, note, relative_steps, step_seconds, target_of
 from paramserver.lab.trials.runner import run_in_real_time
@@ -211,7 +211,7 @@ def _count_available_workers(server: str) -> int:
     """Check that a server can start a job now, and return the number of its workers."""
     with Client(server) as client:
         status = client.status()
-    if status.job_id and status.state not in ENDED:
+    if status.job_id and status.state not in FINAL_STATES:
         owner = f" of {status.submitted_by}" if status.submitted_by else ""
         raise Busy(f"the server at {server} runs job {status.name}{owner}: repeat this when the job has ended")
     if not status.workers:

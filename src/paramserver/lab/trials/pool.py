@@ -22,7 +22,7 @@ from paramserver.lab.trials.trial import Target, Trial
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.stale_modules import loaded_user_modules
 from paramserver.system.cores import usable_cores
-from paramserver.system.processes import OWN_SESSION
+from paramserver.system.processes import NEW_SESSION_OPTIONS
 from paramserver.system.supervisor import ONE_THREAD
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire import errors
@@ -50,7 +50,7 @@ def run_on_all_cores(cases: Sequence[Case], target: Target | None, after_trial: 
                 encoding="utf-8",
                 env={**os.environ, **ONE_THREAD},
                 # Ctrl-C must reach only the parent.
-                **OWN_SESSION,
+                **NEW_SESSION_OPTIONS,
             )
             processes.append(stack.enter_context(process))
             stack.callback(process.kill)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Self
 
 from paramserver.client.connection.client import ControlClient
-from paramserver.launch.local.processes import START_S, wait_until
+from paramserver.launch.local.processes import START_TIMEOUT_S, wait_until
 from paramserver.launch.local.server_group import ServerGroup, ServerProcess
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
@@ -19,7 +19,7 @@ from paramserver.wire.tensors.partitions import Place
 from paramserver.worker.options import TRANSPORTS, WorkerOptions
 
 #: Workers alternate between the transports auto and stream.
-MIXED = "mixed"
+MIXED_TRANSPORT = "mixed"
 
 #: Limit for the number of workers, and of servers.
 MAX_PROCESSES = 1024
@@ -31,7 +31,7 @@ def check_transport(transport: str) -> None:
     Raises:
         RequestError: if it is unknown.
     """
-    if transport not in (*TRANSPORTS, MIXED):
+    if transport not in (*TRANSPORTS, MIXED_TRANSPORT):
         raise RequestError(
             f"transport is {transport!r}, allowed are {', '.join(TRANSPORTS)}{did_you_mean(transport, TRANSPORTS)}"
         )
@@ -136,7 +136,7 @@ class LocalCluster:
     def _start_workers(self, servers: str) -> None:
         for number in range(self._worker_count):
             transport = self._transport
-            if transport == MIXED:
+            if transport == MIXED_TRANSPORT:
                 transport = "auto" if number % 2 == 0 else "stream"
             self._workers.append(self._start_worker(f"worker-{number}", servers, transport))
 
@@ -152,7 +152,7 @@ class LocalCluster:
         self.stop()
 
     def wait_for_workers(self, client: ControlClient) -> None:
-        """Wait until the workers have joined the server, for `START_S` seconds at most.
+        """Wait until the workers have joined the server, for `START_TIMEOUT_S` seconds at most.
 
         Workers that have died too often do not count.
 
@@ -164,7 +164,7 @@ class LocalCluster:
             self.check()
             return len(client.status().workers) >= sum(map(self._supervisor.keep_running, self._workers))
 
-        wait_until(have_joined, timeout_s=START_S)
+        wait_until(have_joined, timeout_s=START_TIMEOUT_S)
 
     def check(self) -> None:
         """Restart processes that have died. Call this often.
@@ -183,7 +183,7 @@ class LocalCluster:
         return {member.name: member.process.pid for member in members if member.alive}
 
     def stop(self) -> None:
-        """Stop the workers, then the servers, with SIGTERM and, after `GRACE_S` seconds or Ctrl-C, with SIGKILL.
+        """Stop the workers, then the servers, with SIGTERM; send SIGKILL after `STOP_GRACE_S` or on Ctrl-C.
 
         The coordinator stops before the other servers, because it needs them for its last snapshot.
         """

@@ -8,24 +8,24 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from paramserver.system.processes import LONGEST_START_S
+from paramserver.system.processes import PYTHON_START_TIMEOUT_S
 from paramserver.system.supervisor import Supervised
 
 #: How long a process may take to start.
-START_S = LONGEST_START_S
+START_TIMEOUT_S = PYTHON_START_TIMEOUT_S
 #: Time between SIGTERM and SIGKILL.
-GRACE_S = 5.0
+STOP_GRACE_S = 5.0
 
-_POLL_S = 0.01
+_POLL_INTERVAL_S = 0.01
 
 
 def stop_processes(*groups: Sequence[Supervised]) -> None:
-    """Stop one group after the other with SIGTERM and, after `GRACE_S` seconds or Ctrl-C, with SIGKILL."""
+    """Stop one group after the other with SIGTERM and, after `STOP_GRACE_S` seconds or Ctrl-C, with SIGKILL."""
     try:
         for group in groups:
             for member in group:
                 member.process.terminate()
-            deadline = time.monotonic() + GRACE_S
+            deadline = time.monotonic() + STOP_GRACE_S
             for member in group:
                 with suppress(subprocess.TimeoutExpired):
                     member.process.wait(max(0.0, deadline - time.monotonic()))
@@ -47,5 +47,5 @@ def wait_until(
         if time.monotonic() > deadline:
             return False
         check()
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
     return True

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from paramserver.launch.local.processes import START_S, stop_processes, wait_until
+from paramserver.launch.local.processes import START_TIMEOUT_S, stop_processes, wait_until
 from paramserver.system.supervisor import LocalProcess, Supervised, Supervisor
 from paramserver.wire.errors import JobFailed
 from paramserver.wire.security.keys import use_key_for
@@ -107,8 +107,8 @@ class ServerProcess(LocalProcess):
         Raises:
             JobFailed: if it does not start.
         """
-        if not wait_until(lambda: self.address_file.exists() or not self.alive, timeout_s=START_S):
-            raise JobFailed(f"{self.name} has not started within {START_S:g} s; see {self.address_file.parent}")
+        if not wait_until(lambda: self.address_file.exists() or not self.alive, timeout_s=START_TIMEOUT_S):
+            raise JobFailed(f"{self.name} has not started within {START_TIMEOUT_S:g} s; see {self.address_file.parent}")
         if not self.address_file.exists():
             raise JobFailed(self.exit_report())
         port = split_address(self.address_file.read_text(encoding="utf-8").strip())[1]

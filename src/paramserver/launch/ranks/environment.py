@@ -44,7 +44,7 @@ def find_group(environment: Mapping[str, str]) -> Group | None:
     names = next((variables for variables in _LAUNCHERS if variables[0] in environment), None)
     if names is None:
         return None
-    rank, size = (number_in(environment, name) for name in names)
+    rank, size = (read_int_variable(environment, name) for name in names)
     # A batch script of Slurm has a rank, but runs only once.
     if "SLURM_PROCID" in names and not size:
         return None
@@ -54,7 +54,7 @@ def find_group(environment: Mapping[str, str]) -> Group | None:
     # With MASTER_ADDR alone, the ranks share a disk. Fixed ports would keep two runs from sharing a machine.
     if not host or not any(map(environment.get, ("MASTER_PORT", RUN_VARIABLE, KEY_VARIABLE, FILE_VARIABLE))):
         return Group(rank, size, is_on_one_machine=size == 1)
-    port = number_in(environment, "MASTER_PORT") or DEFAULT_PORT
+    port = read_int_variable(environment, "MASTER_PORT") or DEFAULT_PORT
     # torchrun uses MASTER_PORT itself.
     is_port_in_use = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     server = join_address(host, port + 1 if is_port_in_use else port)
@@ -70,7 +70,7 @@ def is_one_of_several(environment: Mapping[str, str]) -> bool:
     return group is not None and (group.world_size != 1 or "TORCHELASTIC_RUN_ID" in environment)
 
 
-def number_in(environment: Mapping[str, str], name: str) -> int:
+def read_int_variable(environment: Mapping[str, str], name: str) -> int:
     """Return the value of a variable; 0 if it is not set.
 
     Raises:

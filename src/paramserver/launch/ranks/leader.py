@@ -15,12 +15,12 @@ from typing import Self
 import grpc
 
 from paramserver.client.connection.client import ControlClient
-from paramserver.launch.local.processes import START_S, wait_until
+from paramserver.launch.local.processes import START_TIMEOUT_S, wait_until
 from paramserver.launch.local.server_group import ServerGroup, local_host
 from paramserver.launch.ranks import rendezvous
-from paramserver.launch.ranks.rank import SERVERS, disk_of, worker_name
+from paramserver.launch.ranks.rank import SERVERS_FOLDER, ensure_disk_id, worker_name
 from paramserver.launch.ranks.roles import Member, plan_followers, plan_workers
-from paramserver.launch.ranks.roster import SILENT_S, Roster, ServerLost
+from paramserver.launch.ranks.roster import RANK_TIMEOUT_S, Roster, ServerLost
 from paramserver.snapshots.files import folders_of
 from paramserver.system.cores import script_processes
 from paramserver.system.supervisor import MAX_RESTARTS, Supervisor
@@ -36,10 +36,10 @@ from paramserver.wire.transport.interfaces import own_hosts
 log = logging.getLogger(__name__)
 
 #: At the end, the leader waits for a machine that has fallen silent until it has been silent for this long.
-LINGER_S = 60.0
+LINGER_TIMEOUT_S = 60.0
 
 #: At the end, the leader waits this long for ranks that have never reported.
-_LATE_S = 5.0
+_LATE_RANK_TIMEOUT_S = 5.0
 
 #: A message names at most this many ranks.
 _MAX_NAMED_RANKS = 8
@@ -106,7 +106,7 @@ class Leader:
         """Wait for the ranks, and plan a server on each of their machines. `machine` names the leader's."""
         self._wait_for_ranks(timeout_s)
         self._machine = machine
-        self._disk = disk_of(self._folder)
+        self._disk = ensure_disk_id(self._folder)
         followers = plan_followers(self.roster.members().values(), machine)
         self.partitions = 1 + len(followers)
         self.shares_disk = all(each.disk == self._disk for each in followers)
@@ -133,7 +133,7 @@ class Leader:
         # Servers find their state again only on the same disks in the same order. Otherwise they start empty, and get
         # the client's copy of the snapshot.
         disks = hashlib.sha256(repr([self._disk, *(each.disk for each in followers)]).encode()).hexdigest()[:16]
-        root = Path("state") if self.shares_disk else Path(SERVERS, disks)
+        root = Path("state") if self.shares_disk else Path(SERVERS_FOLDER, disks)
         coordinator_folder, *follower_folders = folders_of(root, self.partitions)
         follower_states = [str(folder) if self._has_state else "" for folder in follower_folders]
         peers = self.roster.start_followers(followers, follower_states, self._run_further_checks)
@@ -158,16 +158,16 @@ class Leader:
             return [rank for rank in self.roster.workers() if worker_name(rank) not in names]
 
         if not self._disk:
-            self._wait_for_ranks(START_S, plain_workers)
+            self._wait_for_ranks(START_TIMEOUT_S, plain_workers)
         self._shards = max(shards - plain_workers(), 1) if shards else shards
         port = split_address(self.address)[1]
         self.roster.open(port, self._shards)
-        if not wait_until(lambda: not missing(), self.check, START_S) and (ranks := missing()):
+        if not wait_until(lambda: not missing(), self.check, START_TIMEOUT_S) and (ranks := missing()):
             log.warning(
                 "training starts without the worker of %s, which has not joined within %g s. A firewall must let port "
                 "%d of this machine through",
                 _describe_ranks(ranks),
-                START_S,
+                START_TIMEOUT_S,
                 port,
             )
 
@@ -207,7 +207,9 @@ class Leader:
         alive = self.roster.members().keys()
         if lost := sorted(self.roster.heard_at().keys() - alive - self._absent_ranks):
             self._absent_ranks.update(lost)
-            log.warning("no report from %s for %g s; training continues without it", _describe_ranks(lost), SILENT_S)
+            log.warning(
+                "no report from %s for %g s; training continues without it", _describe_ranks(lost), RANK_TIMEOUT_S
+            )
         if not self._servers.processes:
             return
         self._servers.check()
@@ -238,8 +240,8 @@ class Leader:
         began = time.monotonic()
         with suppress(grpc.RpcError), open_channel(self.address) as channel:
             report = WorkerServiceStub(channel).Report  # type: ignore[no-untyped-call]
-            while names := report(pb.ReportRequest(), timeout=_LATE_S).unaware:
-                if time.monotonic() > began + _LATE_S:
+            while names := report(pb.ReportRequest(), timeout=_LATE_RANK_TIMEOUT_S).unaware:
+                if time.monotonic() > began + _LATE_RANK_TIMEOUT_S:
                     warn_once(log, f"the server stays for up to a minute, so that {names[0]} can learn of the end")
                 time.sleep(0.1)
 
@@ -247,13 +249,13 @@ class Leader:
         """Stop the server, and tell the ranks that the run is over, and why if it has failed."""
         self.stop_server()
         self.roster.end(failure)
-        # These times make the wait for a rank that has never reported end after `_LATE_S`.
-        late = dict.fromkeys(range(self._world_size), time.monotonic() + _LATE_S - LINGER_S)
+        # These times make the wait for a rank that has never reported end after `_LATE_RANK_TIMEOUT_S`.
+        late = dict.fromkeys(range(self._world_size), time.monotonic() + _LATE_RANK_TIMEOUT_S - LINGER_TIMEOUT_S)
 
         def last_heard_at() -> float:
             return max((late | self.roster.heard_at()).values(), default=-math.inf)
 
-        wait_until(lambda: not waits or time.monotonic() > last_heard_at() + LINGER_S)
+        wait_until(lambda: not waits or time.monotonic() > last_heard_at() + LINGER_TIMEOUT_S)
 
 
 def _describe_ranks(ranks: Sequence[int]) -> str:

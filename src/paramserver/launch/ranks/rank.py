@@ -10,11 +10,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
-from paramserver.launch.local.processes import GRACE_S, stop_processes, wait_until
+from paramserver.launch.local.processes import STOP_GRACE_S, stop_processes, wait_until
 from paramserver.launch.local.server_group import ServerGroup
 from paramserver.launch.ranks.rendezvous import Answer, Locate, Reporter
 from paramserver.launch.ranks.roles import Member, WorkerPlan
-from paramserver.launch.ranks.roster import SILENT_S
+from paramserver.launch.ranks.roster import RANK_TIMEOUT_S
 from paramserver.system.cores import (
     automatic_processes,
     bind_to_cores,
@@ -32,12 +32,12 @@ from paramserver.wire.transport.address import join_address, split_address
 from paramserver.wire.transport.interfaces import any_host
 
 #: The folder for the state directories of servers, if the ranks do not share the run directory.
-SERVERS = "servers"
+SERVERS_FOLDER = "servers"
 
 #: The usual interval between reports.
-REPORT_S = 0.5
+REPORT_INTERVAL_S = 0.5
 #: The interval between reports while the servers start.
-_STARTING_S = 0.1
+_STARTUP_REPORT_INTERVAL_S = 0.1
 
 #: With more ranks than this, the pauses grow up to tenfold, so that the roster is not flooded.
 _MANY_RANKS = 50
@@ -56,13 +56,13 @@ def describe(rank: int, processes: int = 0, folder: Path | None = None) -> Membe
         gpus=gpus,
         capacity=automatic_processes(),
         processes=processes,
-        disk=disk_of(folder) if folder else "",
+        disk=ensure_disk_id(folder) if folder else "",
     )
 
 
-def disk_of(folder: Path) -> str:
+def ensure_disk_id(folder: Path) -> str:
     """Return a random name that is kept in a run directory. It shows which ranks share the directory."""
-    file = folder / SERVERS / "disk"
+    file = folder / SERVERS_FOLDER / "disk"
     file.parent.mkdir(mode=0o700, exist_ok=True)
     with atomically(file, replace=False) as new:
         new.write(os.urandom(16).hex().encode())
@@ -123,7 +123,7 @@ class Rank:
             stack.callback(self._is_closed.set)
             if isinstance(error, KeyboardInterrupt) and self._followers.processes:
                 # If the leader is interrupted too, it needs all servers for its last snapshot.
-                wait_until(lambda: self.is_alone, timeout_s=GRACE_S)
+                wait_until(lambda: self.is_alone, timeout_s=STOP_GRACE_S)
 
     @property
     def silent_s(self) -> float:
@@ -143,7 +143,9 @@ class Rank:
                 if answer is not None:
                     self.answer = answer
                     self._answered_at = time.monotonic()
-                pause_s = _STARTING_S if answer is not None and not answer.role.port else REPORT_S
+                pause_s = (
+                    _STARTUP_REPORT_INTERVAL_S if answer is not None and not answer.role.port else REPORT_INTERVAL_S
+                )
                 if self.is_over or self._is_closed.wait(pause_s * self._slowdown):
                     return
         except Exception as error:
@@ -166,7 +168,7 @@ class Rank:
     def _update_followers(self, answer: Answer) -> None:
         role = answer.role
         # A rank that is cut off must release its state directories, which other ranks may get.
-        wanted = role.followers if self.silent_s < SILENT_S else {}
+        wanted = role.followers if self.silent_s < RANK_TIMEOUT_S else {}
         if role.attempt != self._member.attempt or wanted.keys() != self._member.followers.keys():
             self._followers.stop()
             addresses = {number: self._start_follower(number, state, answer) for number, state in wanted.items()}

@@ -25,7 +25,7 @@ _SERVICE = "paramserver.Rendezvous"
 _METHOD = "Report"
 
 #: How long a rank waits for the answer to a report.
-_ANSWER_S = 5.0
+_REPORT_TIMEOUT_S = 5.0
 
 
 #: Returns the addresses at which the leader may be, the best first, and the key of the run. The key also distinguishes
@@ -68,7 +68,7 @@ def serve(roster: Roster, listen: str, key: str) -> Iterator[int]:
                 "another MASTER_PORT or --listen"
             ) from None
         server.start()
-        stack.callback(lambda: server.stop(_ANSWER_S).wait())
+        stack.callback(lambda: server.stop(_REPORT_TIMEOUT_S).wait())
         yield bound_port
 
 
@@ -88,7 +88,8 @@ class Reporter:
         request = member.model_dump_json().encode()
         method = f"/{_SERVICE}/{_METHOD}"
         calls: dict[str, Any] = {
-            address: channel.unary_unary(method).future(request, _ANSWER_S) for address, channel in channels.items()
+            address: channel.unary_unary(method).future(request, _REPORT_TIMEOUT_S)
+            for address, channel in channels.items()
         }
         try:
             for address, call in calls.items():
@@ -111,14 +112,14 @@ class Reporter:
     def _open_all(self) -> dict[str, grpc.Channel]:
         names, self._key = self._locate()
         channels = {}
-        for address in dict.fromkeys(each for name in names for each in _resolved(name)):
+        for address in dict.fromkeys(each for name in names for each in _resolve_address(name)):
             use_key_for(address, self._key)
             # Otherwise a new channel could inherit the backoff of an earlier one.
             channels[address] = open_channel(address, [("grpc.use_local_subchannel_pool", 1)])
         return channels
 
 
-def _resolved(address: str) -> list[str]:
+def _resolve_address(address: str) -> list[str]:
     """Return an address with each of the IP addresses of its host; none if the name is unknown."""
     host, port = split_address(address)
     with suppress(OSError, UnicodeError):

@@ -12,7 +12,7 @@ from paramserver.launch.local.processes import wait_until
 from paramserver.launch.ranks.roles import Member, Role, WorkerPlan, plan_workers
 
 #: A rank that has not reported for this long counts as lost.
-SILENT_S = 15.0
+RANK_TIMEOUT_S = 15.0
 
 
 class ServerLost(Exception):
@@ -55,7 +55,7 @@ class Roster:
     def members(self) -> dict[int, Member]:
         """Forget the ranks that are silent, and return the others, keyed by rank number."""
         with self._lock:
-            since = time.monotonic() - SILENT_S
+            since = time.monotonic() - RANK_TIMEOUT_S
             for rank in [rank for rank, (_, at) in self._reports.items() if at < since]:
                 del self._reports[rank]
                 self._workers = None

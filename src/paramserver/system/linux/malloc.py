@@ -11,11 +11,11 @@ _M_TOP_PAD = -2
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 #: An unlimited threshold. The largest number that fits the argument, 2 GiB, would be too small for a θ of that size.
-_NEVER = -1
+_UNLIMITED_THRESHOLD = -1
 
 #: Environment variables that turn off glibc's thread cache in a new process. The cache holds on to the bytes around an
 #: aligned tensor, which causes the gaps that `release_gaps` describes. A running process cannot turn it off.
-WITHOUT_GAPS = {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
+NO_TCACHE_ENVIRONMENT = {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
 
 _libc: Any = ctypes.CDLL(None) if sys.platform == "linux" else None
 #: The end of the heap when `release_gaps` last looked; None unless freed memory is kept.
@@ -32,7 +32,7 @@ def keep_freed_memory() -> None:
     mallopt = getattr(_libc, "mallopt", None)
     if mallopt is not None:
         mallopt(_M_MMAP_THRESHOLD, 1 << 30)
-        mallopt(_M_TRIM_THRESHOLD, _NEVER)
+        mallopt(_M_TRIM_THRESHOLD, _UNLIMITED_THRESHOLD)
         mallopt(_M_TOP_PAD, 64 << 20)
         # Other arenas would be returned to the kernel when they are empty.
         mallopt(_M_ARENA_MAX, 1)

@@ -26,7 +26,7 @@ _IDLE_BYTES = 512
 _IDLE_BYTES_PER_S = 100
 
 #: Maximum number of unsent bytes that the kernel holds for a socket after `limit_unsent`.
-_UNSENT_BYTES = 1 << 17
+_MAX_UNSENT_BYTES = 1 << 17
 
 #: From linux/tcp.h. Conda's Python is built for an older C library, and its `socket` lacks the name.
 _TCP_NOTSENT_LOWAT = 25
@@ -66,7 +66,7 @@ def sockets(ports: Container[int], is_remote: bool = True) -> Iterator[Endpoint]
             family = int.from_bytes(name.raw[:2], sys.byteorder)
             if family in (socket.AF_INET, socket.AF_INET6):
                 yield Endpoint(
-                    descriptor, plain_ip(name.raw[4:8] if family == socket.AF_INET else name.raw[8:24]), port
+                    descriptor, normalise_ip(name.raw[4:8] if family == socket.AF_INET else name.raw[8:24]), port
                 )
 
 
@@ -84,11 +84,11 @@ def disconnect(end: Endpoint) -> None:
     # With a copy of the descriptor, its number cannot pass to another connection after the check.
     with suppress(OSError, ValueError), socket.fromfd(end.descriptor, socket.AF_INET6, socket.SOCK_STREAM) as copy:
         host, port, *_ = copy.getpeername()
-        if (plain_ip(host), port) == (end.host, end.port):
+        if (normalise_ip(host), port) == (end.host, end.port):
             copy.shutdown(socket.SHUT_RDWR)
 
 
-def plain_ip(host: str | bytes) -> str:
+def normalise_ip(host: str | bytes) -> str:
     """Return an IP address without a zone. A dual-stack socket reports IPv4 addresses in IPv6 form."""
     address = ipaddress.ip_address(host.partition("%")[0] if isinstance(host, str) else host)
     return str(getattr(address, "ipv4_mapped", None) or address)
@@ -99,7 +99,7 @@ def limit_unsent(port: int, is_remote: bool = True) -> None:
 
     By default it holds megabytes. A ping of gRPC would wait behind them for longer than its timeout.
     """
-    value = ctypes.c_int(_UNSENT_BYTES)
+    value = ctypes.c_int(_MAX_UNSENT_BYTES)
     for end in sockets((port,), is_remote):
         option = socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT
         _libc.setsockopt(end.descriptor, *option, ctypes.byref(value), ctypes.sizeof(value))
@@ -141,7 +141,7 @@ class Meter:
 
 
 @asynccontextmanager
-async def silence_limit(silence_s: float, meter: Meter) -> AsyncIterator[None]:
+async def idle_timeout(silence_s: float, meter: Meter) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but the timer restarts whenever bytes of a transfer arrive."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle

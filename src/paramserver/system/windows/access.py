@@ -17,15 +17,15 @@ from typing import Any, NamedTuple
 #: The security identifier of the group Everyone.
 EVERYONE = "S-1-1-0"
 #: SYSTEM and Administrators can take over any file, as root can. CREATOR OWNER and OWNER RIGHTS stand for the owner.
-_TRUSTED = frozenset({"S-1-5-18", "S-1-5-32-544", "S-1-3-0", "S-1-3-4"})
+_TRUSTED_ACCOUNTS = frozenset({"S-1-5-18", "S-1-5-32-544", "S-1-3-0", "S-1-3-4"})
 
 _GENERIC_READ = 0x80000000
 _GENERIC_WRITE = 0x40000000
 _GENERIC_ALL = 0x10000000
 #: The rights that allow reading. The number is FILE_READ_DATA.
-_READ = _GENERIC_ALL | _GENERIC_READ | 0x1
+_READ_RIGHTS = _GENERIC_ALL | _GENERIC_READ | 0x1
 #: The rights that allow changes. The numbers are FILE_WRITE_DATA, FILE_APPEND_DATA, WRITE_DAC and WRITE_OWNER.
-_CHANGE = _GENERIC_ALL | _GENERIC_WRITE | 0x2 | 0x4 | 0x40000 | 0x80000
+_WRITE_RIGHTS = _GENERIC_ALL | _GENERIC_WRITE | 0x2 | 0x4 | 0x40000 | 0x80000
 
 # The other constants have the names of the Windows API.
 _TOKEN_QUERY = 0x8
@@ -48,15 +48,18 @@ class Permissions(NamedTuple):
 
     def belongs_to(self, user: str) -> bool:
         """Return whether the user owns the file. An administrator's files often belong to the group Administrators."""
-        return self.owner in {user, *_TRUSTED}
+        return self.owner in {user, *_TRUSTED_ACCOUNTS}
 
     def other_readers(self, user: str) -> list[str]:
         """Return who can read the file, besides the user and the administrators."""
-        return sorted({account for account, mask in self.allowed if mask & _READ} - {user, *_TRUSTED})
+        return sorted({account for account, mask in self.allowed if mask & _READ_RIGHTS} - {user, *_TRUSTED_ACCOUNTS})
 
     def other_writers(self, user: str) -> list[str]:
         """Return who can change the file or its access list, besides the user and the administrators."""
-        return sorted({self.owner, *(account for account, mask in self.allowed if mask & _CHANGE)} - {user, *_TRUSTED})
+        return sorted(
+            {self.owner, *(account for account, mask in self.allowed if mask & _WRITE_RIGHTS)}
+            - {user, *_TRUSTED_ACCOUNTS}
+        )
 
 
 class _SecurityAttributes(ctypes.Structure):

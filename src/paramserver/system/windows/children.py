@@ -40,7 +40,7 @@ _SIGSEGV = 11
 _SIGTERM = 15
 _ACCESS_VIOLATION = 0xC0000005
 
-_POLL_S = 0.005
+_POLL_INTERVAL_S = 0.005
 
 
 class Child(subprocess.Popen[bytes]):
@@ -64,7 +64,7 @@ class Child(subprocess.Popen[bytes]):
             program = vars(sys)["_base_executable"]
             environment["__PYVENV_LAUNCHER__"] = sys.executable
         self._job = self._owned(_kernel.CreateJobObjectW(None, None))
-        _checked(_kernel.SetInformationJobObject(self._job, _EXTENDED_LIMITS, _KILL_ON_CLOSE, len(_KILL_ON_CLOSE)))
+        _check_result(_kernel.SetInformationJobObject(self._job, _EXTENDED_LIMITS, _KILL_ON_CLOSE, len(_KILL_ON_CLOSE)))
         self._event = None
         if handles_sigterm:
             name = environment[EVENT_VARIABLE] = f"paramserver-{secrets.token_hex(16)}"
@@ -79,7 +79,7 @@ class Child(subprocess.Popen[bytes]):
             raise ctypes.WinError(ctypes.get_last_error())
 
     def _owned(self, handle: int) -> HANDLE:
-        weakref.finalize(self, _winapi.CloseHandle, _checked(handle)).atexit = False
+        weakref.finalize(self, _winapi.CloseHandle, _check_result(handle)).atexit = False
         return HANDLE(handle)
 
     @property
@@ -117,7 +117,7 @@ class PipeSelector(selectors.SelectSelector):
             ready = [(key, selectors.EVENT_READ) for key in self.get_map().values() if _can_read(key.fd)]
             if ready or time.monotonic() >= deadline:
                 return ready
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def _can_read(descriptor: int) -> bool:
@@ -127,7 +127,7 @@ def _can_read(descriptor: int) -> bool:
         return True
 
 
-def _checked(result: int) -> int:
+def _check_result(result: int) -> int:
     if not result:
         raise ctypes.WinError(ctypes.get_last_error())
     return result

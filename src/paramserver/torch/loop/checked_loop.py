@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from paramserver.launch.local.processes import wait_until
-from paramserver.launch.script_check import CHECK_VARIABLE, GRADIENT, WARNINGS, Trial
+from paramserver.launch.script_check import CHECK_VARIABLE, GRADIENT_FILE, WARNINGS_FILE, Trial
 from paramserver.system.processes import kill
 from paramserver.system.signals import exit_now
 from paramserver.torch.loop.data.batch import DivisibleBatch
@@ -50,7 +50,7 @@ class CheckedLoop(Loop):
     def epochs(self, count: int, has_code: bool = True) -> Generator[int, None, None]:
         """Yield the epochs. Every trial begins with the objects and the seed of the first trial."""
         for name in ("guards", "loop", "parts.step", "parts.inner_loop", "state"):
-            handler = logging.FileHandler(self._folder / WARNINGS, encoding="utf-8")
+            handler = logging.FileHandler(self._folder / WARNINGS_FILE, encoding="utf-8")
             logging.getLogger(f"{__package__}.{name}").addHandler(handler)
         initial_state_file = self._folder.with_name("first.safetensors")
         if not initial_state_file.exists():
@@ -81,7 +81,7 @@ class CheckedLoop(Loop):
             parameters = self.state.objects.tensors().parameters.values()
             gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters if p.requires_grad]
             np.save(
-                self._folder / GRADIENT,
+                self._folder / GRADIENT_FILE,
                 torch.cat([each.detach().float().cpu().flatten() for each in gradients]).numpy(),
             )
 

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO
 from numpy.typing import NDArray
 
 from paramserver.client.connection.client import new_job_id
-from paramserver.launch.ranks.rank import SERVERS
+from paramserver.launch.ranks.rank import SERVERS_FOLDER
 from paramserver.models.loading.session_objects import SUFFIX
 from paramserver.server.storage.run_state import repair_state
 from paramserver.snapshots.files import stored_jobs
@@ -289,7 +289,9 @@ def check_usable(path: Path) -> None:
         OSError: if it cannot be read.
     """
     names = {entry.name for entry in path.iterdir()} if path.exists() else set()
-    others = sorted(name for name in names - {LOGS_FOLDER, LOCK_FILE, SERVERS} if not _PARTIAL_FILES.fullmatch(name))
+    others = sorted(
+        name for name in names - {LOGS_FOLDER, LOCK_FILE, SERVERS_FOLDER} if not _PARTIAL_FILES.fullmatch(name)
+    )
     if others and _origin(path) is None:
         raise RequestError(
             f"run directory {path} is not empty: it has {others[0]!r}, and no run. Choose an empty or a new one"

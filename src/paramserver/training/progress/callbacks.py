@@ -9,11 +9,11 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.terminal import PlainLines, Progress, phrases
 from paramserver.client.progress.view import View
-from paramserver.client.progress.words import short_seconds
+from paramserver.client.progress.words import format_seconds
 from paramserver.wire.errors import RequestError
 
 #: The argument of `train`. True: show the progress. None: show it in a notebook only. False: show nothing.
@@ -68,8 +68,8 @@ def notebook_progress() -> Callable[[Update], None] | None:
         view = view.after(update.status)
         if update.seconds < _DISPLAY_DELAY_S:
             return
-        bar = "" if update.state in ENDED else f'<progress value="{view.share_done or 0:.3f}"></progress> '
-        text = " · ".join([update.state, short_seconds(update.seconds), f"epoch {update.epoch:.3g}", *phrases(view)])
+        bar = "" if update.state in FINAL_STATES else f'<progress value="{view.share_done or 0:.3f}"></progress> '
+        text = " · ".join([update.state, format_seconds(update.seconds), f"epoch {update.epoch:.3g}", *phrases(view)])
         content = display.HTML(f"<div>{bar}{escape(text)}</div>")
         if handles:
             handles[0].update(content)

@@ -13,8 +13,8 @@ from typing import Any
 from numpy.typing import NDArray
 
 from paramserver.client.connection.updates import Point, Validation
-from paramserver.client.privacy import Privacy, privacy_of, statements_of
-from paramserver.client.progress.words import scores_text, short_seconds
+from paramserver.client.privacy import Privacy, describe_guarantee, privacy_of
+from paramserver.client.progress.words import format_seconds, scores_text
 from paramserver.models.model import Model
 from paramserver.tabular.linear_units import needs_unit_conversion
 from paramserver.tabular.saved_model import DATA_FILE, JOB_FILE, SCALING_FILE, read_saved
@@ -193,7 +193,7 @@ class Result:
             values |= {f"validation_{name}": value for name, value in self.best.scores.items()}
         scores = "".join(f", {name} {value:.6g}" for name, value in (values | self.metrics).items())
         scores += "" if self.privacy is None else f", {self.privacy.bound}"
-        steps = f"{self.steps} steps of {self.optimizer} in {short_seconds(self.seconds)}"
+        steps = f"{self.steps} steps of {self.optimizer} in {format_seconds(self.seconds)}"
         return f"Result({self.status}: {steps} in {where}{scores})"
 
 
@@ -264,14 +264,14 @@ def _read_summary(run: Path, job: Job) -> Result:
 
 def _html(result: Result) -> str:
     """Return the loss curve, if matplotlib is installed, and a table with the scores and what each worker did."""
-    rows = {result.status: result.reason, "time": f"{short_seconds(result.seconds)} for {result.steps} steps"}
+    rows = {result.status: result.reason, "time": f"{format_seconds(result.seconds)} for {result.steps} steps"}
     rows["optimizer"] = result.optimizer
     if result.data is not None:
         rows["data"] = str(result.data)
     if result.loss is not None:
         rows["training loss"] = f"{result.loss:.6g}"
     if result.privacy is not None:
-        rows["privacy"] = ". ".join(statements_of(result.privacy))
+        rows["privacy"] = ". ".join(describe_guarantee(result.privacy))
     if result.best is not None:
         rows["best validation"] = f"{scores_text(result.best.scores)}, after epoch {result.best.epoch:.4g}"
     rows |= {name: f"{value:.6g}" for name, value in result.metrics.items()}

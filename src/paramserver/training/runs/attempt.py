@@ -9,16 +9,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-from paramserver.client.connection.client import ENDED, new_job_id
+from paramserver.client.connection.client import FINAL_STATES, new_job_id
 from paramserver.client.connection.status import Status
 from paramserver.client.connection.updates import Point, Update
 from paramserver.client.privacy import check_accountant
 from paramserver.client.progress.terminal import Progress
 from paramserver.client.progress.view import View
 from paramserver.client.progress.words import platform_text
-from paramserver.dashboard.process import dashboard_of
+from paramserver.dashboard.process import run_dashboard
 from paramserver.launch.local.cluster import LocalCluster
-from paramserver.launch.local.processes import START_S
+from paramserver.launch.local.processes import START_TIMEOUT_S
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
@@ -203,12 +203,12 @@ class TrainingAttempt:
             if self._directory is None and self._job.server.durability != "none":
                 state = stack.enter_context(TemporaryFolder()) / STATE_FOLDER
             cluster = LocalCluster(workers, logs, self._access.base, state, restarts, transport, servers, True)
-            client = stack.enter_context(Client(stack.enter_context(cluster).address, START_S, cluster.check))
+            client = stack.enter_context(Client(stack.enter_context(cluster).address, START_TIMEOUT_S, cluster.check))
             client.sends_files = False
             if on_start is not None:
                 on_start(cluster)
             if dashboard:
-                stack.enter_context(dashboard_of(cluster.address))
+                stack.enter_context(run_dashboard(cluster.address))
             # Otherwise, the first worker to join would read the data of all shards.
             cluster.wait_for_workers(client)
             return self.run(client, progress)
@@ -377,13 +377,13 @@ class TrainingAttempt:
                 stop_reason = "stopped by the function progress"
             if ctrl_c.is_pressed:
                 stop_reason = "stopped with Ctrl-C"
-            if stop_reason and status.state not in ENDED:
+            if stop_reason and status.state not in FINAL_STATES:
                 # The job may have ended in the meantime.
                 with suppress(NotReady, NotSaved):
                     client.stop(stop_reason, interrupt=ctrl_c.is_pressed)
             # Open the test data early, to find errors in them before hours of training. After the end of the job the
             # parameters are more urgent, because the server may keep them only until the next job.
-            if status.state not in ENDED and status.HasField("stats"):
+            if status.state not in FINAL_STATES and status.HasField("stats"):
                 self._open_test(status)
         return status
 

@@ -8,8 +8,8 @@ from functools import cache, partial
 from pathlib import Path
 
 from paramserver.client.progress.terminal import Progress
-from paramserver.launch.local.processes import START_S
-from paramserver.launch.ranks.rank import SERVERS
+from paramserver.launch.local.processes import START_TIMEOUT_S
+from paramserver.launch.ranks.rank import SERVERS_FOLDER
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
 from paramserver.snapshots.repartition import check_partitionable, with_partitions
@@ -59,7 +59,7 @@ def launch_job(
         if launch.server_per_machine:
             # A rank that comes late gets no server, so wait longer for those that depend on the disk.
             needs_disk = launch.group is not None and not launch.group.server
-            timeout_s = START_S + _FILE_VISIBILITY_DELAY_S if needs_disk else START_S
+            timeout_s = START_TIMEOUT_S + _FILE_VISIBILITY_DELAY_S if needs_disk else START_TIMEOUT_S
             leader.divide(launch.member().machine, timeout_s)
         job = with_partitions(with_versions(job, access), leader.partitions).in_folder(base)
         attempt_class = TrainingAttempt if leader.shares_disk else ServerAttempt
@@ -67,7 +67,7 @@ def launch_job(
             _prepare(attempt, launch.run)
             leader.start(has_state=job.server.durability != "none")
             on_start()
-            with Client(leader.address, START_S, leader.check) as client:
+            with Client(leader.address, START_TIMEOUT_S, leader.check) as client:
                 client.sends_files = False
                 client.send_files(attempt.sent, attempt.job_id)
                 leader.open(client, job.data.shards)
@@ -91,7 +91,7 @@ def _prepare(attempt: TrainingAttempt, path: Path) -> None:
             f"server.durability is 'log', but the machines do not share {path}, so acknowledged gradients would be "
             "lost with one: put it on a shared disk, or leave out --server-per-machine"
         )
-    for state in (path / SERVERS).glob("*/"):
+    for state in (path / SERVERS_FOLDER).glob("*/"):
         attempt.adopt_state(state)
     attempt.begin(1)
 

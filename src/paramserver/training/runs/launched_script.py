@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from paramserver.client.project import with_project
 from paramserver.client.script import run_script, script_job_id
-from paramserver.launch.local.processes import START_S
+from paramserver.launch.local.processes import START_TIMEOUT_S
 from paramserver.launch.ranks.leader import Leader
 from paramserver.server.storage.untrusted_state import keep_only_snapshots
 from paramserver.system.cores import usable_cores, visible_gpus
@@ -58,7 +58,7 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
                 _restore(directory, job, leader)
             leader.check()
 
-        client = stack.enter_context(Client(leader.address, START_S, check))
+        client = stack.enter_context(Client(leader.address, START_TIMEOUT_S, check))
         stack.callback(_save_output, client, script_job_id(job, leader.address), directory)
         if has_ranks:
             leader.open(client)

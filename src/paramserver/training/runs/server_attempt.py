@@ -6,7 +6,7 @@ import logging
 from collections.abc import Generator, Hashable
 from contextlib import suppress
 
-from paramserver.client.connection.client import ENDED
+from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.status import Status
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_sites
@@ -196,7 +196,7 @@ class ServerAttempt(TrainingAttempt):
         """Return the ids of the unfinished jobs before this one in the queue."""
         # `watch` handles a server that does not answer, or that no longer has the job.
         with suppress(ParamserverError, ValueError):
-            queue = [job.job_id for job in self._client.jobs() if job.state not in ENDED]
+            queue = [job.job_id for job in self._client.jobs() if job.state not in FINAL_STATES]
             return tuple(queue[: queue.index(self.job_id)])
         return ()
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import grpc
 
-from paramserver.client.connection.client import ENDED
-from paramserver.client.connection.retry import replies
+from paramserver.client.connection.client import FINAL_STATES
+from paramserver.client.connection.retry import stream_replies
 from paramserver.client.connection.status import Status
 from paramserver.server.storage.run_state import replace_state
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
@@ -65,7 +65,7 @@ class CopyBudget:
     def is_due(self, status: Status, now: float) -> bool:
         """Return whether a copy may begin now. The final copy does not wait for the interval."""
         budget_bytes = MAX_TRAFFIC_SHARE * self._traffic + FREE_BYTES + FREE_BYTES_PER_S * (now - self._started_at)
-        is_time = status.state in ENDED or now >= self._copied_at + self._every_s
+        is_time = status.state in FINAL_STATES or now >= self._copied_at + self._every_s
         return is_time and self._bytes_spent + status.snapshot_bytes + self._underestimate <= budget_bytes
 
     def begin(self, status: Status, now: float) -> None:
@@ -107,7 +107,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         try:
             if kind is None:
                 self._wait()
-                if self._status.state in ENDED:
+                if self._status.state in FINAL_STATES:
                     self._copy_if_due()
                     self._wait()
         finally:
@@ -166,7 +166,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
             self._call = self._client.read_snapshot(status.job_id)
             if self._is_cancelled:
                 self._call.cancel()
-            for reply in replies(self._call, IDLE_TIMEOUT_S, self._client.address):
+            for reply in stream_replies(self._call, IDLE_TIMEOUT_S, self._client.address):
                 if reply.key != status.key:
                     raise JobLost(f"another key has taken the id {status.job_id}")
                 receiver.add(reply.chunk)

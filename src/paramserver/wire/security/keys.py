@@ -15,7 +15,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from paramserver.system.new_files import PRIVATE, atomically, write_text
+from paramserver.system.new_files import PRIVATE_MODE, atomically, write_text
 from paramserver.system.owners import is_own_file, key_exposure
 from paramserver.system.processes import RUN_VARIABLE as RUN_VARIABLE
 from paramserver.wire.errors import RequestError
@@ -269,7 +269,7 @@ def write_key(path: Path, key: str, replace: bool = False) -> None:
         OSError: if the file cannot be written.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with atomically(path, PRIVATE, replace) as file:
+    with atomically(path, PRIVATE_MODE, replace) as file:
         file.write(f"{key}\n".encode())
 
 
@@ -295,7 +295,7 @@ def change_key() -> datetime | None:
         )
     if old:
         until = datetime.now(UTC).replace(microsecond=0) + CHANGE
-        write_text(old_key_file(), f"{old} {until.isoformat()}\n{older_lines}", PRIVATE)
+        write_text(old_key_file(), f"{old} {until.isoformat()}\n{older_lines}", PRIVATE_MODE)
     write_key(path, new_key(), replace=True)
     return until
 

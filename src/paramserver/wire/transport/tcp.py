@@ -10,7 +10,7 @@ import os
 import socket
 
 from paramserver.system.linux.namespaces import namespace
-from paramserver.system.linux.progress import plain_ip, sockets
+from paramserver.system.linux.progress import normalise_ip, sockets
 from paramserver.system.sockets import disable_pacing, keep_alive
 from paramserver.wire.transport.address import split_address
 from paramserver.wire.transport.connection import Connection
@@ -41,7 +41,7 @@ def identity_of(connected: socket.socket, is_server: bool) -> str:
 
 
 def _address(end: tuple[str, int]) -> str:
-    return f"{plain_ip(end[0])}:{end[1]}"
+    return f"{normalise_ip(end[0])}:{end[1]}"
 
 
 def open_connection(connected: socket.socket, token: bytes, is_server: bool) -> Connection:
@@ -66,7 +66,7 @@ async def connect(server: str, port: int, token: bytes) -> Connection:
     entries = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     # The name may have an address for each interface of the server. The one that gRPC has reached comes first.
     reached = {end.host for end in sockets((grpc_port,))}
-    entries = sorted(entries, key=lambda entry: plain_ip(str(entry[4][0])) not in reached)
+    entries = sorted(entries, key=lambda entry: normalise_ip(str(entry[4][0])) not in reached)
     async with asyncio.timeout(CONNECT_S):
         for family, kind, protocol, _, address in entries:
             connection = socket.socket(family, kind, protocol)

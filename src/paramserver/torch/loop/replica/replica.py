@@ -13,7 +13,7 @@ from typing import Any
 
 import grpc
 
-from paramserver.client.connection.retry import ABSENT_S, open_channel
+from paramserver.client.connection.retry import OUTAGE_TIMEOUT_S, open_channel
 from paramserver.launch.ranks.environment import is_one_of_several
 from paramserver.models.framework_model import Sample
 from paramserver.torch.loop.replica import process
@@ -142,7 +142,7 @@ class Replica:
         return LoopStart(admission.shards, state, admission.is_finished, admission.is_earlier, admission.takes_over)
 
     def _connect(self) -> pb.Admission:
-        self._session.start(lambda: addresses_of(self._server), ABSENT_S)
+        self._session.start(lambda: addresses_of(self._server), OUTAGE_TIMEOUT_S)
         event = self._next_event()
         while not isinstance(event, pb.Admission):
             event = self._next_event()

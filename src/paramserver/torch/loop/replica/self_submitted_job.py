@@ -10,7 +10,7 @@ from contextlib import suppress
 import grpc
 
 from paramserver.client.connection.client import ControlClient
-from paramserver.client.connection.retry import ABSENT_S, open_channel
+from paramserver.client.connection.retry import OUTAGE_TIMEOUT_S, open_channel
 from paramserver.client.script import script_job_id
 from paramserver.torch.loop.replica.peers import FellBehind
 from paramserver.v1 import paramserver_pb2 as pb
@@ -37,7 +37,7 @@ class SelfSubmittedJob:
         self._job = job
         self._job_name = job.script.name
         self._fail = fail
-        self._client = ControlClient(server, ABSENT_S)
+        self._client = ControlClient(server, OUTAGE_TIMEOUT_S)
         self.job_id = script_job_id(job, self._client.address)
         self._client.submit(job, self.job_id, name=self._job_name)
         self._report = pb.ReportRequest(worker=name, host=socket.gethostname(), planned=1)
