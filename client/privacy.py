@@ -1,4 +1,4 @@
-"""Computes ε for a private training with Google's `dp-accounting`, which is in the extra `privacy`."""
+"""Computes ε for a private training run with Google's `dp-accounting`, from the `privacy` extra."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def privacy_of(job: Job, rows: int) -> Privacy | None:
 
 
 def noise_for(epsilon: float, *, rows: int, batch_size: int, epochs: float, delta: float = 1e-5) -> float:
-    """Return the smallest `privacy.noise`, to two decimals, with which a training stays within `epsilon`.
+    """Return the smallest `privacy.noise`, to two decimals, that keeps a training run within `epsilon`.
 
     Pass the same `batch_size`, `epochs` and `delta` to `train`. `rows` is the number of training rows.
 
@@ -119,7 +119,7 @@ def compute_epsilon(rate: float, noise: float, steps: int, delta: float) -> floa
     import dp_accounting as dp
 
     event = dp.SelfComposedDpEvent(dp.PoissonSampledDpEvent(rate, dp.GaussianDpEvent(noise)), steps)
-    # The library warns about each Rényi order that it skips, which only makes the bound looser.
+    # Silence the library's warnings about skipped Rényi orders. Skipping an order only loosens the bound.
     library = logging.getLogger("absl")
     level = library.level
     library.setLevel(logging.ERROR)
@@ -127,10 +127,11 @@ def compute_epsilon(rate: float, noise: float, steps: int, delta: float) -> floa
         renyi = float(dp.rdp.RdpAccountant().compose(event).get_epsilon(delta))
     finally:
         library.setLevel(level)
-    # Beyond these values, the second bound can take minutes or hours, and everybody's `status` computes it.
+    # Skip the second bound for extreme values: it could take minutes or hours, and every `status` call computes it.
     if renyi > 100 or steps > 10**6 or delta > 0.5:
         return renyi
-    # Any grid gives an upper bound. A fine one takes minutes if ε is large or the noise is small.
+    # Coarsen the grid if ε is large or the noise is small, where a fine grid takes minutes. Any grid gives a valid
+    # upper bound.
     accountant = dp.pld.PLDAccountant(value_discretization_interval=max(1e-5, 2e-4 * renyi, 1e-4 / noise**2))
     return min(renyi, float(accountant.compose(event).get_epsilon(delta)))
 

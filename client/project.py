@@ -1,4 +1,4 @@
-"""Chooses the files that travel with a job."""
+"""Selects the project files that are uploaded with a job."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ _TOO_LARGE_REASON = f"it is larger than {MAX_FILE_BYTES // 10**6} MB"
 
 #: Names of files that usually hold a key.
 _KEY_NAMES = ("key", "*[._-]key", "*.pem", "*.crt", "id_rsa*", "id_ecdsa*", "id_ed25519*")
-#: A folder with one of these sets of entries is an environment of Python, the state of a server, or a run directory.
+#: A folder that contains one of these sets of entries is a Python environment, a server's state directory, or a run
+#: directory.
 _SPECIAL_FOLDER_MARKERS = (("pyvenv.cfg",), ("conda-meta",), ("server.json", "address"), ("job.json", "lock"))
 
 
@@ -46,7 +47,7 @@ def with_project(job: Job) -> Job:
     folder = job.folder.resolve()
     try:
         code = _find_code_files(job, folder)
-        # If only the workers have the model, they must run it in their own folders.
+        # Send nothing if only the workers have the model's code, because they must then run it in their own folders.
         files, excluded = _choose_files(job, folder, code) if code or not is_custom(job.task.use) else (code, {})
         if with_keys := _find_files_with_keys(folder, files, code):
             files = files - with_keys
@@ -107,14 +108,14 @@ def _relative_name(folder: Path, path: Path) -> str:
 
 
 def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str, str]]:
-    """Return the files that travel, and the reason for each file or folder that stays."""
+    """Return the files to upload, and the reason for excluding each other file or folder."""
     named = [*filter(is_sendable_path, (_relative_name(folder, folder / name) for name in _data_file_names(job)))]
     if job.data.sites or job.privacy is not None:
         return code, dict.fromkeys(named, "a job with sites or privacy never sends data")
     is_home = Path(os.path.expanduser("~")).resolve().is_relative_to(folder)
     if is_home and job.is_script:
         log.warning("%s is not the folder of one project, so only the script and what it imports are sent", folder)
-    # The first selection that is within the limit counts.
+    # Use the first selection that fits the limits: the whole folder, then only the files that the job names.
     for only in (None, named) if code and not is_home else (named,):
         reasons = dict(islice(_walk(folder, "", ignored_by_git(folder, only), [], only), 2 * MAX_PROJECT_FILES))
         files = code | {name for name, why in reasons.items() if not why}
@@ -157,7 +158,7 @@ def _too_large_message(folder: Path, sizes: dict[str, int]) -> str:
 def _walk(
     folder: Path, prefix: str, ignored: set[str] | None, rules: list[IgnoreRule], only: list[str] | None
 ) -> Iterator[tuple[str, str]]:
-    """Yield the names below `prefix`, each with the reason why it stays; empty for a file that travels.
+    """Yield each name under `prefix` with the reason for excluding it, which is empty if the file is uploaded.
 
     `rules` come from the .gitignore files of the parent folders. They count if `ignored` is None.
     """

@@ -55,7 +55,8 @@ def script_job(script: str, arguments: Sequence[str] = (), *, module: bool = Fal
 
 def job_of(file: str, **settings: object) -> Job:
     """Return the job of a script without looking at its file."""
-    # The script chooses its shards, and how many steps it takes. `server.script.planning` deals them out.
+    # Use placeholders, because the script chooses its own shard and step counts. `server.script.planning` assigns the
+    # shards.
     train = {"steps": MAX_STEPS}
     server = {"balance": "processes", **({"absent_s": 60} if settings.get("is_running") else {})}
     sections = {"task": {"use": file}, "data": {"source": file, "shards": 1}, "script": settings}
@@ -113,7 +114,8 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
     reason = printable(reply.job.reason)
     folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
     has_returned = bool(job.project) and (state == "done" or reply.exit_status != 0)
-    # A script that has failed before `join` has returned nothing, so the files may be those of an earlier attempt.
+    # After a failure, skip files that were already fetched: a script that failed before `join` returned nothing, so the
+    # files may be from an earlier attempt.
     if has_returned and (files := fetch_results(client, job_id, folder, unless_fetched=state != "done")):
         log.warning("the script has written %s", ", ".join(map(str, files)))
     if reply.exit_status:
@@ -129,7 +131,7 @@ def _look_up(client: ControlClient, job_id: str) -> pb.ReadOutputResponse | None
 
 
 def _choose_id(client: ControlClient, job: Job) -> str:
-    """Return the id of the command, unless its job has other files and has yet to deliver its results."""
+    """Return the command's job id, or a versioned id if that job has different files and undelivered results."""
     archive = unpack(job.archive)
     command_id = script_job_id(job, client.address)
     versioned_id = script_job_id(job, client.address, archive.version)
@@ -180,7 +182,7 @@ def _follow(client: ControlClient, job: Job, job_id: str, after: int) -> pb.Read
     """Show the output of a job, and return the reply that says how it has ended."""
     assert job.script is not None
     has_waited = False
-    # A piece may end in the middle of a character.
+    # Decode incrementally, because a piece may end in the middle of a multi-byte character.
     decoders = defaultdict[int, codecs.IncrementalDecoder](lambda: codecs.getincrementaldecoder("utf-8")("replace"))
     while True:
         client.check()
@@ -206,7 +208,7 @@ def _follow(client: ControlClient, job: Job, job_id: str, after: int) -> pb.Read
 def _show(piece: pb.Output, text: str) -> None:
     stream = sys.stdout if piece.stream == pb.Output.STREAM_STDOUT else sys.stderr
     text = f"{NOTICE_PREFIX}{text}\n" if piece.stream == pb.Output.STREAM_NOTICE else text
-    # Training continues if the reader has gone, as with `| head`.
+    # Ignore write errors, so that training continues if the pipe is closed, as with `| head`.
     with suppress(OSError, ValueError):
         stream.flush()
         if hasattr(stream, "buffer"):

@@ -31,7 +31,7 @@ def back_up(server: str, target: Path, timeout_s: float) -> bool:
         raise RequestError(f"{target} exists already: name a new folder for each backup")
     address = addresses_of(server)[0]
     key = own_key(address)
-    # The key of a local run must never become the user's key.
+    # Leave out a local run's key: restoring the backup must never make it the user's key.
     with_key = key is not None and not run_key_for(address)
 
     def attempt(_left_s: float) -> None:

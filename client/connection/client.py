@@ -104,7 +104,7 @@ class ControlClient:
         self._last_status = Status()
         #: The job that this client submitted; empty if none.
         self._job_id = ""
-        #: The last job that this client has sent, by its id. A server can claim any text for this id.
+        #: The last job that this client sent, keyed by id. Kept locally because the server's copy cannot be trusted.
         self._sent: dict[str, Job] = {}
         #: The name of the key with which the last job was sent.
         self._key_name = ""
@@ -117,13 +117,14 @@ class ControlClient:
         if kind is None or issubclass(kind, Exception):
             self.close()
             return
-        # A signal can interrupt gRPC while it holds a lock or starts a thread. Its channel then never closes.
+        # Close in a thread, with a timeout: if a signal interrupted gRPC while it held a lock or started a thread,
+        # closing the channel would hang forever.
         closing = threading.Thread(target=self.close, name="close", daemon=True)
         closing.start()
         closing.join(_CLOSE_TIMEOUT_S)
 
     def check(self) -> None:
-        """Call the function `check` of this client, if it has one."""
+        """Call this client's `check` callback, if it has one."""
         if self._check is not None:
             self._check()
 
@@ -147,7 +148,7 @@ class ControlClient:
         return self.address
 
     def _reconnect(self) -> None:
-        # Other threads must always find an open channel.
+        # Open the new channel before closing the old one, so that other threads always find an open channel.
         old = self._channel
         self._connect()
         old.close()
@@ -241,7 +242,7 @@ class ControlClient:
         return self.send_files(job, job_id, absent_s)
 
     def send_files(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
-        """Send the files that travel with a job, and return the job that refers to them."""
+        """Upload the job's project files, and return the job with a reference to them."""
         if not job.archive and not job.is_script:
             job = with_project(job) if self.sends_files else job.with_archive("", b"")
         if job.archive:
@@ -253,7 +254,7 @@ class ControlClient:
             except NotSaved as error:
                 if job.is_script:
                     raise
-                # The job may be done already, or the workers may have their own copy.
+                # Only warn: the job may already be done, or the workers may have their own copy of the files.
                 log.warning("%s", error)
         return job
 
@@ -291,7 +292,8 @@ class ControlClient:
             except grpc.RpcError as failure:
                 if failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED or meter.idle_s() > left_s / 2:
                     raise
-            # The answer was still arriving: the statistics of many features take a long time on a slow link.
+            # Retry without a deadline, because the reply was still arriving. Statistics for many features take a long
+            # time to transfer on a slow link.
             return self._control.Status(request)
 
         reply: pb.StatusResponse = retry.call(attempt)
@@ -300,7 +302,7 @@ class ControlClient:
         return Status(reply)
 
     def _check_owner(self, job_id: str, owner: str) -> None:
-        """Refuse a job that has the id of ours but belongs to another key. The server would let an admin read it."""
+        """Reject a job that has our job's id but belongs to a different key. The server lets admins read it."""
         if job_id in self._sent and owner not in ("", ROOT, self._key_name):
             raise NotAllowed(
                 f"the server has lost your job {job_id}, and the key {printable(owner)} has since used that id: "
@@ -337,7 +339,7 @@ class ControlClient:
         job_id = ""
         step = 0
         validated = 0
-        # The server sends the dataset statistics only once.
+        # Cache the dataset statistics, because the server sends them only once.
         statistics = pb.StatusResponse()
         while True:
             has_answered = has_ended = False
@@ -396,7 +398,7 @@ class ControlClient:
         retry = self._retry(self.absent_s)
         request = pb.PullRequest(job_id=job_id, best=best)
         theta, version, job_id = retry.call(lambda _: self._pull_once(request, retry))
-        # A server without a state directory may already have forgotten the job for the next one.
+        # Prefer the cached status: a server without a state directory forgets a job as soon as the next one starts.
         is_known = self._last_status.job_id == job_id and self._last_status.HasField("stats")
         status = self._last_status if is_known else self._status(job_id, retry)
         warn_of_other_key(status, self.address)
@@ -485,7 +487,7 @@ class ControlClient:
         with suppress(NotReady):
             timeline = self._retry().call(lambda left_s: self._control.Timeline(request, timeout=left_s))
         timeline.workers[:] = map(printable, timeline.workers)
-        # The next job may have started between the two calls.
+        # Discard the timeline if the next job started between the two calls.
         return Status(status), timeline if timeline.job_id == status.job_id else pb.TimelineResponse()
 
     def curve(self, job: str, max_points: int) -> pb.TimelineResponse:
@@ -523,7 +525,7 @@ class ControlClient:
         return self._retry().call(lambda _: getattr(self._control, method)(request))
 
     def _ask(self, method: str, request: Any, absent_s: float | None = None) -> Any:
-        """Call a method that answers at once, and return its reply with printable texts."""
+        """Call a method that answers immediately, and return the reply with its strings made safe to print."""
         reply = self._retry(absent_s).call(lambda left_s: getattr(self._control, method)(request, timeout=left_s))
         make_printable(reply)
         return reply
@@ -531,7 +533,8 @@ class ControlClient:
     def _retry(self, absent_s: float | None = None, check: Callable[[], None] | None = None) -> RetryPolicy:
         """Return the policy of one call. `absent_s` replaces `timeout_s` if the server is known to exist."""
         if not self._is_known:
-            # The name of a known server may be missing while its container or machine is down.
+            # Check the host name only until the server is known to exist. After that, the name may fail to resolve
+            # merely because the container or machine is down.
             check_name(self.address)
         timeout_s = absent_s if self._is_known and absent_s is not None else self._timeout_s
         return RetryPolicy(self._locate, timeout_s, check or self._check, self._reconnect, self._note_answer)

@@ -20,7 +20,7 @@ def check_job_ownership(named: str, job: Status | pb.JobSummary, server: str) ->
     Raises:
         RequestError: if the job is somebody else's, and the user has not `named` it.
     """
-    # Anybody can state any user name, but the server has checked the key.
+    # Compare the key as well as the user name: anyone can claim a user name, but the server verifies keys.
     is_own_key = job.key in ("", own_name(server))
     owner = ", ".join(filter(None, (job.submitted_by, f"key {job.key}")))
     if not named and not (is_own_key and is_same_user(job.submitted_by, user_and_host())):

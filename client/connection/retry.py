@@ -48,7 +48,7 @@ _CHANNEL_OPTIONS = (
     *PINGS,
     # Otherwise the first call after a pause could find a dead connection, and wait for its ping.
     ("grpc.keepalive_permit_without_calls", 1),
-    # The status of a job with tens of thousands of shards is long.
+    # Lift the size limit, which the status of a job with tens of thousands of shards could exceed.
     ("grpc.max_receive_message_length", -1),
 )
 
@@ -143,10 +143,10 @@ class RetryPolicy:
         """
         before = time.monotonic()
         address = self._locate()
-        # Looking up the address may block while the server moves. That time does not count.
+        # Extend the deadline by the time spent on the address lookup, which may block while the server moves.
         self._deadline += time.monotonic() - before
         error = from_rpc_error(failure, address)
-        # `stream_replies` cancels a call if the server is silent.
+        # Treat CANCELLED as a timeout too, because `stream_replies` cancels a call when the server goes silent.
         is_timeout = failure.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
         if not is_timeout and not isinstance(error, Unreachable):
             raise error from None
@@ -175,7 +175,7 @@ class RetryPolicy:
             if (cause := likely_cause(address)) or not details:
                 log.warning("no server answers at %s; %s%s", address, waiting, f" ({cause})" if cause else "")
             else:
-                # The server may be running, but waiting for another server.
+                # Include the details: the server may be running, but waiting for another server.
                 log.warning("the server at %s is not ready; %s (%s)", address, waiting, details)
             self._logged_at = now
         elif now - self._logged_at >= REMINDER_INTERVAL_S:
@@ -213,7 +213,7 @@ def stream_replies(call: Any, silence_s: float, address: str) -> Iterator[Any]:
         wait_s = silence_s
         while not ended.wait(wait_s):
             wait_s = min(deadline - time.monotonic(), silence_s)
-            # A large reply may still be arriving.
+            # Cancel only if the socket is idle too, because a large reply may still be arriving.
             if wait_s <= 0 and (wait_s := silence_s - meter.idle_s()) <= 0:
                 call.cancel()
                 return

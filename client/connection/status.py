@@ -8,7 +8,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.states import Cause, FailureKind, JobState, WorkerActivity, WorkerState, to_word
 
 if TYPE_CHECKING:
-    # For type checkers, the views are the messages with other types for some fields.
+    # Type checkers see each view as a subclass of its message that overrides the types of some fields.
     _Job = pb.StatusResponse
     _Worker = pb.WorkerStatus
     _Summary = pb.JobSummary

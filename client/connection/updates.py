@@ -112,7 +112,7 @@ def as_update(
     after_validation: int = 0,
 ) -> Update:
     """Build an update from messages. Keep points after `after_step` and validations after `after_validation`."""
-    # The length of an epoch is unknown until the workers have read the data.
+    # Report epoch 0 until the workers have read the data and the epoch length is known.
     per_epoch = status.steps_per_epoch or math.inf
     return Update(
         status,

@@ -31,7 +31,7 @@ def missing_sites(view: View) -> list[pb.Wait]:
 def missing_workers(view: View) -> str:
     """Return advice to start a worker if a shard on a running server has had none for ten seconds; else nothing."""
     waits = [wait for wait in view.status.waiting_for if not wait.worker and wait.since_s >= NO_WORKER_ADVICE_DELAY_S]
-    # For a program, `Wait.reason` names the rank, and only the user knows how to start it.
+    # Give no advice for a pull/push program: `Wait.reason` names the rank, and only the user knows how to start it.
     if not waits or not view.server or view.is_program:
         return ""
     if view.sites and view.status.HasField("stats"):
@@ -44,7 +44,7 @@ def missing_workers(view: View) -> str:
         )
     start = f"start one with: {start_command(view)}"
     if not view.rows and view.status.left:
-        # The model may have killed them, and would kill the next one too.
+        # Advise investigating first: if the model crashed the previous workers, it would crash a new one too.
         return f"no worker is connected any more: find out why the last ones ended, then {start}"
     if not view.rows:
         return f"no worker has joined; {start}"

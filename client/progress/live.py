@@ -85,7 +85,7 @@ def render(view: View, max_workers: int | None = None, is_wide: bool = True) -> 
         parts.append(Text(status.reason))
     if status.job_id:
         parts += [_bar(view), _numbers(view)]
-    # Only for a server that several people can share.
+    # Show the submitter only on a server that several people can share.
     if view.server and status.submitted_by:
         parts.append(Text(f"submitted by {status.submitted_by}"))
     if status.waiting_jobs:
@@ -142,7 +142,7 @@ def _numbers(view: View) -> Text:
     parts = [format_seconds(status.seconds), *view.numbers]
     if not view.is_script:
         parts.append(f"version {status.version}")
-    # Tensors in shared memory do not count.
+    # Hide the traffic if it is zero, as it is when tensors go through shared memory.
     if status.bytes_received or status.bytes_sent:
         parts.append(f"{size(status.bytes_received)} in, {size(status.bytes_sent)} out")
     return Text(" · ".join(parts))

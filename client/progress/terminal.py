@@ -14,7 +14,7 @@ from paramserver.client.progress.view import View
 #: Called with every update of a job; returns True to stop it.
 Progress: TypeAlias = Callable[[Update], object]
 
-#: Share of the steps between two lines, and limits for the time between them.
+#: A line is printed whenever this fraction of the job completes, subject to the minimum and maximum interval below.
 _PROGRESS_PER_LINE = 0.1
 _MIN_LINE_INTERVAL_S = 1.0
 _MAX_LINE_INTERVAL_S = 10.0

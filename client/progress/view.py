@@ -35,14 +35,14 @@ from paramserver.wire.security.printable import printable
 #: Number of marks over which speeds and shares of time are averaged. Marks are at least a second apart.
 MAX_MARKS = 6
 
-#: Shorter durations are normal, and change too fast to read.
+#: Shorter durations are not displayed: they are normal, and change too fast to read.
 MIN_SHOWN_DURATION_S = 0.5
 
 _MAX_AWAITED_NAMES = 2
 
 
 class Mark(NamedTuple):
-    """The steps of a job, or the gradients of a worker, after some seconds of training."""
+    """A progress sample: a job's step count, or a worker's gradient count, at a point in training time."""
 
     seconds: float = 0.0
     done: int = 0
@@ -118,7 +118,7 @@ class View:
         return dict(json.loads(self.status.job_json or "{}"))
 
     def setting(self, section: str, key: str, default: Any = None) -> Any:
-        """Return a key of the job."""
+        """Return the value of one of the job's settings."""
         return self._job.get(section, {}).get(key, default)
 
     @property
@@ -242,7 +242,7 @@ class View:
         def slowness(row: Row) -> tuple[bool, float]:
             worker = row.worker
             gradient_s = row.gradient_s
-            # The averages do not show a step that has not ended yet.
+            # Take the step in progress into account, because the averages cover only finished steps.
             if worker.activity == "computes" and worker.activity_s >= MIN_SHOWN_DURATION_S:
                 gradient_s = max(gradient_s, worker.activity_s / max(1, len(worker.shards)))
             return worker.state != "ready", round(4 * gradient_s / usual_s, 0)
@@ -273,7 +273,8 @@ class View:
         """What has limited the speed of the last steps; empty before the first."""
         counts = [len(each.shards) for each in self.status.workers if each.shards]
         if self.status.bottleneck and len(set(counts)) > 1 and (left_out := self.names("slow")):
-            # The worker that has taken over the shards now holds the others up, but it is not the cause.
+            # Blame the excluded stragglers. The worker that took over their shards delays the others, but is not the
+            # root cause.
             sharing = f"{format_count(self.shards, 'shard')} on {format_count(len(counts), 'worker')}"
             return f"computing without {format_names(left_out)}, which leaves {sharing}"
         return self.status.bottleneck
@@ -290,7 +291,8 @@ def _mark(worker: WorkerStatus) -> Mark:
 
 
 def _with_mark(marks: Sequence[Mark], new: Mark) -> Sequence[Mark]:
-    # A server that continues from its snapshot goes back, and a worker that joins again counts from zero.
+    # Start a new series if the counters went backwards, which happens when the server restores a snapshot or a worker
+    # rejoins.
     if not marks or new.seconds < marks[-1].seconds or new.done < marks[-1].done:
         return [new]
     if new.done == marks[-1].done or new.seconds < marks[-1].seconds + 1:

@@ -1,4 +1,4 @@
-"""Numbers and lists as people read them."""
+"""Formats numbers and lists for display."""
 
 from __future__ import annotations
 
@@ -49,19 +49,19 @@ def ranges(numbers: Sequence[int]) -> str:
 
 
 def format_count(count: int, noun: str) -> str:
-    """Return a text such as `1 worker` or `3 workers`."""
+    """Return a phrase such as `1 worker` or `3 workers`."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def format_names(names: Sequence[str]) -> str:
-    """Return a text such as `a and b` or `a, b and 3 more`."""
+    """Return a phrase such as `a and b` or `a, b and 3 more`."""
     if len(names) <= _MAX_LISTED_NAMES:
         return " and ".join(names)
     return f"{', '.join(names[:_MAX_LISTED_NAMES])} and {len(names) - _MAX_LISTED_NAMES} more"
 
 
 def scores_text(scores: Mapping[str, float], digits: int = 6) -> str:
-    """Return a text such as `loss 0.75, accuracy 0.875`."""
+    """Return a string such as `loss 0.75, accuracy 0.875`."""
     return ", ".join(f"{name} {value:.{digits}g}" for name, value in scores.items())
 
 

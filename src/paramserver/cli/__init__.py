@@ -14,7 +14,7 @@ __all__ = ["main"]
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run one command and exit with its status."""
     try:
-        # The import takes a second. Ctrl-C during it must not print a traceback.
+        # Import inside the `try`: importing takes a second, and Ctrl-C during that time must not print a traceback.
         from paramserver.cli import app as entry
         from paramserver.system.streams import tolerate_any_encoding
         from paramserver.wire.logs import quiet_grpc

@@ -96,7 +96,7 @@ def _root(
 
 app.command(context_settings={"obj": make_loader})(serve)
 for _with_script in (launch, check):
-    # The options end at the file, so that a script can have the same ones.
+    # Stop parsing options at the file name, so that the script can use the same option names.
     app.command(context_settings={"allow_interspersed_args": False})(_with_script)
 for _local in (demo, work, train, plan, predict, evaluate, dashboard):
     app.command()(_local)

@@ -119,7 +119,7 @@ def launch(
         )
     folder = run or _default_run(file, arguments, name)
     machines = [*dict.fromkeys(filter(None, hosts.split(",")))]
-    # Ranks start at different times, so they could not agree on a new directory.
+    # Do not number the run directory under a launcher: ranks start at different times, so they could not agree on it.
     if is_job_file and not run and not group:
         folder = numbered_run(folder, Job.from_toml(Path(file)), name)
     plan = Launch(folder, group, machines, listen, _parse_processes(processes), restarts, server_per_machine, name)
@@ -203,7 +203,7 @@ def _print_how_to_join(plan: Launch) -> None:
     if own_key() is None:
         _print_notice(f"to add a machine, run there:\n  {command} --insecure")
     else:
-        # The key itself would end up in logs that others may read.
+        # Print the key's location rather than the key, which would end up in logs that others may read.
         _print_notice(
             f"to add a machine, run this there (KEY is in {plan.run / KEY_FILE}):\n  {RUN_VARIABLE}=KEY {command}"
         )

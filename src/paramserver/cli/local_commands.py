@@ -136,7 +136,7 @@ def train(
                 print_submitted(submitted, server, directory, as_json)
             return
         try:
-            # A live view would overwrite the prompt of a debugger.
+            # Disable the live view for in-process training, where it would overwrite a debugger's prompt.
             with progress_on_stderr(server, is_live=workers != 0) as progress:
                 result = train_job(
                     job,

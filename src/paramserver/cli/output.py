@@ -29,7 +29,7 @@ def print_json(record: Mapping[str, Any]) -> None:
 
 
 def print_answer(as_json: bool, record: Mapping[str, Any], *lines: object) -> None:
-    """Print the record for programs, or else the lines for people."""
+    """Print the record as JSON if `as_json` is set, and otherwise the human-readable lines."""
     if as_json:
         print_json(record)
     else:
@@ -108,7 +108,7 @@ def print_jobs(jobs: Sequence[JobSummary]) -> None:
         cells = job.name, job.submitted_by or "–", job.key, submitted, phase(job.state), steps, loss
         table.add_row(*map(Text, cells))
     console = _console()
-    # A name that is cut off could not be used in a command.
+    # Prevent truncation, because a truncated job name could not be pasted into a command.
     console.width = 10_000
     console.print(table)
     for job in jobs:

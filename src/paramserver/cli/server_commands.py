@@ -108,7 +108,8 @@ def watch(
             client.absent_s = timeout
         try:
             if job:
-                # `follow` would wait long for a server that may not exist.
+                # Call `status` first to fail fast: after `follow`, the client would wait a long time for a server that
+                # may not exist.
                 client.follow(client.status(job).job_id)
             for update in client.watch():
                 progress(update)

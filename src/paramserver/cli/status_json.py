@@ -1,4 +1,4 @@
-"""The status of a server and its jobs for programs, as `--json` prints them."""
+"""The machine-readable status of a server and its jobs, as printed by `--json`."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ def describe_version() -> str:
     The hash also tells edited clones apart, and builds without Git, such as the Docker image.
     """
     installed = distribution("paramserver")
-    # hatch_build.py writes the file into a wheel. An editable install follows its clone.
+    # A wheel contains a COMMIT file, written by hatch_build.py. For an editable install, ask Git instead.
     file = next((each for each in installed.files or () if each.name == "COMMIT"), None)
     commit = file.read_text(encoding="ascii") if file else _commit_of_clone(_PACKAGE.parents[1])
     commit_text = f"commit {commit[:10]}, " if commit else ""

@@ -11,7 +11,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 #: The axis is logarithmic if the highest loss is this many times the lowest.
 LOG_RATIO = 300
 
-#: Larger losses are left out, because the arithmetic of the axis would overflow.
+#: Larger losses are omitted, because the axis calculations would overflow.
 _MAX_PLOTTED_LOSS = 1e300
 
 

@@ -22,7 +22,7 @@ SLOW_FACTOR = 2.0
 #: A worker counts as slow only if a gradient takes it this much longer than the others.
 SLOW_MARGIN_S = 0.005
 
-#: A shard may be without a worker for this time, for example while it moves to another one.
+#: A shard is reported as unassigned only after this long, since it may just be moving between workers.
 UNASSIGNED_GRACE_S = 2.0
 
 #: A step is overdue if it takes this many times as long as usual.
@@ -206,13 +206,13 @@ def _slow_workers(view: Overview) -> Iterator[Finding]:
     rows = [each for each in view.rows if each.gradient_s > 0 and each.worker.state in ("ready", "slow")]
     if not rows:
         return
-    # The usual worker is one of the faster ones, so that slow workers are found even if they are the majority.
+    # Use one of the faster workers as the baseline, so that stragglers are found even if they are the majority.
     usual = sorted(rows, key=lambda each: each.gradient_s)[(len(rows) - 1) // 4]
     is_async = view.mode == "async"
 
     def is_slow(row: Row) -> bool:
         takes_longer = row.gradient_s >= max(SLOW_FACTOR * usual.gradient_s, usual.gradient_s + SLOW_MARGIN_S)
-        # A smaller machine with a smaller share of the work holds nobody up.
+        # Ignore a worker that delays nobody, such as a smaller machine with a smaller share of the work.
         matters = is_async or _median_waiting_share([usual]) - _median_waiting_share([row]) >= STRAGGLER_WAIT_GAP
         return row is not usual and (row.worker.state == "slow" or (takes_longer and matters))
 

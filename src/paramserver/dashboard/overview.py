@@ -66,7 +66,7 @@ def with_answer(
     view: Overview, status: Status, timeline: pb.TimelineResponse, jobs: Sequence[JobSummary], now: float
 ) -> Overview:
     """Return the overview after an answer of the server."""
-    # The speed before an interruption says nothing about the speed now.
+    # Discard the progress history after an outage, because the earlier speed says nothing about the current speed.
     newer = (Overview(server=view.server) if view.error else view).after(status)
     news = view.news
     until = view.news_until

@@ -46,7 +46,7 @@ class Page:
         self._panels["details"].sizing_mode = "stretch_width" if is_job else "stretch_both"
         document.template_variables["kind"] = "job" if is_job else "overview"
         self._training, self._validation = (ColumnDataSource({"step": [], "loss": []}) for _ in range(2))
-        # A plot cannot change the kind of its axis, so there is one of each kind.
+        # Create one plot per axis type, because Bokeh cannot change the axis type of an existing plot.
         self._linear = self._plot("linear")
         self._log = self._plot("log")
         self._refresh()

@@ -22,7 +22,7 @@ from paramserver.wire.security.printable import printable
 #: The page shows this many findings below the first one.
 MAX_EXTRA_FINDINGS = 2
 
-#: Commands for a terminal, such as colours.
+#: Matches ANSI escape sequences, such as colour codes.
 _ESCAPE_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 #: Each level has a sign, so that nothing depends on colour alone.
@@ -95,7 +95,7 @@ def jobs(view: Overview) -> str:
 
 def _job(job: JobSummary, view: Overview) -> str:
     state = phase(job.state)
-    # The list is read less often than the status.
+    # Take the displayed job's progress from the status, which is refreshed more often than the job list.
     is_shown = job.job_id == view.status.job_id
     share = None
     if is_shown:
@@ -124,7 +124,7 @@ def output(opened: OpenedJob) -> str:
         )
     elif opened.output:
         lines = _ESCAPE_CODES.sub("", opened.output.decode(errors="replace")).split("\n")
-        # A progress bar overwrites its line.
+        # Keep only the text after the last carriage return, because progress bars overwrite their line.
         text = "\n".join(printable(line.rstrip("\r").rpartition("\r")[2].expandtabs()) for line in lines)
         body = f"<pre>{escape(text)}</pre>"
     else:

@@ -1,4 +1,4 @@
-"""Reads the server for all open pages, so that its load does not depend on their number."""
+"""Polls the server on behalf of all open pages, so that server load does not grow with the number of pages."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Poller:
             self._opened = {job_id: self._details(client, job_id) for job_id in self._opened}
         except ParamserverError as error:
             self.view = with_error(self.view, str(error), time.monotonic())
-            # A new channel looks the name of the server up again.
+            # Close the channel, so that the next poll resolves the server's name again.
             self.close()
         self._job_views = {job_id: with_job(self.view, job_id, each) for job_id, each in self._opened.items()}
 
@@ -117,7 +117,7 @@ class Poller:
         is_current = job_id == self.view.status.job_id
         if (summary := next((each for each in self.view.jobs if each.job_id == job_id), None)) is None:
             return OpenedJob()
-        # Other jobs are read again only together with the list.
+        # Refresh jobs other than the current one only when the job list has been refreshed.
         if summary is opened.summary and not is_current:
             return opened
         opened = replace(opened, summary=summary)

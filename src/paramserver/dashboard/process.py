@@ -52,7 +52,7 @@ def run_dashboard(server: Server) -> Iterator[str]:
     Raises:
         RequestError: if the dashboard does not start.
     """
-    # Another process cannot call a function, so it gets the address that this one has now.
+    # Resolve the address now, because a callable cannot be passed to the child process.
     server = server if isinstance(server, str) else addresses_of(server)[0]
     folder = TemporaryFolder()
     file = folder.path / "address"

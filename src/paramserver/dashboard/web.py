@@ -1,4 +1,4 @@
-"""The web server of the page. Bokeh's scripts come from here too, so the browser asks no other host."""
+"""The dashboard's web server. It also serves Bokeh's scripts, so the browser contacts no other host."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ POLL_INTERVAL_S = 1.0
 #: Maximum number of connections that have not sent the secret. Beyond that, the oldest is closed.
 MAX_UNAUTHENTICATED = 100
 
-#: Even if a name from the server became HTML, it could reach no other host. Bokeh needs inline and generated scripts.
+#: Stops injected HTML, for example in a job name, from loading anything from other hosts. Inline scripts and `eval` are
+#: allowed because Bokeh needs them.
 _CONTENT_SECURITY_POLICY = (
     "default-src 'self' 'unsafe-inline' 'unsafe-eval' data: blob:; frame-ancestors 'none'; form-action 'none'"
 )
@@ -43,7 +44,7 @@ _CONTENT_SECURITY_POLICY = (
 
 class _Refusal(RequestHandler):
     def initialize(self, reason: str) -> None:
-        # `_reason` belongs to Tornado.
+        # Not named `_reason`, because Tornado already uses that attribute.
         self._advice = reason
 
     def log_exception(self, *_: Any) -> None:
@@ -59,20 +60,21 @@ class _Headers(OutputTransform):
     def transform_first_chunk(self, status_code: int, headers: Any, chunk: bytes, finishing: bool) -> Any:
         headers["Content-Security-Policy"] = _CONTENT_SECURITY_POLICY
         headers["X-Content-Type-Options"] = "nosniff"
-        # The address of the page contains the secret.
+        # Never send a Referer header, because the dashboard URL contains the secret.
         headers["Referrer-Policy"] = "no-referrer"
         return super().transform_first_chunk(status_code, headers, chunk, finishing)
 
 
 class _Application(BokehTornado):
-    """Serves the page below its secret. All its links are relative, so a proxy can serve it under any path."""
+    """Serves the page under a secret URL prefix. All links are relative, so a proxy can mount it at any path."""
 
     def __init__(self, poller: Poller, access: RequestFilter) -> None:
         def fill(document: Document) -> None:
             job_id = cast(Any, document.session_context).request.arguments.get("job", [b""])[0].decode(errors="replace")
             Page(document, lambda: poller.view_of(job_id))
 
-        # `find_handler` checks the origin. Bokeh's own list would have to know every forwarded port.
+        # Disable Bokeh's origin check, which would need to know every forwarded port. `find_handler` checks the origin
+        # instead.
         super().__init__(fill, extra_websocket_origins=["*"], include_headers=[], include_cookies=[])
         self.add_transform(_Headers)
         self._access = access
@@ -83,7 +85,7 @@ class _Application(BokehTornado):
         secret, slash, path = request.path.removeprefix("/").partition("/")
         if reason := self._access.refusal(request.host, request.headers.get("Origin"), secret):
             return self.get_handler_delegate(request, _Refusal, {"reason": reason})
-        # Tornado logs `uri` if a request fails.
+        # Strip the secret from `uri`, which Tornado logs if a request fails.
         request.uri = request.path = f"/{path}"
         with suppress(ValueError):
             self.unauthenticated.remove(cast(Any, request.connection).stream)
@@ -110,11 +112,11 @@ class _Server(HTTPServer):
 
 
 def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[str], None]) -> None:
-    """Serve the page of a server until `KeyboardInterrupt`.
+    """Serve the dashboard for a server until `KeyboardInterrupt`.
 
     Args:
-        names: further host names by which browsers may ask for the page.
-        on_ready: called with the link of the page as soon as it can be opened.
+        names: additional host names that are allowed in requests.
+        on_ready: called with the dashboard URL as soon as it can be opened.
 
     Raises:
         RequestError: if `listen` is malformed or in use.
@@ -136,17 +138,18 @@ def serve(server: str, listen: str, names: Sequence[str], on_ready: Callable[[st
 
     async def start() -> None:
         application = _Application(poller, access)
-        # Tornado would read 100 MB of a request before it is refused. The page sends no bodies.
+        # Limit the request size, or Tornado would read up to 100 MB before refusing a request. The page never sends a
+        # body.
         http = _Server(application, max_body_size=1, max_buffer_size=1 << 20)
         http.add_sockets(sockets)
         BaseServer(IOLoop.current(), application, http).start()
 
     loop.run_until_complete(start())
-    # Pages must open while a poll waits for the server.
+    # Serve from a separate thread, because polling blocks while it waits for the server.
     thread = threading.Thread(target=loop.run_forever, name="web")
     thread.start()
     try:
-        # In a container, the machine's own address would be useless to the browser.
+        # Show a loopback address for a wildcard host: a container's own address would be useless to the browser.
         local = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
         on_ready(f"http://{join_address(local, sockets[0].getsockname()[1])}/{access.secret}/")
         _poll_until_interrupted(poller)
@@ -162,6 +165,6 @@ def _poll_until_interrupted(poller: Poller) -> None:
             poller.poll()
             time.sleep(POLL_INTERVAL_S)
     if not poller.view.error:
-        # The dashboard of a run is stopped right after the job, and open pages should show how that has ended.
+        # Poll one last time so that open pages show how the job ended. A run stops its dashboard right after the job.
         poller.poll_once_more()
         time.sleep(2 * REFRESH_INTERVAL_MS / 1000)

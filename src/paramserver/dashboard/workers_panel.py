@@ -92,7 +92,7 @@ def _row(rows: Sequence[Row], by_name: Mapping[str, Sequence[BusySpan]], is_blam
         note = "one line each"
         kind = "several"
     elif worker.state != "ready":
-        # The worker's averages are out of date, because it no longer gets work.
+        # Hide the worker's averages, which are out of date because it no longer gets work.
         seconds = Seconds()
     gradient_s = median(each.gradient_s for each in rows)
     return (

@@ -160,7 +160,7 @@ class RayCluster:
         def stop() -> None:
             started = [calls[rank] for rank in leader.roster.members()]
             leader.end(waits=False)
-            # Ray reports an error for each actor that is killed during a call.
+            # Let the calls finish first, because Ray reports an error for each actor that is killed during a call.
             if started:
                 ray.wait(started, num_returns=len(started), timeout=2 * STOP_GRACE_S)
             for actor in actors:
@@ -194,12 +194,12 @@ class _Actor:
 
     def work(self, rank: int, addresses: Sequence[str], key: str, state: Path | None, base: str, ranks: int) -> None:
         """Run the processes that the leader asks for, until it ends."""
-        # A dataset may open its files when it is read.
+        # Change directory for good, because a dataset may open its files lazily, by relative paths.
         os.chdir(base)
         with nullcontext(state) if state else TemporaryFolder() as folder:
             _make_state_folder(folder)
             node = import_module("ray").get_runtime_context().get_node_id()
-            # Ray has reserved room for one process only.
+            # Offer exactly one process, because that is all Ray has reserved resources for.
             member = describe(rank, 1, folder).model_copy(update={"machine": node})
             with Rank(member, lambda: (addresses, key), folder, Path.cwd(), ranks) as this_rank:
                 wait_until(lambda: this_rank.is_over, this_rank.check)

@@ -27,7 +27,7 @@ GRADIENT_FILE = "gradient.npy"
 #: The file with a trial's warnings about the script.
 WARNINGS_FILE = "warnings.txt"
 
-#: A folder of the project with more files or bytes is linked instead of copied.
+#: A project folder that exceeds either of these limits is symlinked instead of copied.
 _MAX_FILES = 2000
 _MAX_BYTES = 1 << 28
 
@@ -165,7 +165,7 @@ def _copy_project(target: Path, root: Path) -> list[str]:
                     linked.append(entry.name)
     except OSError as error:
         raise RequestError(f"{Path.cwd()} cannot be copied for the check: {error}") from None
-    # For paths such as ../data.
+    # Symlink the project's siblings, so that paths such as ../data keep working.
     with suppress(OSError):
         for entry in {*Path.cwd().parent.iterdir()} - {Path.cwd()}:
             (target.parent / entry.name).symlink_to(entry)

@@ -38,7 +38,8 @@ THIS_MACHINE = "localhost"
 _LEADER_TIMEOUT_S = 30.0
 _SSH_OPTIONS = "BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=10", "ServerAliveCountMax=4"
 
-#: Runs this module with the first Python that has it: that of the leader, that of the command, or the default one.
+#: Runs this module with the first Python that can import paramserver. It tries the leader's interpreter path, then the
+#: interpreter next to the `paramserver` command, then `python3`.
 _FIND_PYTHON = (
     'for python in "$0" "$(dirname "$(command -v paramserver)")/python" python3; do '
     '"$python" -Pc "import paramserver" 2>/dev/null </dev/null && exec "$python" -Pm paramserver.launch.ssh; '
@@ -149,7 +150,8 @@ def main() -> None:
         leader = (setup["addresses"], setup["key"])
         with Rank(member, lambda: leader, folder, base, 1, setup["restarts"]) as rank:
             while not wait_until(lambda: not listener.is_alive(), rank.check, timeout_s=STOP_GRACE_S):
-                # sshd notices a broken connection only when it has something to send.
+                # Print a blank line as a keepalive: sshd notices a broken connection only when it has something to
+                # send.
                 print(flush=True)
                 if rank.silent_s > _LEADER_TIMEOUT_S:
                     raise Unreachable(f"nothing answers at {', '.join(leader[0])}; does a firewall block the port?")

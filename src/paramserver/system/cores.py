@@ -88,7 +88,8 @@ def control_groups(controller: str) -> Iterator[Path]:
     for line in _read(_ROOT / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
-            # A parent's limit applies too. A container may see its own group as the root, whatever the path says.
+            # Include all ancestor groups: their limits apply too, and a container may see its own group as the root
+            # regardless of the path.
             mount = _ROOT / "sys/fs/cgroup"
             if controllers:
                 mount /= controller

@@ -1,4 +1,4 @@
-"""Locks, syncs and renames of files.
+"""File locking, syncing and renaming.
 
 Only on Linux does a sync protect against a power failure: macOS leaves the data in the cache of the drive, and Windows
 cannot sync a folder. On all systems, whatever was written survives the death of the process.
@@ -39,7 +39,7 @@ def lock(descriptor: int, wait: bool = False) -> None:
         OSError: if the file system has no locks.
     """
     if sys.platform == "win32":
-        # Windows locks a range of bytes, which starts at the current position.
+        # Seek to the start, because Windows locks a byte range that begins at the current position.
         os.lseek(descriptor, 0, os.SEEK_SET)
         while True:
             with suppress(PermissionError):
@@ -56,7 +56,7 @@ def delete_locked(path: Path, file: BinaryIO) -> None:
     """Delete a file that this process has locked, and close it."""
     if sys.platform == "win32":
         file.close()
-        # Another process may have opened it meanwhile.
+        # Leave the file in place if another process has opened it in the meantime.
         with suppress(PermissionError):
             path.unlink(missing_ok=True)
     else:
@@ -111,7 +111,7 @@ def write_buffers(descriptor: int, buffers: Sequence[bytes | memoryview]) -> int
 
 
 def replace(source: Path, target: Path) -> None:
-    """Rename a file atomically. It takes the place of any file that has the new name."""
+    """Rename a file atomically, replacing any existing file at `target`."""
     if sys.platform == "win32":
         deadline = time.monotonic() + _FILE_IN_USE_TIMEOUT_S
         while time.monotonic() < deadline:

@@ -1,4 +1,4 @@
-"""The memory of this machine, and mappings of it."""
+"""Memory size queries and memory mappings."""
 
 from __future__ import annotations
 

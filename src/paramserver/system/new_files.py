@@ -50,7 +50,7 @@ def atomically(path: Path, mode: int = 0o666, replace: bool = True, sync: bool =
     Libraries that need a path can write to `file.name` once the file is closed. Without `replace`, an existing file
     stays as it is. Without `sync`, a power failure may lose the content.
     """
-    # Other users cannot guess the name, so they cannot block it with a file of their own.
+    # Use a random name, so that other users cannot block it by creating the file first.
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     file = create(temporary, mode)
     try:
@@ -62,7 +62,7 @@ def atomically(path: Path, mode: int = 0o666, replace: bool = True, sync: bool =
         if replace:
             disk.replace(temporary, path)
         else:
-            # Unlike a rename, a link never takes the place of a file that another process has just written.
+            # Use a hard link, which unlike a rename never overwrites a file that another process has just written.
             with suppress(FileExistsError):
                 os.link(temporary, path)
     finally:
@@ -74,7 +74,7 @@ def _sync_with_mode(path: Path, mode: int) -> None:
     descriptor = os.open(path, (os.O_RDWR if sys.platform == "win32" else os.O_RDONLY) | _NOFOLLOW_FLAG)
     try:
         if sys.platform != "win32":
-            # Some libraries replace the file by one that only the owner can read.
+            # Restore the mode, because some libraries replace the file with one that only the owner can read.
             os.fchmod(descriptor, mode)
         os.fsync(descriptor)
     finally:

@@ -59,7 +59,7 @@ else:
         def watch() -> None:
             while os.getppid() == parent:
                 time.sleep(_POLL_INTERVAL_S)
-            # This process leads a group, which includes the command.
+            # Kill the whole process group, which this process leads and which includes the command.
             os.killpg(os.getpid(), signal.SIGKILL)
 
         threading.Thread(target=watch, name="parent", daemon=True).start()
@@ -68,7 +68,8 @@ else:
 def _run_command(command: list[str]) -> NoReturn:
     if sys.platform == "linux":
         os.execvp(command[0], command)
-    # The thread that watches the parent would not survive `exec`. So this process stays, and ends as the command does.
+    # Run the command as a child and mirror its exit status, because the thread that watches the parent would not
+    # survive `exec`.
     import subprocess
 
     child = subprocess.Popen(command)

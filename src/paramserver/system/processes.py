@@ -99,7 +99,8 @@ def replace_process(command: Sequence[str]) -> NoReturn:
 def started_at() -> float:
     """Return when this process started, in seconds since 1970."""
     if hasattr(time, "CLOCK_BOOTTIME") and sys.platform == "linux":
-        # psutil can be wrong by a second here. Field 22 of proc(5); the name of the program may contain spaces.
+        # Read the start time from field 22 of proc(5), because psutil can be off by a second. Split after the program
+        # name, which may contain spaces.
         ticks = int(Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[19])
         return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
     import psutil
@@ -113,5 +114,5 @@ def user_name() -> str:
         return getpass.getuser()
     if sys.platform == "win32":
         return "unknown"
-    # Containers may run as a user without a name.
+    # Fall back to the numeric id, because containers may run as a user without a name.
     return str(os.getuid())

@@ -106,7 +106,7 @@ class SignalGuard:
             yield
         finally:
             for number, handler in handlers.items():
-                # A debugger may have installed its own handler meanwhile.
+                # Restore the handler only if ours is still installed. A debugger may have replaced it.
                 if signal.getsignal(number) is guarded:
                     signal.signal(number, handler)
 
@@ -186,7 +186,8 @@ class _RaisingHandler:
     def _must_postpone(self, number: int, frame: FrameType) -> bool:
         module = str(frame.f_globals.get("__name__"))
         if module == __name__:
-            # On a busy machine, the resent signal can arrive before this handler returns.
+            # Never raise inside this module: on a busy machine, the resent signal can arrive before this handler
+            # returns.
             return True
         # A thread that is still at the same instruction is assumed to be waiting, where an exception is safe.
         is_waiting = self._places.get(number) == (frame.f_code, frame.f_lasti)
@@ -209,7 +210,7 @@ def _resend(number: int) -> None:
         else:
             signal.pthread_kill(caller, number)
 
-    # `threading.Thread` needs locks that the interrupted code may hold.
+    # Use the low-level API, because `threading.Thread` needs locks that the interrupted code may hold.
     _thread.start_new_thread(send, ())
 
 
@@ -291,7 +292,7 @@ class Interruption:
             signal.signal(number, self._hold)
 
     def _hold(self, number: int, _frame: FrameType | None) -> None:
-        # The workers of a DataLoader inherit this handler.
+        # Check the pid, because forked DataLoader workers inherit this handler and must not defer the signal.
         is_held = not self.number and os.getpid() == self._pid and self._has_state()
         self.number = number
         if is_held:

@@ -85,7 +85,7 @@ class LocalProcess(Supervised):
     def __init__(
         self, name: str, logs: Path, module: str, *arguments: str, key: str = "", environment: Mapping[str, str] = {}
     ) -> None:
-        # The log is read as UTF-8, whatever the encoding of the system is.
+        # Make the child write UTF-8, because the log is read as UTF-8 regardless of the system's encoding.
         environment = {**environment, "PYTHONIOENCODING": "utf-8:backslashreplace"}
         self._environment = {**environment, RUN_VARIABLE: key} if key else environment
         self._module = module
@@ -163,7 +163,7 @@ class Supervisor:
         message = f"{child.exit_reason()}; it is restarted ({count + 1} of {self._restarts})"
         self._report(message)
         if self._log is not None:
-            # The process is restarted even if the disk is full.
+            # Ignore write errors, so that the process is restarted even if the disk is full.
             with suppress(OSError), self._log.open("a", encoding="utf-8") as file:
                 file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {message}\n{child.exit_report()}\n")
         return min(INITIAL_BACKOFF_S * 2.0 ** min(count, 16), MAX_BACKOFF_S)

@@ -78,7 +78,7 @@ def remove_abandoned(parent: Path | None = None) -> None:
 
 def _remove_if_abandoned(folder: Path) -> None:
     if sys.platform == "win32":
-        # Each user has a temporary directory of their own, so nobody else can plant a link.
+        # No symlink protection is needed here, because each Windows user has a private temporary directory.
         with (folder / _OWNER_FILE).open("rb") as file:
             disk.lock(file.fileno())
             is_from_here = not set(_machine_ids()).isdisjoint(file.read(1024).splitlines())
@@ -109,7 +109,7 @@ def _remove_own(folder: Path, owner: int, pid: int) -> None:
     is_creator = os.getpid() == pid
     if is_creator:
         shutil.rmtree(folder / _CONTENT_FOLDER, ignore_errors=True)
-    # NFS cannot delete a folder that holds an open file.
+    # Close the file first, because NFS cannot delete a folder that contains an open file.
     os.close(owner)
     # Windows cannot delete files that are still open or mapped. Then `owner` stays, and a later run tries again.
     if is_creator and not os.path.exists(folder / _CONTENT_FOLDER):

@@ -126,7 +126,7 @@ class LocalCluster:
             peers.insert(0, follower.wait_and_use_key(self._cleanup))
         coordinator = self._start_server(0, peers)
         if not peers:
-            # Processes take about a second to start, so the workers do not wait for the server.
+            # Start the workers without waiting for the server, because each process takes about a second to start.
             self._start_workers(f"@{coordinator.address_file.absolute()}")
             self.address = coordinator.wait_and_use_key(self._cleanup)
         else:
@@ -200,7 +200,7 @@ class LocalCluster:
                 state = state / name
         key_file = key_beside(self._logs / f"{name}.address")
         place = Place(partition, self._partitions)
-        # Only other programs need the file. If the disk is full, the server says so.
+        # Ignore write errors: only other programs need the key file, and the server reports a full disk itself.
         with suppress(OSError):
             write_key(key_file, self.key, replace=True)
             self._cleanup.callback(key_file.unlink, missing_ok=True)

@@ -62,7 +62,7 @@ class ServerGroup:
             module = "paramserver.launch.local.server"
             options += ["--base", str(self._base), "--unrestricted"]
         if is_for_one_job:
-            # Each edit of a script is another job, whose states may be large.
+            # Keep only a few past jobs: every edit of a script creates a new job, whose saved states may be large.
             options += ["--one-job", "--keep-jobs", "5"]
         server = ServerProcess(name, self._logs, module, options, key, listen, has_state=state is not None)
         self.processes[place.partition] = server
@@ -113,7 +113,7 @@ class ServerProcess(LocalProcess):
             raise JobFailed(self.exit_report())
         port = split_address(self.address_file.read_text(encoding="utf-8").strip())[1]
         host = split_address(self.listen)[0]
-        # Workers and clients look for a restarted server at the same address.
+        # Pin the port, because workers and clients expect a restarted server at the same address.
         self.listen = join_address(host, port)
         self.arguments = ("--listen", self.listen, *self._options)
         return join_address(local_host(host), port)

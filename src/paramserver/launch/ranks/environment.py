@@ -45,17 +45,18 @@ def find_group(environment: Mapping[str, str]) -> Group | None:
     if names is None:
         return None
     rank, size = (read_int_variable(environment, name) for name in names)
-    # A batch script of Slurm has a rank, but runs only once.
+    # Treat a Slurm batch script as a single process: it has a rank, but runs only once.
     if "SLURM_PROCID" in names and not size:
         return None
     if environment.get("LOCAL_WORLD_SIZE") == str(size):
         return Group(rank, size)
     host = environment.get("MASTER_ADDR")
-    # With MASTER_ADDR alone, the ranks share a disk. Fixed ports would keep two runs from sharing a machine.
+    # With only MASTER_ADDR set, the ranks find each other through the shared run directory. Fixed ports would prevent
+    # two runs from sharing a machine.
     if not host or not any(map(environment.get, ("MASTER_PORT", RUN_VARIABLE, KEY_VARIABLE, FILE_VARIABLE))):
         return Group(rank, size, is_on_one_machine=size == 1)
     port = read_int_variable(environment, "MASTER_PORT") or DEFAULT_PORT
-    # torchrun uses MASTER_PORT itself.
+    # Use the next port under torchrun, which occupies MASTER_PORT itself.
     is_port_in_use = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     server = join_address(host, port + 1 if is_port_in_use else port)
     rendezvous = join_address(host, port + 2)

@@ -1,4 +1,4 @@
-"""The leader of a run: keeps its server running, and tells the ranks which workers and further servers to run."""
+"""The leader of a run: keeps the coordinator running, and tells the ranks which workers and followers to run."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from paramserver.wire.transport.interfaces import own_hosts
 
 log = logging.getLogger(__name__)
 
-#: At the end, the leader waits for a machine that has fallen silent until it has been silent for this long.
+#: At shutdown, the leader waits for an unresponsive machine until this long after the machine's last report.
 LINGER_TIMEOUT_S = 60.0
 
 #: At the end, the leader waits this long for ranks that have never reported.
@@ -68,9 +68,9 @@ class Leader:
         self._servers = ServerGroup(folder / "logs", base, Supervisor(folder / "logs/supervisor.log", restarts))
         #: Cleanup that runs only after the server has stopped, because its last snapshot needs the followers.
         self.stack = ExitStack()
-        #: Further checks that every call of `check` runs.
+        #: Additional checks that run on every call to `check`.
         self.checks: list[Callable[[], None]] = []
-        #: What a rank needs in order to take part, for messages.
+        #: Advice on what a rank needs in order to join, appended to the warning about missing ranks.
         self.remedy = ""
         #: The address at which this machine reaches the server; empty until `start`.
         self.address = ""
@@ -249,7 +249,7 @@ class Leader:
         """Stop the server, and tell the ranks that the run is over, and why if it has failed."""
         self.stop_server()
         self.roster.end(failure)
-        # These times make the wait for a rank that has never reported end after `_LATE_RANK_TIMEOUT_S`.
+        # Backdate the ranks that have never reported, so that the wait for them ends after `_LATE_RANK_TIMEOUT_S`.
         late = dict.fromkeys(range(self._world_size), time.monotonic() + _LATE_RANK_TIMEOUT_S - LINGER_TIMEOUT_S)
 
         def last_heard_at() -> float:

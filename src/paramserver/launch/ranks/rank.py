@@ -61,7 +61,7 @@ def describe(rank: int, processes: int = 0, folder: Path | None = None) -> Membe
 
 
 def ensure_disk_id(folder: Path) -> str:
-    """Return a random name that is kept in a run directory. It shows which ranks share the directory."""
+    """Return the run directory's random id, creating it if necessary. Ranks with equal ids share the directory."""
     file = folder / SERVERS_FOLDER / "disk"
     file.parent.mkdir(mode=0o700, exist_ok=True)
     with atomically(file, replace=False) as new:
@@ -117,12 +117,13 @@ class Rank:
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         with ExitStack() as stack:
-            # A thread that is still in compiled code when Python exits can abort the process.
+            # Join the thread: if it were still in native code when Python exits, it could abort the process.
             stack.callback(self._thread.join)
             stack.callback(self._followers.stop, self._workers)
             stack.callback(self._is_closed.set)
             if isinstance(error, KeyboardInterrupt) and self._followers.processes:
-                # If the leader is interrupted too, it needs all servers for its last snapshot.
+                # Keep the followers up briefly: if the leader was interrupted too, it needs them for its final
+                # snapshot.
                 wait_until(lambda: self.is_alone, timeout_s=STOP_GRACE_S)
 
     @property
@@ -167,7 +168,8 @@ class Rank:
 
     def _update_followers(self, answer: Answer) -> None:
         role = answer.role
-        # A rank that is cut off must release its state directories, which other ranks may get.
+        # Stop the followers if the leader is unreachable, because their state directories may be reassigned to other
+        # ranks.
         wanted = role.followers if self.silent_s < RANK_TIMEOUT_S else {}
         if role.attempt != self._member.attempt or wanted.keys() != self._member.followers.keys():
             self._followers.stop()
@@ -198,9 +200,9 @@ class Rank:
         name = worker_name(self._member.rank)
         options = ["--server", servers, "--name", name, "--restarts", str(self._restarts)]
         options += "--processes", "auto" if plan.is_automatic else str(plan.processes)
-        # Only the user who has started the run has its key.
+        # Accepting any code is safe here, because only the user who started the run has the run's key.
         options += "--base", str(self._base), "--unrestricted", "--accept-code"
-        # The worker inherits the cores of this thread.
+        # Set this thread's CPU affinity, which the worker inherits.
         bind_to_cores(plan.cores)
         environment = {"LOCAL_RANK": "0"}
         if plan.gpus:

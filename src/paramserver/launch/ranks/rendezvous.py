@@ -114,7 +114,7 @@ class Reporter:
         channels = {}
         for address in dict.fromkeys(each for name in names for each in _resolve_address(name)):
             use_key_for(address, self._key)
-            # Otherwise a new channel could inherit the backoff of an earlier one.
+            # Use a private subchannel pool, so that the new channel does not inherit an earlier channel's backoff.
             channels[address] = open_channel(address, [("grpc.use_local_subchannel_pool", 1)])
         return channels
 

@@ -75,7 +75,7 @@ def plan_workers(members: Iterable[Member], shards: int | None) -> dict[int, Wor
         for group in groups.values()
     ]
     return {
-        # The last rank, so that the worker and the data that it has read can outlive rank 0.
+        # Run the worker on the last rank, so that the worker and its loaded data can outlive rank 0.
         group[-1].rank: WorkerPlan(
             processes=processes,
             cores=tuple(sorted({core for member in group for core in member.cores})),
@@ -101,7 +101,7 @@ def _divide_processes(wanted: Sequence[int], total: int) -> list[int]:
 
 
 def plan_followers(members: Iterable[Member], coordinator: str, count: int | None = None) -> list[Member]:
-    """Return the rank that runs each follower: one on every machine but that of the coordinator.
+    """Return the rank that runs each follower: one per machine, except on the coordinator's machine.
 
     With `count`, there are exactly that many followers, even if some machines then have several.
     """

@@ -1,1 +1,1 @@
-"""What only Linux offers. These modules load on every system, and elsewhere they do nothing or report nothing."""
+"""Linux-specific features. These modules can be imported on any system, but are no-ops outside Linux."""

@@ -34,7 +34,7 @@ def keep_freed_memory() -> None:
         mallopt(_M_MMAP_THRESHOLD, 1 << 30)
         mallopt(_M_TRIM_THRESHOLD, _UNLIMITED_THRESHOLD)
         mallopt(_M_TOP_PAD, 64 << 20)
-        # Other arenas would be returned to the kernel when they are empty.
+        # Use a single arena, because additional arenas are returned to the kernel once they are empty.
         mallopt(_M_ARENA_MAX, 1)
     if hasattr(_libc, "malloc_trim"):
         _libc.sbrk.restype = ctypes.c_size_t

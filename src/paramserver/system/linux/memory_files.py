@@ -13,7 +13,8 @@ from typing import Any
 if sys.platform == "linux":
     import fcntl
 
-# Conda's Python is built for an older C library, and its `os` lacks `memfd_create` even where the system has it.
+# Call libc directly: Conda's Python is built for an older C library, so it lacks `os.memfd_create` even where the
+# system supports it.
 _libc: Any = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 #: Whether this system can create memory files, and identify the user at the other end of a socket.

@@ -81,7 +81,8 @@ def connections(port: int, at_least: int) -> set[Endpoint]:
 
 def disconnect(end: Endpoint) -> None:
     """Shut down a connection that `connections` has returned. Its owner notices that, and closes the descriptor."""
-    # With a copy of the descriptor, its number cannot pass to another connection after the check.
+    # Work on a duplicate descriptor, because the original number could be reused for a different connection after the
+    # check.
     with suppress(OSError, ValueError), socket.fromfd(end.descriptor, socket.AF_INET6, socket.SOCK_STREAM) as copy:
         host, port, *_ = copy.getpeername()
         if (normalise_ip(host), port) == (end.host, end.port):

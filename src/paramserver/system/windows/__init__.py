@@ -1,1 +1,1 @@
-"""What only Windows needs."""
+"""Windows-specific support code."""

@@ -60,7 +60,8 @@ class Child(subprocess.Popen[bytes]):
         environment = dict(env)
         program = shutil.which(command[0]) or command[0]
         if command[0] == sys.executable and sys.prefix != sys.base_prefix:
-            # The python.exe of a virtual environment would start the real one as another process.
+            # Run the base interpreter directly: a virtual environment's python.exe would start it as a separate
+            # process.
             program = vars(sys)["_base_executable"]
             environment["__PYVENV_LAUNCHER__"] = sys.executable
         self._job = self._owned(_kernel.CreateJobObjectW(None, None))
