@@ -20,7 +20,7 @@ from paramserver.worker.blas_threads import blas_name, single_threaded_blas
 
 def describe_platform(framework: Sample | None = None) -> pb.Platform:
     """Return the system, the versions and the hash of this process; `framework` is the sample of a job's framework."""
-    system, versions, digest = _of_numpy()
+    system, versions, digest = _numpy_fingerprint()
     if framework is not None:
         versions = f"{versions}, {framework.library}"
         digest = digest + framework.values.tobytes()
@@ -28,7 +28,7 @@ def describe_platform(framework: Sample | None = None) -> pb.Platform:
 
 
 @cache
-def _of_numpy() -> tuple[str, str, bytes]:
+def _numpy_fingerprint() -> tuple[str, str, bytes]:
     digest = hashlib.sha256()
     inputs = sample_inputs()
     # Silence floating-point warnings, which the user's program may have enabled for underflow.

@@ -25,7 +25,7 @@ from paramserver.worker.supervision import WorkerSupervisor
 log = logging.getLogger(__name__)
 
 #: How long a worker with `--once` waits for its server: long enough for a reboot.
-ONCE_S = 600.0
+ONCE_CONNECT_TIMEOUT_S = 600.0
 
 MAX_PROCESSES = 1024
 
@@ -98,7 +98,7 @@ def work(
         typer.Option(
             metavar="S",
             help="Stop if no server answers for S seconds.",
-            show_default=f"no limit; with --once, {ONCE_S:g}",
+            show_default=f"no limit; with --once, {ONCE_CONNECT_TIMEOUT_S:g}",
         ),
     ] = None,
     once: Annotated[
@@ -129,7 +129,7 @@ def work(
     """Start a worker, which computes gradients for a server."""
     accepted_shards = _parse_shards(shards)
     if connect_timeout is None:
-        connect_timeout = ONCE_S if once else math.inf
+        connect_timeout = ONCE_CONNECT_TIMEOUT_S if once else math.inf
     if not connect_timeout >= 0:
         context.fail(f"--connect-timeout {connect_timeout:g}: it must be 0 or more")
     if site and base:

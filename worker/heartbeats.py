@@ -16,11 +16,11 @@ from paramserver.worker.exchange.stream import Stream, start_task
 T = TypeVar("T")
 
 #: The thread checks at least this often whether a heartbeat is due, since the interval may shrink meanwhile.
-CHECK_S = 0.2
+CHECK_INTERVAL_S = 0.2
 
 #: Heartbeat interval during a transfer. It is short because the server may have lowered the regular interval in a
 #: message that is queued behind θ.
-TRANSFER_PAUSE_S = 0.25
+TRANSFER_HEARTBEAT_INTERVAL_S = 0.25
 
 
 class Heartbeats:
@@ -35,17 +35,17 @@ class Heartbeats:
         self._meter = meter
         #: How long the worker may be silent before a heartbeat is due. None without a job, when the server expects no
         #: heartbeats.
-        self._pause_s: float | None = None
+        self._max_silence_s: float | None = None
         self._changed = asyncio.Event()
         #: Held by the current user of the stream: the event loop, or the thread while the loop runs a step.
-        self._owns_stream = threading.Lock()
-        self._owns_stream.acquire()
+        self._stream_lock = threading.Lock()
+        self._stream_lock.acquire()
         self._thread: threading.Thread | None = None
         self._ended = threading.Event()
 
     def set_interval(self, interval_s: float | None) -> None:
         """Send heartbeats at least this often from now on; None: send none."""
-        self._pause_s = None if interval_s is None else interval_s / 2
+        self._max_silence_s = None if interval_s is None else interval_s / 2
         self._changed.set()
 
     @contextlib.contextmanager
@@ -62,9 +62,9 @@ class Heartbeats:
         try:
             while True:
                 self._changed.clear()
-                pause_s = self._pause_s
+                pause_s = self._max_silence_s
                 if pause_s is not None and self._meter is not None:
-                    pause_s = min(pause_s, TRANSFER_PAUSE_S)
+                    pause_s = min(pause_s, TRANSFER_HEARTBEAT_INTERVAL_S)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
                         await self._changed.wait()
@@ -88,24 +88,24 @@ class Heartbeats:
         if self._thread is None:
             self._thread = threading.Thread(target=self._run_thread, name="heartbeats", daemon=True)
             self._thread.start()
-        self._owns_stream.release()
+        self._stream_lock.release()
         try:
             return step()
         finally:
-            self._owns_stream.acquire()
+            self._stream_lock.acquire()
 
     def _run_thread(self) -> None:
-        while not self._ended.wait(min(CHECK_S, self._pause_s or CHECK_S)):
-            if self._owns_stream.acquire(blocking=False):
+        while not self._ended.wait(min(CHECK_INTERVAL_S, self._max_silence_s or CHECK_INTERVAL_S)):
+            if self._stream_lock.acquire(blocking=False):
                 try:
                     if self._is_due():
                         self._stream.send_soon(pb.TrainRequest(heartbeat=pb.Heartbeat()))
                 finally:
-                    self._owns_stream.release()
+                    self._stream_lock.release()
 
     def _is_transferring(self) -> bool:
-        is_quiet = time.monotonic() - self._stream.last_sent >= TRANSFER_PAUSE_S or self._is_due()
+        is_quiet = time.monotonic() - self._stream.last_sent >= TRANSFER_HEARTBEAT_INTERVAL_S or self._is_due()
         return is_quiet and self._meter is not None and self._meter.has_moved()
 
     def _is_due(self) -> bool:
-        return self._pause_s is not None and time.monotonic() - self._stream.last_sent > self._pause_s
+        return self._max_silence_s is not None and time.monotonic() - self._stream.last_sent > self._max_silence_s

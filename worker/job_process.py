@@ -26,13 +26,13 @@ from paramserver.worker.compute import GradientComputation
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.options import WorkerOptions, set_up_process
 from paramserver.worker.processes.pool import ProcessRunner
-from paramserver.worker.project import close_project, open_project, why_missing
+from paramserver.worker.project import close_project, missing_file_hint, open_project
 from paramserver.worker.reconnect import work_until_signalled
 from paramserver.worker.runner import Runner
 from paramserver.worker.session import WorkerSession
 from paramserver.worker.supervision.job_files import note_line
-from paramserver.worker.supervision.pipes import START_AGAIN
-from paramserver.worker.supervision.worker import status_after
+from paramserver.worker.supervision.pipes import RESTART_EXIT_STATUS
+from paramserver.worker.supervision.worker import report_exit_status
 
 
 class _OneJob(WorkerSession):
@@ -47,21 +47,21 @@ class _OneJob(WorkerSession):
         #: The job, and the folder of the files that were sent with it; None without such files.
         self._project: tuple[str, Path] | None = None
         # Duplicate stdout now, because the user's code may redirect it.
-        self._to_worker = os.fdopen(os.dup(1), "wb", buffering=0) if options.is_supervised else None
+        self._supervisor_pipe = os.fdopen(os.dup(1), "wb", buffering=0) if options.is_supervised else None
         #: The exit status. With `--once` it starts as non-zero, so that a scheduler replaces a worker stopped mid-job.
         self.status = 128 + signal.SIGTERM if options.once else 0
 
-    def _tell_worker(self, **note: object) -> None:
+    def _notify_supervisor(self, **note: object) -> None:
         """Send a note to the worker that has started this process, if there is one."""
-        if self._to_worker is not None:
-            self._to_worker.write(note_line(note))
+        if self._supervisor_pipe is not None:
+            self._supervisor_pipe.write(note_line(note))
 
     async def _begin_job(self, job_id: str, job: Job) -> GradientComputation:
         if self._has_begun:
-            self._end(START_AGAIN)
+            self._end(RESTART_EXIT_STATUS)
             raise asyncio.CancelledError
         self._has_begun = True
-        self._tell_worker(job=job_id)
+        self._notify_supervisor(job=job_id)
         if self._options.accepts_code and job.project:
             access = self._access
             folder = await self.runner.in_thread(open_project, self._options.server, job_id, job, access.base)
@@ -77,16 +77,16 @@ class _OneJob(WorkerSession):
             if notice := close_project(self._options.server, *self._project, was_main=False, returns=False):
                 print(notice, file=sys.stderr)
         if is_deliberate:
-            self._tell_worker(exit_status=self.status)
+            self._notify_supervisor(exit_status=self.status)
 
     async def _fail(self, error: Exception) -> None:
-        if self._project is not None and (hint := why_missing(self._project[1], str(error))):
+        if self._project is not None and (hint := missing_file_hint(self._project[1], str(error))):
             error.args = (f"{error}{hint}",)
         await super()._fail(error)
 
     def _note_end(self, ended: pb.JobEnded) -> None:
         if self._options.once:
-            self._end(status_after(ended))
+            self._end(report_exit_status(ended))
 
     def _on_job_ended(self, ended: pb.JobEnded) -> None:
         super()._on_job_ended(ended)
@@ -94,14 +94,14 @@ class _OneJob(WorkerSession):
         # the same job again.
         has_successor = self._options.is_supervised and not self._options.once
         if has_successor and self._has_begun and ended.status != pb.JOB_STATE_REFUSED:
-            self._end(START_AGAIN)
+            self._end(RESTART_EXIT_STATUS)
 
     def _end(self, status: int) -> None:
         self.status = status
-        if status == START_AGAIN:
+        if status == RESTART_EXIT_STATUS:
             self.leave = pb.Leave(reason="it starts a new process for the next job", comes_back=True)
-        if (working := asyncio.current_task()) is not None:
-            working.cancel()
+        if (work_task := asyncio.current_task()) is not None:
+            work_task.cancel()
 
 
 def main(options: WorkerOptions) -> int:

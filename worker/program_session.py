@@ -20,7 +20,7 @@ from paramserver.worker.exchange.buffers import Buffer
 from paramserver.worker.exchange.embedding_rows import DistinctKeys, pull_rows
 from paramserver.worker.exchange.exchange import Exchange
 from paramserver.worker.exchange.initial import send_initial
-from paramserver.worker.exchange.server import WorkGivenUp
+from paramserver.worker.exchange.server import WorkAbandoned
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.heartbeats import Heartbeats
@@ -187,8 +187,8 @@ class ProgramSession:
             exchange.check_theta()
             if not self._servers.sent.remove_repeated(work):
                 await self._offer_steps(exchange, work)
-        except WorkGivenUp as given_up:
-            if given_up.asks_again:
+        except WorkAbandoned as abandoned:
+            if abandoned.should_pull_again:
                 await self._servers.send(pb.TrainRequest(pull=pb.PullWork()))
 
     async def _send_initial(self, assignment: pb.Assignment) -> None:
@@ -205,7 +205,7 @@ class ProgramSession:
         for count, assignment in enumerate(work.assignments, start=1):
             step = Step(self._job, assignment, work.version, exchange.theta, exchange.buffer(), is_in_round)
             self._program.on_event(step)
-            push = await self._until_pushed(exchange, step)
+            push = await self._serve_until_push(exchange, step)
             computing_s += push.computing_s
             total = await exchange.prepare(assignment, push.version, push.gradient, step.buffer, push.wanted)
             pulls_next = is_in_round and count == len(work.assignments)
@@ -215,7 +215,7 @@ class ProgramSession:
                 await self._receive_outcome(step.assignment)
             await self._servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version, computing_s=computing_s)))
 
-    async def _until_pushed(self, exchange: Exchange, step: Step) -> Push:
+    async def _serve_until_push(self, exchange: Exchange, step: Step) -> Push:
         request = await self._program.next_request(step)
         while isinstance(request, PullRows):
             rows = None
@@ -225,7 +225,7 @@ class ProgramSession:
                 self._program.on_event(Rows(rows))
             request = await self._program.next_request(step)
         if not isinstance(request, Push):
-            raise WorkGivenUp(asks_again=True)
+            raise WorkAbandoned(should_pull_again=True)
         return request
 
     async def _receive_outcome(self, pushed: pb.Assignment) -> None:
@@ -243,4 +243,4 @@ class ProgramSession:
                 is_duplicate = message.refusal.code == pb.Refusal.CODE_DUPLICATE
                 if (outcome.shard, outcome.step) == (pushed.shard, pushed.step) and not is_duplicate:
                     return
-        raise WorkGivenUp(asks_again=False)
+        raise WorkAbandoned(should_pull_again=False)

@@ -50,7 +50,7 @@ KEPT_FOLDERS = 20
 
 #: A folder of the base with more entries is linked as a whole. A smaller one is linked file by file, so that the
 #: files that a job adds do not end up in the base.
-_FEW_ENTRIES = 200
+_LINK_WHOLE_FOLDER_ENTRIES = 200
 
 #: The locks of the folders that this process has opened.
 _locks: dict[Path, BinaryIO] = {}
@@ -75,12 +75,14 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
     project = unpack(data)
     returned = read(returned=True) if job.is_script else b""
     try:
-        folder = _claim(job_id)
+        folder = _claim_folder(job_id)
         sent_code = {name for name in project.files if not can_return(name)}
-        earlier_results = {name for name in _written(folder).keys() - sent_code if not (folder / name).is_symlink()}
+        earlier_results = {
+            name for name in _written_files(folder).keys() - sent_code if not (folder / name).is_symlink()
+        }
         # Record the results first, so that if this process is killed, its successor can tell them from project files.
         write_text(folder.with_name("given.json"), json.dumps({"kept": [*earlier_results]}))
-        for name in _files(folder).keys() - earlier_results:
+        for name in _stat_files(folder).keys() - earlier_results:
             (folder / name).unlink()
         # Any worker may have sent these files. If they are missing or refused, the job runs without them.
         with suppress(ProtocolError):
@@ -89,11 +91,11 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
             earlier = unpack_results(returned)
             stayed = tuple(f"{name}/" for name in project.stayed)
             _write_missing(earlier, folder, ("",) if earlier.project == project.version else stayed)
-        written = _files(folder)
+        written = _stat_files(folder)
         _write_missing(project, folder)
         _link(base.resolve(), folder)
         _copy_small_files(folder, project.stayed)
-        input_files = {name: version for name, version in _files(folder).items() if name not in written}
+        input_files = {name: version for name, version in _stat_files(folder).items() if name not in written}
         missing = {name: why for name, why in project.stayed.items() if not os.path.exists(folder / name)}
         manifest = {"files": input_files, "missing": missing, "project": project.version}
         write_text(folder.with_name("given.json"), json.dumps(manifest))
@@ -102,7 +104,7 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
     return folder
 
 
-def why_missing(folder: Path, error: str) -> str:
+def missing_file_hint(folder: Path, error: str) -> str:
     """Return a line to append to an error that mentions a file that was not sent; otherwise an empty string."""
     last = error.strip().rpartition("\n")[2]
     for name, why in _read_manifest(folder).get("missing", {}).items():
@@ -127,12 +129,12 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
     Raises:
         Unreachable: if the server does not answer. The call can be repeated.
     """
-    written = _written(folder)
+    written = _written_files(folder)
     sent = []
     why = ""
     if returns:
         inside = (name for name in written if (folder / name).resolve().is_relative_to(folder))
-        sent = _smallest({name: written[name] for name in inside if can_return(name)})
+        sent = _smallest_within_limits({name: written[name] for name in inside if can_return(name)})
         kinds = "links out of the folder, code, names that end with .key or .old, hidden files"
         why = f": {kinds} and more than {MAX_PROJECT_BYTES // 10**6} MB are not returned"
         try:
@@ -179,7 +181,7 @@ def _root() -> Path:
     return root
 
 
-def _claim(job_id: str) -> Path:
+def _claim_folder(job_id: str) -> Path:
     """Lock the first free folder of a job, and delete the oldest ones of other jobs."""
     root = _root()
     prefix = hashlib.sha256(job_id.encode()).hexdigest()[:12]
@@ -188,22 +190,22 @@ def _claim(job_id: str) -> Path:
         for number in count():
             folder = root / f"{prefix}-{number}" / "files"
             folder.parent.mkdir(exist_ok=True)
-            if (held := _lock(folder.parent)) is not None:
+            if (held := _try_lock(folder.parent)) is not None:
                 _locks[folder] = held
                 break
         folder.mkdir(exist_ok=True)
         os.utime(folder.parent)
-        places = sorted(root.glob("*-*"), key=os.path.getmtime)
-        used = [place for place in places if (place / "files").exists()]
-        for place in {*places} - {*used[-KEPT_FOLDERS - 1 :]}:
-            if (unused := _lock(place)) is not None:
+        job_folders = sorted(root.glob("*-*"), key=os.path.getmtime)
+        used = [job_folder for job_folder in job_folders if (job_folder / "files").exists()]
+        for job_folder in {*job_folders} - {*used[-KEPT_FOLDERS - 1 :]}:
+            if (unused := _try_lock(job_folder)) is not None:
                 unused.close()
-                shutil.rmtree(place, ignore_errors=True)
+                shutil.rmtree(job_folder, ignore_errors=True)
     return folder
 
 
-def _lock(place: Path) -> BinaryIO | None:
-    file = (place / "lock").open("ab")
+def _try_lock(job_folder: Path) -> BinaryIO | None:
+    file = (job_folder / "lock").open("ab")
     with suppress(BlockingIOError):
         disk.lock(file.fileno())
         return file
@@ -226,7 +228,9 @@ def _link(source: Path, folder: Path) -> None:
             if is_code or path.name in ("runs", "__pycache__") or folder.is_relative_to(path.resolve()):
                 continue
             is_folder = path.is_dir() and not path.is_symlink()
-            if target.is_dir() or (is_folder and len([*islice(path.rglob("*"), _FEW_ENTRIES)]) < _FEW_ENTRIES):
+            if target.is_dir() or (
+                is_folder and len([*islice(path.rglob("*"), _LINK_WHOLE_FOLDER_ENTRIES)]) < _LINK_WHOLE_FOLDER_ENTRIES
+            ):
                 target.mkdir(exist_ok=True)
                 _link(path, target)
             else:
@@ -235,21 +239,23 @@ def _link(source: Path, folder: Path) -> None:
 
 def _copy_small_files(folder: Path, stayed: Collection[str]) -> None:
     """Replace links to the project's own files with copies. They may be earlier results, which the job overwrites."""
-    files = _files(folder)
+    files = _stat_files(folder)
     links = {name: files[name] for name in files if (folder / name).is_symlink() and files[name][0]}
-    for name in _smallest({name: links[name] for name in links if name in stayed or name.partition("/")[0] in stayed}):
+    for name in _smallest_within_limits(
+        {name: links[name] for name in links if name in stayed or name.partition("/")[0] in stayed}
+    ):
         with suppress(OSError), (folder / name).open("rb") as source, atomically(folder / name, sync=False) as copy:
             shutil.copyfileobj(source, copy)
 
 
-def _smallest(files: dict[str, list[int]]) -> list[str]:
+def _smallest_within_limits(files: dict[str, list[int]]) -> list[str]:
     """Return as many file names as fit within the count and size limits, smallest file first."""
     names = sorted(files, key=files.__getitem__)[:MAX_PROJECT_FILES]
     totals = accumulate(files[name][0] for name in names)
     return [name for name, total in zip(names, totals, strict=True) if total <= MAX_PROJECT_BYTES]
 
 
-def _files(folder: Path) -> dict[str, list[int]]:
+def _stat_files(folder: Path) -> dict[str, list[int]]:
     """Return each file's size and modification time; zeros for a link to a folder or a dangling link."""
     versions = {}
     for parent, folders, files in os.walk(folder):
@@ -267,10 +273,10 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     return {}
 
 
-def _written(folder: Path) -> dict[str, list[int]]:
+def _written_files(folder: Path) -> dict[str, list[int]]:
     """Return the files that the job has made or changed."""
     manifest = _read_manifest(folder)
-    files = _files(folder).items()
+    files = _stat_files(folder).items()
     if (input_files := manifest.get("files")) is None:
         return {name: version for name, version in files if name in manifest.get("kept", ())}
     return {

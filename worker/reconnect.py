@@ -27,18 +27,18 @@ log = logging.getLogger(__name__)
 #: The first pause is short, because a worker that starts together with its server is often ready a moment earlier.
 FIRST_BACKOFF_S = 0.02
 #: Even the longest pause is short, because nothing is computed until the worker has found a restarted server.
-LONGEST_BACKOFF_S = 1.0
+MAX_BACKOFF_S = 1.0
 #: The backoff grows by this factor after each attempt.
 BACKOFF_FACTOR = 1.3
 
 #: Time between reminders that the worker is still waiting for its server.
-REMIND_S = 1800.0
+REMINDER_INTERVAL_S = 1800.0
 #: How long a worker with no connect timeout waits for its name to become free. The server detects that the previous
 #: holder has died much sooner.
-NAME_S = 60.0
+NAME_IN_USE_TIMEOUT_S = 60.0
 
 #: How long a leaving worker waits for the server to end the stream.
-LEAVE_S = 1.0
+LEAVE_TIMEOUT_S = 1.0
 
 #: Returns the server's current address; if several servers share θ, all of them, the coordinator first. Called before
 #: each attempt to connect. Raises `Unreachable` if the address is not known yet.
@@ -60,37 +60,41 @@ class Conversation(Protocol):
 
 async def work_until_signalled(locate: Locate, worker_session: Conversation, patience_s: float) -> None:
     """Run `work` until a signal ends the process, see `signals`."""
-    working = asyncio.current_task()
-    assert working is not None
+    work_task = asyncio.current_task()
+    assert work_task is not None
 
     def stop() -> None:
         # Cancel only once: a second cancellation would interrupt the message that returns the leases.
-        if not working.cancelling():
-            working.cancel()
+        if not work_task.cancelling():
+            work_task.cancel()
 
     on_end(stop)
     with single_threaded_blas():
         await work(locate, worker_session, patience_s)
 
 
-async def work(locate: Locate, worker_session: Conversation, patience_s: float, name_s: float | None = None) -> None:
+async def work(
+    locate: Locate, worker_session: Conversation, patience_s: float, name_timeout_s: float | None = None
+) -> None:
     """Work until the task is cancelled; then return the leases.
 
     Raises:
         Unreachable: if no server answers for `patience_s` seconds, which may be infinite.
-        Busy: if another worker holds this worker's name for `patience_s` seconds; if that is infinite, for `NAME_S`.
-            `name_s` sets a shorter time.
+        Busy: if another worker holds this worker's name for `patience_s` seconds; if that is infinite, for
+            `NAME_IN_USE_TIMEOUT_S`. `name_timeout_s` sets a shorter time.
         RequestError: if the server has a different key.
         NotAllowed: if the worker's key is revoked, or its role may not compute.
         ProtocolError: if the server speaks another protocol.
     """
     with contextlib.suppress(asyncio.CancelledError):
-        if name_s is None:
-            name_s = NAME_S if math.isinf(patience_s) else patience_s
-        await _work_and_reconnect(locate, worker_session, patience_s, name_s)
+        if name_timeout_s is None:
+            name_timeout_s = NAME_IN_USE_TIMEOUT_S if math.isinf(patience_s) else patience_s
+        await _work_and_reconnect(locate, worker_session, patience_s, name_timeout_s)
 
 
-async def _work_and_reconnect(locate: Locate, worker_session: Conversation, patience_s: float, name_s: float) -> None:
+async def _work_and_reconnect(
+    locate: Locate, worker_session: Conversation, patience_s: float, name_timeout_s: float
+) -> None:
     backoff_s = FIRST_BACKOFF_S
     waiting_since = time.monotonic()
     reminded_at = waiting_since
@@ -134,7 +138,7 @@ async def _work_and_reconnect(locate: Locate, worker_session: Conversation, pati
                     log.warning("no server answers%s: %s", where, cause)
         if name_clash is None:
             name_free_at = now
-        elif now - name_free_at > name_s:
+        elif now - name_free_at > name_timeout_s:
             raise name_clash
         if now - waiting_since > patience_s:
             if name_clash is not None:
@@ -145,14 +149,16 @@ async def _work_and_reconnect(locate: Locate, worker_session: Conversation, pati
         # Jitter spreads the load when many workers reconnect.
         delay = backoff_s * random.uniform(0.5, 1.0)
         # Do not warn about a missing address at once: the server may still be starting.
-        if reason not in logged_reasons and (addresses or backoff_s == LONGEST_BACKOFF_S):
+        if reason not in logged_reasons and (addresses or backoff_s == MAX_BACKOFF_S):
             logged_reasons.add(reason)
-            log.warning("%s; trying again %s", reason, limit if name_clash is None else f"for up to {duration(name_s)}")
-        elif now - reminded_at >= REMIND_S:
+            log.warning(
+                "%s; trying again %s", reason, limit if name_clash is None else f"for up to {duration(name_timeout_s)}"
+            )
+        elif now - reminded_at >= REMINDER_INTERVAL_S:
             reminded_at = now
             log.warning("still waiting for a server%s after %s", where, duration(now - waiting_since))
         await asyncio.sleep(delay)
-        backoff_s = min(BACKOFF_FACTOR * backoff_s, LONGEST_BACKOFF_S)
+        backoff_s = min(BACKOFF_FACTOR * backoff_s, MAX_BACKOFF_S)
 
 
 async def _follow(addresses: Sequence[str], worker_session: Conversation) -> tuple[str, Busy | None]:
@@ -186,7 +192,7 @@ async def _likely_cause(addresses: Sequence[str]) -> str:
 async def _leave(stream: Stream, leave: pb.Leave) -> None:
     """Return the leases, so that other workers get the shards at once."""
     with contextlib.suppress(grpc.RpcError, asyncio.TimeoutError, ProtocolError):
-        async with asyncio.timeout(LEAVE_S):
+        async with asyncio.timeout(LEAVE_TIMEOUT_S):
             await stream.send(pb.TrainRequest(leave=leave))
             while await stream.receive() is not None:
                 pass

@@ -63,8 +63,8 @@ class Runner:
     async def in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run the user's code or read data, while the event loop sends heartbeats."""
         # Copy the context, which tells the thread whether error messages must be redacted.
-        inside = partial(copy_context().run, function, *arguments)
-        return await asyncio.get_running_loop().run_in_executor(self._executor, inside)
+        run_in_context = partial(copy_context().run, function, *arguments)
+        return await asyncio.get_running_loop().run_in_executor(self._executor, run_in_context)
 
     async def gradient(
         self, computation: GradientComputation, theta: dict[str, Array], shard: int, step: int, out: dict[str, Array]

@@ -29,7 +29,7 @@ from paramserver.worker import user_warnings
 from paramserver.worker.compute import GradientComputation, exit_as_model_error
 from paramserver.worker.exchange.exchange import Exchange
 from paramserver.worker.exchange.link import Link
-from paramserver.worker.exchange.server import WorkGivenUp
+from paramserver.worker.exchange.server import WorkAbandoned
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.exchange.stream import Stream
 from paramserver.worker.heartbeats import Heartbeats
@@ -105,9 +105,9 @@ class WorkerSession:
         #: None if there is no job, or if its setup failed.
         self._computation: GradientComputation | None = None
         #: Why this worker cannot do the job. The server is told when it assigns work.
-        self._fault: Exception | None = None
+        self._deferred_error: Exception | None = None
         #: The last job for which `on_end` was called, unless it has started again.
-        self._reported_end = ""
+        self._last_reported_job_id = ""
         #: The last assigned step of each shard in memory.
         self._last_steps: dict[int, int] = {}
 
@@ -141,9 +141,9 @@ class WorkerSession:
             work = message.work
             if not message.HasField("work"):
                 await self.on_message(message, payload)
-            elif self._fault is not None:
+            elif self._deferred_error is not None:
                 if work.last:
-                    await self._fail(self._fault)
+                    await self._fail(self._deferred_error)
             elif await self._receive_theta(work, payload):
                 try:
                     if (turn := await self._begin_turn(work)) is not None:
@@ -167,7 +167,7 @@ class WorkerSession:
         if self._exchange is not None:
             try:
                 work.version = await self._exchange.pull(work)
-            except WorkGivenUp:
+            except WorkAbandoned:
                 return False
         is_already_done = self.servers.sent.remove_repeated(work)
         return not is_already_done
@@ -195,10 +195,10 @@ class WorkerSession:
 
     async def _on_error(self, error: Exception | SystemExit, work: pb.Work) -> None:
         """Report an error that has interrupted the work. If the work was only obsolete, ask for new work."""
-        if not isinstance(error, WorkGivenUp):
+        if not isinstance(error, WorkAbandoned):
             # Report the error instead of exiting: a replacement process would only fail on the same job.
             await self._fail(exit_as_model_error(error))
-        elif error.asks_again:
+        elif error.should_pull_again:
             await self.servers.send(pb.TrainRequest(pull=pb.PullWork(held=work.version)))
 
     async def on_message(self, message: pb.TrainResponse, payload: memoryview) -> None:
@@ -241,8 +241,8 @@ class WorkerSession:
         last_id = self._job_id
         computation = self._computation
         self._job_id = started.job_id
-        self._reported_end = ""
-        self._computation = self._exchange = self._fault = None
+        self._last_reported_job_id = ""
+        self._computation = self._exchange = self._deferred_error = None
         self.servers.start_job(started.job_id)
         self.runner.heartbeats.set_interval(started.heartbeat_s)
         pull = pb.PullWork(job_id=self._job_id)
@@ -259,9 +259,9 @@ class WorkerSession:
             if self._identity.site:
                 pull.site.exact, pull.site.unordered = await self.runner.in_thread(computation.site_digests)
         await self.servers.send(pb.TrainRequest(pull=pull))
-        if self._identity.site and self._fault is not None:
+        if self._identity.site and self._deferred_error is not None:
             # Report the error now instead of deferring it: a site that sends no digests is never assigned work.
-            await self._fail(self._fault)
+            await self._fail(self._deferred_error)
 
     async def _begin_job(self, _job_id: str, job: Job) -> GradientComputation:
         return self.runner.begin_job(job, self._access)
@@ -305,7 +305,7 @@ class WorkerSession:
         was_last = self.servers.sent.refuse(refusal.shard, refusal.step)
         if refusal.code == pb.Refusal.CODE_INVALID and was_last and self._exchange is not None:
             try:
-                self._exchange.check_last(refusal.shard, refusal.step)
+                self._exchange.check_last_push(refusal.shard, refusal.step)
             except ModelError as error:
                 await self._fail(error)
 
@@ -333,7 +333,7 @@ class WorkerSession:
         except PeerGone:
             raise
         except (Exception, SystemExit) as error:
-            self._fault = self._fault or exit_as_model_error(error)
+            self._deferred_error = self._deferred_error or exit_as_model_error(error)
             # Discard the computation, which may be only half prepared.
             self._computation = None
 
@@ -349,6 +349,6 @@ class WorkerSession:
         self._report_end(pb.JobEnded(job_id=self._job_id, status=pb.JOB_STATE_FAILED, reason=reason))
 
     def _report_end(self, ended: pb.JobEnded) -> None:
-        if ended.job_id != self._reported_end:
-            self._reported_end = ended.job_id
+        if ended.job_id != self._last_reported_job_id:
+            self._last_reported_job_id = ended.job_id
             self._on_end(ended)

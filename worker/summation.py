@@ -10,7 +10,7 @@ from paramserver.worker.exchange.sums import Sum
 from paramserver.worker.runner import Runner, Stopwatch
 
 #: Vectors of at least this size are added in threads, so that heartbeats continue and several cores share the work.
-ADDED_IN_THREADS_BYTES = 1 << 23
+MIN_THREADED_ADD_BYTES = 1 << 23
 
 
 class Summation:
@@ -43,7 +43,7 @@ class Summation:
 
     async def _add(self, left: Sum, right: Sum) -> Sum:
         exchange = self._exchange
-        if left.buffer.flat.nbytes < ADDED_IN_THREADS_BYTES:
+        if left.buffer.flat.nbytes < MIN_THREADED_ADD_BYTES:
             with self._stopwatch:
                 exchange.add(left, right, slice(0, left.buffer.flat.size))
         else:

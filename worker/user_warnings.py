@@ -20,7 +20,7 @@ from paramserver.wire.statistics.notes import MAX_WARNING, MAX_WARNINGS, warning
 
 
 @dataclass
-class _Collected:
+class _JobWarnings:
     """The warnings of one job."""
 
     is_shown: bool
@@ -34,12 +34,12 @@ class _Collected:
             self.new.append(text)
 
 
-_collected: ContextVar[_Collected | None] = ContextVar("warnings", default=None)
+_collected: ContextVar[_JobWarnings | None] = ContextVar("warnings", default=None)
 
 
 def collect(is_shown: bool) -> None:
     """Collect the warnings in this context for a new job. With `is_shown`, also write them to stderr."""
-    _collected.set(_Collected(is_shown))
+    _collected.set(_JobWarnings(is_shown))
     with warnings.catch_warnings():
         # Python shows each warning only once per process. This empty block resets that record.
         pass
@@ -66,12 +66,12 @@ def _show(
     """Collect a warning; `show` is the former `warnings.showwarning`."""
     collected = _collected.get()
     if collected is not None and len(collected.kinds) < MAX_WARNINGS:
-        collected.add(_described(str(message), category.__name__, f"{Path(filename).name}, line {lineno}"))
+        collected.add(_format_warning(str(message), category.__name__, f"{Path(filename).name}, line {lineno}"))
     if collected is None or collected.is_shown:
         show(message, category, filename, lineno, *more, **named)
 
 
-def _described(text: str, category: str, place: str) -> str:
+def _format_warning(text: str, category: str, place: str) -> str:
     """Format a warning as one line. A restricted worker redacts the message, which may contain data."""
     if is_redacting():
         return f"{category} ({place}), which the worker's log explains"

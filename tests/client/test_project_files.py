@@ -19,7 +19,7 @@ from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
 from paramserver.wire.errors import NotAllowed, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.worker import project
-from paramserver.worker.project import close_project, open_project, why_missing
+from paramserver.worker.project import close_project, missing_file_hint, open_project
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.projects import FILES, job_in, write
 
@@ -110,8 +110,10 @@ def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, jo
     folder, before = open_project(address, "job", job, base), content(base)
     assert content(folder) == FILES | {"settings/x.npy": "here", "out/old": ""}
     assert len(os.listdir(folder / "images")) == 300
-    assert "y.npy was not sent with the job, because .gitignore lists it" in why_missing(folder, "no file 'y.npy'")
-    assert not why_missing(folder, "settings/x.npy is damaged")
+    assert "y.npy was not sent with the job, because .gitignore lists it" in missing_file_hint(
+        folder, "no file 'y.npy'"
+    )
+    assert not missing_file_hint(folder, "settings/x.npy is damaged")
     write(folder, {"out/new": "", "settings/x.npy": "overwritten"})
     assert "has left out/new, settings/x.npy on " in close_project(address, "job", folder, was_main=True, returns=False)
     assert content(base) == before

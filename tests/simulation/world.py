@@ -13,7 +13,7 @@ import numpy as np
 
 from paramserver.client.connection.status import Status
 from paramserver.models.loading.access import Access
-from paramserver.pull_push.session_thread import RANK_S
+from paramserver.pull_push.session_thread import RANK_IN_USE_TIMEOUT_S
 from paramserver.server.controller.controller import Controller
 from paramserver.server.engine.events import GradientHeader
 from paramserver.server.follower.follower import Follower
@@ -431,7 +431,7 @@ class World:
 
         async def main() -> None:
             try:
-                await work(lambda: self._addresses, session, 1e9, RANK_S if is_program else None)
+                await work(lambda: self._addresses, session, 1e9, RANK_IN_USE_TIMEOUT_S if is_program else None)
             except ParamserverError as error:
                 self.tell(f"worker {number} gives up: {error}")
                 is_rank_taken = self._has_ranks and isinstance(error, Busy)

@@ -23,7 +23,7 @@ from paramserver.tabular.models.linear import LinearRegression, LogisticRegressi
 from paramserver.tabular.models.mlp import Mlp
 from paramserver.wire.job.schema import DataSection
 from paramserver.wire.transport.features import CORE_KEYS, PROTOCOL
-from paramserver.worker.data.batch_order import dealt_rows
+from paramserver.worker.data.batch_order import select_shard_rows
 
 RECORD = Path(__file__).with_name("protocol_versions") / f"{PROTOCOL}.json"
 DOCUMENT = (Path(__file__).parents[2] / "docs/wire-format.md").read_text(encoding="utf-8")
@@ -67,7 +67,7 @@ def defaults() -> dict[str, Any]:
 def rows_in_blocks() -> list[list[int]]:
     """Return some rows of each shard of data that is large enough to be sharded in blocks."""
     data = DataSection(source="any", shards=3)
-    return [[int(row) for row in dealt_rows(data, 5, shard, 10_000)[::400]] for shard in range(3)]
+    return [[int(row) for row in select_shard_rows(data, 5, shard, 10_000)[::400]] for shard in range(3)]
 
 
 def trained(name: str, folder: Path) -> list[float]:

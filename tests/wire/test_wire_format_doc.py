@@ -11,7 +11,7 @@ import pytest
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import DataSection
 from paramserver.wire.transport.framing import encode
-from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, dealt_rows, epoch_order
+from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, epoch_order, select_shard_rows
 from tests.support.protocol import FILES
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -68,7 +68,7 @@ def test_the_table_lists_every_file_of_the_protocol() -> None:
 
 def test_the_shards_of_the_example() -> None:
     data = DataSection(source="any", shards=3)
-    first, second, third = (" ".join(map(str, dealt_rows(data, 5, shard, 10))) for shard in range(3))
+    first, second, third = (" ".join(map(str, select_shard_rows(data, 5, shard, 10))) for shard in range(3))
     assert f"the three shards of 10 rows are the rows {first}, {second} and {third}." in DOCUMENT
 
 

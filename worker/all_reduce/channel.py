@@ -22,7 +22,7 @@ from paramserver.wire.transport.tcp import identity_of
 from paramserver.worker.all_reduce.vectors import Vector
 
 #: Maximum size of a message without its payload.
-_HEADER_BYTES = 512
+_MAX_HEADER_BYTES = 512
 
 #: Minimum number of bytes for measuring a rate. With fewer, the latency dominates.
 _MEASURABLE_BYTES = 1 << 18
@@ -31,7 +31,7 @@ _MEASURABLE_BYTES = 1 << 18
 _MAPPED_ROUNDS = 3
 
 #: Maximum number of the other process's vectors that stay mapped.
-_MAX_MAPPED = 64
+_MAX_MAPPED_VECTORS = 64
 
 T = TypeVar("T")
 
@@ -63,7 +63,7 @@ class _RecentVectors(Generic[T]):
         if round not in self._rounds:
             self._rounds.append(round)
             self._entries = {key: each for key, each in self._entries.items() if each[1] in self._rounds}
-        if len(self._entries) == _MAX_MAPPED:
+        if len(self._entries) == _MAX_MAPPED_VECTORS:
             del self._entries[next(iter(self._entries))]
         self._entries[key] = value, round
 
@@ -91,7 +91,7 @@ class PeerChannel:
         self._channel = DataChannel(connection, self._on_message, lambda: None, lambda _error: on_failure(self))
         self._channel.expect_answers()
         self.greeted = asyncio.Event()
-        self._measured = 0, 0.0
+        self._last_measurement = 0, 0.0
         #: The sockets for the vectors of this process and of the other one; None if they travel as payloads.
         self._outgoing: MemorySocket | None = None
         self._incoming: MemorySocket | None = None
@@ -131,9 +131,9 @@ class PeerChannel:
     def rate(self) -> float:
         """Return the bytes sent per busy second since the last measurement; 0 if the rate is unknown."""
         sent, busy_s = (0, 0.0) if self.is_local else sent_so_far(self._descriptor)
-        if sent < self._measured[0] + _MEASURABLE_BYTES or busy_s <= self._measured[1]:
+        if sent < self._last_measurement[0] + _MEASURABLE_BYTES or busy_s <= self._last_measurement[1]:
             return 0.0
-        before, self._measured = self._measured, (sent, busy_s)
+        before, self._last_measurement = self._last_measurement, (sent, busy_s)
         return (sent - before[0]) / (busy_s - before[1])
 
     def close(self) -> None:
@@ -148,8 +148,8 @@ class PeerChannel:
             message = response.peer
             kind = response.peer.WhichOneof("kind")
             # Limit the header size, because a buffered chunk keeps its whole message in memory.
-            if payload.nbytes and len(memoryview(payload.obj)) > payload.nbytes + _HEADER_BYTES:
-                raise ProtocolError(f"a process has sent more than {_HEADER_BYTES} bytes besides a payload")
+            if payload.nbytes and len(memoryview(payload.obj)) > payload.nbytes + _MAX_HEADER_BYTES:
+                raise ProtocolError(f"a process has sent more than {_MAX_HEADER_BYTES} bytes besides a payload")
             if kind == "hello":
                 self._on_hello(message.hello)
             elif kind == "reads":

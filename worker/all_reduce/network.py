@@ -42,10 +42,10 @@ from paramserver.worker.all_reduce.vectors import Vector
 log = logging.getLogger(__name__)
 
 #: Timeout for a peer's response.
-ANSWER_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 
 #: Delay before a failed connection attempt is retried.
-RETRY_S = 60.0
+RETRY_DELAY_S = 60.0
 
 _LOOPBACK = "127.0.0.1"
 _MAX_HOSTS = 4
@@ -60,7 +60,7 @@ _MAX_CONNECTIONS = 8
 _MAX_UNAUTHENTICATED = 32
 
 #: A peer's fetch requests are ignored while this many messages are queued for it.
-_MAX_UNSENT = 1 << 15
+_MAX_UNSENT_MESSAGES = 1 << 15
 
 #: Early chunks may take a quarter of the free memory, or this many bytes if that is more.
 _MIN_EARLY_BYTES = 64 << 20
@@ -82,8 +82,8 @@ class _Peer:
     #: Set during a connection attempt. Messages without a channel are queued until the attempt ends.
     invitation: asyncio.Future[pb.Peer] | None = None
     waiting: list[tuple[pb.Peer, Array | None, Vector | None]] = field(default_factory=list)
-    call_at: float = -math.inf
-    broke_at: float = -math.inf
+    next_call_at: float = -math.inf
+    last_failure_at: float = -math.inf
     is_unreachable: bool = False
     #: The tasks that call this peer or wait for it to accept an invitation.
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
@@ -107,12 +107,12 @@ class Network:
         self._peers = defaultdict[str, _Peer](_Peer)
         #: The listening ports, by their addresses. A run on one machine opens no port to the network.
         self._ports: dict[str, DataPort] = {}
-        self._early_bytes = max(_MIN_EARLY_BYTES, available_bytes() // 4)
+        self._max_early_bytes = max(_MIN_EARLY_BYTES, available_bytes() // 4)
 
     def call(self, name: str) -> None:
         """Connect to a process in the background, unless that was done or has failed recently."""
         peer = self._peers[name]
-        if peer.invitation is None and time.monotonic() >= peer.call_at:
+        if peer.invitation is None and time.monotonic() >= peer.next_call_at:
             peer.invitation = asyncio.get_running_loop().create_future()
             self._relay(name, pb.Peer(call=True))
             _start(peer, self._call(name, peer, peer.invitation))
@@ -145,9 +145,11 @@ class Network:
                 self.received = self.received + payload.nbytes
                 data = np.frombuffer(payload, np.uint8) if whole is None else whole.values[chunk.start : chunk.stop]
                 self._participant.on_chunk(name, chunk, data if data.flags.writeable else data.copy(), whole)
-                if dropped := self._participant.trim_early(self._early_bytes):
+                if dropped := self._participant.trim_early(self._max_early_bytes):
                     self.report(broken=dropped)
-            case "fetch" | "gone" if len(peer.waiting) + sum(each.unsent for each in peer.channels) < _MAX_UNSENT:
+            case "fetch" | "gone" if (
+                len(peer.waiting) + sum(each.unsent for each in peer.channels) < _MAX_UNSENT_MESSAGES
+            ):
                 self._participant.on_fetch(name, message)
             case "call" if len(peer.tasks) + len(peer.channels) < _MAX_CONNECTIONS:
                 _start(peer, self._invite(name, message.is_local))
@@ -170,7 +172,7 @@ class Network:
         token = port.issue(self.server)
         try:
             self._relay(name, pb.Peer(invitation=pb.Invitation(hosts=hosts[:_MAX_HOSTS], port=port.port, token=token)))
-            if (connection := await port.admit(token, RETRY_S)) is not None:
+            if (connection := await port.admit(token, RETRY_DELAY_S)) is not None:
                 await self._open(name, connection, is_local)
         finally:
             port.revoke(token)
@@ -187,14 +189,14 @@ class Network:
 
     async def _call(self, name: str, peer: _Peer, invited: asyncio.Future[pb.Peer]) -> None:
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 invitation = await invited
         except TimeoutError:
             # Retry later without marking the peer unreachable: a silent peer or server says nothing about the network.
-            peer.call_at = time.monotonic() + ANSWER_S
+            peer.next_call_at = time.monotonic() + RESPONSE_TIMEOUT_S
         else:
             was_unreachable, peer.is_unreachable = peer.is_unreachable, not await self._connect(name, invitation)
-            peer.call_at = time.monotonic() + RETRY_S if peer.is_unreachable else math.inf
+            peer.next_call_at = time.monotonic() + RETRY_DELAY_S if peer.is_unreachable else math.inf
             if was_unreachable != peer.is_unreachable:
                 self.report()
         peer.invitation = None
@@ -222,7 +224,7 @@ class Network:
         )
         self._peers[name].channels.append(channel)
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await channel.greeted.wait()
         except TimeoutError:
             self._on_channel_lost(name, channel)
@@ -248,8 +250,8 @@ class Network:
             peer.channels.remove(lost_channel)
         if channel.greeted.is_set():
             # If connections keep breaking, delay the next attempt and relay through the server meanwhile.
-            peer.call_at = peer.broke_at + RETRY_S
-            peer.broke_at = now
+            peer.next_call_at = peer.last_failure_at + RETRY_DELAY_S
+            peer.last_failure_at = now
             self.report(broken=name)
 
     def report(self, broken: str = "") -> None:

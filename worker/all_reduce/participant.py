@@ -20,7 +20,7 @@ from paramserver.worker.all_reduce.reduction import SUM, Chunk, GatherBuffer, Pr
 from paramserver.worker.all_reduce.vectors import Vector, VectorEncoding, VectorPool
 
 #: Once this many sums are kept, new vectors use private memory, because each shared vector needs two file descriptors.
-_MAX_SHARED = 32
+_MAX_SHARED_SUMS = 32
 
 #: How many times a process may fetch the same sum. It asks again only after a connection has broken.
 _MAX_FETCHES = 8
@@ -157,7 +157,7 @@ class Participant:
             self._reported = None
             self._reduction = None
             self._early.drop_before(message.number)
-            self.pool.uses_shared_memory = len(self._sums) < _MAX_SHARED
+            self.pool.uses_shared_memory = len(self._sums) < _MAX_SHARED_SUMS
             self._outputs.to_loop(RoundAssigned(message.number, self.role, message.is_main))
 
     def _forget(self, attempt: Attempt, reuses: bool) -> None:
@@ -195,7 +195,7 @@ class Participant:
         self._accept_chunk((chunk.round, chunk.plan), Chunk(sender, node, chunk.vector_bytes, chunk.start, data, whole))
 
     def _accept_chunk(self, attempt: Attempt, chunk: Chunk) -> None:
-        if (fetching := self._fetch_of(attempt, chunk.sender)) is not None:
+        if (fetching := self._matching_fetch(attempt, chunk.sender)) is not None:
             message, total = fetching
             if chunk.is_of_finished_sum(message.result.vector_bytes):
                 total.put(chunk.start, chunk.data, chunk.whole)
@@ -214,7 +214,7 @@ class Participant:
             spare_bytes + (0 if self.role is None else len(self.role.senders) * self._max_vector_bytes)
         )
 
-    def _fetch_of(self, attempt: Attempt, sender: str) -> tuple[pb.Round, GatherBuffer] | None:
+    def _matching_fetch(self, attempt: Attempt, sender: str) -> tuple[pb.Round, GatherBuffer] | None:
         """Return the running fetch if it waits for this attempt's sum from this sender."""
         if self._fetching is None:
             return None
@@ -226,7 +226,7 @@ class Participant:
     def on_fetch(self, sender: str, message: pb.Peer) -> None:
         """Send a sum to a process that has missed it, or handle the answer that a requested sum is gone."""
         if message.HasField("gone"):
-            if (fetching := self._fetch_of((message.gone.round, message.gone.plan), sender)) is not None:
+            if (fetching := self._matching_fetch((message.gone.round, message.gone.plan), sender)) is not None:
                 self._close(fetching[0], None)
             return
         attempt = (message.fetch.round, message.fetch.plan)

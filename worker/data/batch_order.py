@@ -18,9 +18,9 @@ from numpy.typing import NDArray
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import HELD_OUT, DataSection
 
-#: No training reaches these epochs, so their orders are independent of the order of any batches.
-_DEALING_EPOCH = 2**64 - 1
-_HOLDING_OUT_EPOCH = 2**64 - 2
+#: Reserved epoch numbers that no training run reaches, so their permutations are independent of any batch order.
+_SHARDING_EPOCH = 2**64 - 1
+_HOLDOUT_EPOCH = 2**64 - 2
 #: Maximum number of blocks for each shard. More blocks make a shard a better sample, and fewer are faster to read.
 BLOCKS_PER_SHARD = 1024
 
@@ -114,7 +114,7 @@ class BatchOrder:
         self._shard = shard
         self._batches = batches
         self._per_epoch = batches.per_epoch
-        #: The last epoch and its order of rows, which take time to compute.
+        #: Caches the last epoch and its row order, which is slow to compute.
         self._order = -1, np.empty(0, dtype=np.int64)
 
     @property
@@ -133,7 +133,7 @@ class BatchOrder:
         """
         if self.is_whole:
             return slice(0, self._batches.rows)
-        # Reading a memory-mapped file forwards is faster.
+        # Sort the rows, because a memory-mapped file is faster to read sequentially.
         return np.sort(self._rows_of(step))
 
     def _rows_of(self, step: int) -> NDArray[np.int64]:
@@ -151,7 +151,7 @@ class BatchOrder:
         return order
 
 
-def dealt_rows(data: DataSection, seed: int, shard: int, rows: int) -> NDArray[np.int64]:
+def select_shard_rows(data: DataSection, seed: int, shard: int, rows: int) -> NDArray[np.int64]:
     """Return the numbers of a shard's rows in ascending order: a random sample of the data, or of its site's data.
 
     Raises:
@@ -182,7 +182,7 @@ def split_rows(data: DataSection, seed: int, rows: int) -> dict[str, NDArray[np.
         return {"source": np.arange(rows)}
     if sum(sizes.values()) >= rows:
         raise DataError(f"this site has {rows} rows, which are too few to hold out some as {' and '.join(sizes)} data")
-    parts = np.split(epoch_order(seed, 0, _HOLDING_OUT_EPOCH, rows), np.cumsum([*sizes.values()]))
+    parts = np.split(epoch_order(seed, 0, _HOLDOUT_EPOCH, rows), np.cumsum([*sizes.values()]))
     return dict(zip([*sizes, "source"], map(np.sort, parts), strict=True))
 
 
@@ -207,7 +207,7 @@ def _sample(seed: int, shard: int, shards: int, rows: int, weights: Sequence[flo
 
 @lru_cache(maxsize=1)
 def _permutation(seed: int, blocks: int) -> NDArray[np.int64]:
-    return epoch_order(seed, 0, _DEALING_EPOCH, blocks)
+    return epoch_order(seed, 0, _SHARDING_EPOCH, blocks)
 
 
 def shard_range(rows: int, shards: int, shard: int, weights: Sequence[float] = ()) -> tuple[int, int]:
@@ -226,7 +226,7 @@ def shard_range(rows: int, shards: int, shard: int, weights: Sequence[float] = (
         )
     if not weights:
         return shard * rows // shards, (shard + 1) * rows // shards
-    # Fractions are exact, so all machines round alike.
+    # Use exact fractions, so that all machines round the same way.
     shares = [Fraction(weight) for weight in weights]
     total = sum(shares)
     before = sum(shares[:shard])

@@ -1,4 +1,4 @@
-"""What a worker needs of the data of a job, whatever their form.
+"""The interface through which a worker reads a job's data, whatever its format.
 
 `ExampleDataset` implements it for examples that the model reads itself, and the package `tabular` for tables.
 """

@@ -18,7 +18,7 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.job.privacy import REPEATED_ROWS
 from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
-from paramserver.worker.data.batch_order import BatchOrder, batches_of, dealt_rows, split_rows
+from paramserver.worker.data.batch_order import BatchOrder, batches_of, select_shard_rows, split_rows
 from paramserver.worker.data.row_digests import Digests, digests_of_examples
 from paramserver.worker.data.row_sketch import sketch_of_examples, values_of
 
@@ -37,7 +37,7 @@ class ExampleShard:
         self._job = job
         self.number = shard
         self._examples = examples
-        self._rows = dealt_rows(job.data, job.train.seed, shard, len(examples))
+        self._rows = select_shard_rows(job.data, job.train.seed, shard, len(examples))
         self.rows = len(self._rows)
 
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:

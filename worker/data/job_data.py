@@ -33,10 +33,10 @@ from paramserver.worker.data.dataset import Dataset, EarlierModel, OpenShard
 from paramserver.worker.data.examples import ExampleDataset, open_examples
 from paramserver.worker.data.row_digests import Digests
 
-#: The sample has this many times √n of n rows. If all rows occur twice, it then has about 200 pairs of equal rows.
-SAMPLE_FACTOR = 20
-#: The mean number of copies per row at which the user is warned. A few rows of different people may be equal.
-MIN_COPIES = 0.1
+#: The duplicate check samples this many times √n of n rows. If every row occurs twice, it finds about 200 pairs.
+DUPLICATE_SAMPLE_FACTOR = 20
+#: Warn at this mean number of copies per row. Fewer are tolerated, because different people may have equal rows.
+DUPLICATE_WARNING_THRESHOLD = 0.1
 
 
 class JobData:
@@ -68,8 +68,8 @@ class JobData:
         """The data, opened when they are first needed."""
         job = self.job
         model = self._model()
-        known = self.stats.source_version
-        self._version = check_source(job, self._access, known)
+        expected_version = self.stats.source_version
+        self._version = check_source(job, self._access, expected_version)
         dataset: Dataset[Any]
         if (examples := open_examples(job, job.data.source, model, self._access)) is not None:
             dataset = ExampleDataset(job, model, self._access, examples)
@@ -78,7 +78,7 @@ class JobData:
             dataset = resolve_name(TABLE_DATASET)(job, model, self._access, earlier)
         if not self._version and needs_sketch(job):
             self._version = dataset.sketch()
-            check_same_version(job, self._version, known)
+            check_same_version(job, self._version, expected_version)
         if self.site_digest and self._digests_of(dataset).exact != self.site_digest:
             raise DataError(
                 f"the data of this site ({job.data.source}) has changed since it joined the job, or has other rows in "
@@ -104,8 +104,8 @@ class JobData:
 
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
         """Read a shard and return its statistics and moments."""
-        opened = self._shards[shard] = self.dataset.open_shard(shard)
-        stats, moments = self.dataset.stats_of(opened)
+        shard_data = self._shards[shard] = self.dataset.open_shard(shard)
+        stats, moments = self.dataset.stats_of(shard_data)
         stats.source_version = self._version
         if self.job.privacy is not None:
             if stats.names and reads_examples(self._model()):
@@ -115,15 +115,15 @@ class JobData:
         if self.earlier_model is not None:
             moments = self.earlier_model.add_to(stats, moments, self._model())
         if self._is_prepared:
-            # The job has started again, and `prepare` ignores repeated statistics.
-            self.dataset.prepare(opened, self.stats, self.moments)
+            # Prepare the reopened shard here: the job has restarted, and `prepare` ignores repeated statistics.
+            self.dataset.prepare(shard_data, self.stats, self.moments)
         return stats, moments
 
     def prepare(self, stats: pb.DatasetStats, moments: Moments | None) -> None:
         """Apply the dataset statistics. The server repeats them on every stream."""
         if self._is_prepared:
             return
-        # The server has not compared this worker's data if another worker has taken over its shards.
+        # Compare data versions here too: the server has not checked this worker's if its shards were reassigned.
         check_same_version(self.job, self._version, stats.source_version)
         if self.job.privacy is not None:
             _check_delta(self.job.privacy.delta, stats.rows)
@@ -136,17 +136,17 @@ class JobData:
     def shard(self, shard: int) -> OpenShard:
         """Return a shard that is ready to give batches."""
         if shard not in self._shards:
-            opened = self.dataset.open_shard(shard)
-            self.dataset.prepare(opened, self.stats, self.moments)
-            self._shards[shard] = opened
-        # `in_step` checks only afterwards, and reading a mapped file that has shrunk would kill the process.
+            shard_data = self.dataset.open_shard(shard)
+            self.dataset.prepare(shard_data, self.stats, self.moments)
+            self._shards[shard] = shard_data
+        # Check before reading, not only afterwards in `in_step`: reading a truncated mapped file kills the process.
         self._shards[shard].check_unchanged()
         return self._shards[shard]
 
     def batch(self, shard: int, step: int) -> Batch:
         """Return the batch of (shard, step)."""
-        opened = self.shard(shard)
-        return opened.batch_of(opened.order.rows_of(step), step)
+        shard_data = self.shard(shard)
+        return shard_data.batch_of(shard_data.order.rows_of(step), step)
 
     def held_out(self, key: HeldOut) -> Batch:
         """Return the validation or the test data, which are read when they are first needed."""
@@ -163,8 +163,8 @@ class JobData:
             yield
         except ModelError as error:
             raise type(error)(f"shard {shard}, step {step}: {error}") from error
-        if (opened := self._shards.get(shard)) is not None:
-            opened.check_unchanged()
+        if (shard_data := self._shards.get(shard)) is not None:
+            shard_data.check_unchanged()
 
     def has_read(self, shard: int) -> bool:
         """Return whether a shard is in memory."""
@@ -190,7 +190,7 @@ def note_on_repeats(dataset: Dataset[Any]) -> str:
     This is no error, because different people can have equal rows.
     """
     rows = dataset.rows_at_hand
-    size = min(rows, SAMPLE_FACTOR * math.isqrt(rows))
+    size = min(rows, DUPLICATE_SAMPLE_FACTOR * math.isqrt(rows))
     sample = np.sort(np.random.default_rng(0).choice(rows, size, replace=False))
     try:
         counts = Counter(
@@ -198,10 +198,10 @@ def note_on_repeats(dataset: Dataset[Any]) -> str:
             for row in map(dataset.values_of_row, sample[:, None])
         )
     except Exception:
-        # Training reports an example that cannot be read, with its shard and step.
+        # Ignore an unreadable example here. Training reports it later, with its shard and step.
         return ""
     copies = sum(count * (count - 1) for count in counts.values()) * (rows - 1) / max(1, size * (size - 1))
-    if copies < MIN_COPIES:
+    if copies < DUPLICATE_WARNING_THRESHOLD:
         return ""
     return (
         f"in a sample of {size:,} rows, {size - len(counts):,} are equal to an earlier one. If they are copies, the "

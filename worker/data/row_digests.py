@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.examples import Examples
-from paramserver.worker.data.row_sketch import VALUES, sketch_of_examples, values_of
+from paramserver.worker.data.row_sketch import TARGET_SAMPLE_VALUES, sketch_of_examples, values_of
 
 
 class Digests(NamedTuple):
@@ -26,10 +26,10 @@ class Digests(NamedTuple):
 
 def value_hashes(values: NDArray[Any], columns: NDArray[Any]) -> NDArray[np.uint64]:
     """Return a hash of each value and its column, with the shape of `values`. A row's hash is their sum."""
-    # The addition turns −0 into 0. NaN has many bit patterns.
-    plain = np.asarray(values, np.float64) + 0.0
-    plain[np.isnan(plain)] = np.nan
-    return _mixed(plain.view(np.uint64) ^ _mixed(columns.astype(np.uint64) + np.uint64(1)))
+    # Canonicalise the bit patterns: adding 0 turns −0 into 0, and all NaNs become the same NaN.
+    canonical = np.asarray(values, np.float64) + 0.0
+    canonical[np.isnan(canonical)] = np.nan
+    return _mix_bits(canonical.view(np.uint64) ^ _mix_bits(columns.astype(np.uint64) + np.uint64(1)))
 
 
 def digests_of(blocks: Iterable[NDArray[np.uint64]]) -> Digests:
@@ -38,7 +38,7 @@ def digests_of(blocks: Iterable[NDArray[np.uint64]]) -> Digests:
     total = 0
     for hashes in blocks:
         exact.update(hashes.astype("<u8").tobytes())
-        total += int(_mixed(hashes).sum())
+        total += int(_mix_bits(hashes).sum())
     return Digests(exact.hexdigest(), hashlib.sha256(b"%d" % (total % 2**64)).hexdigest())
 
 
@@ -53,11 +53,11 @@ def digests_of_examples(examples: Examples) -> Digests:
         return np.asarray(value_hashes(table, np.arange(table.shape[1])).sum(axis=1))
 
     rows = np.arange(len(examples))
-    step = max(1, VALUES // max(1, sum(map(np.size, values_of(examples.read(rows[:1]))))))
+    step = max(1, TARGET_SAMPLE_VALUES // max(1, sum(map(np.size, values_of(examples.read(rows[:1]))))))
     return digests_of(hashes(rows[start : start + step]) for start in range(0, len(rows), step))
 
 
-def _mixed(words: NDArray[np.uint64]) -> NDArray[np.uint64]:
+def _mix_bits(words: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Return the words with their bits mixed, as in SplitMix64 (Steele, Lea & Flood, OOPSLA 2014)."""
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         words = (words ^ (words >> np.uint64(shift))) * np.uint64(factor)

@@ -10,7 +10,7 @@ from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.shared_memory import SharedVector
 
 #: A buffer is freed after this many turns without use, for example when other workers have taken over shards.
-IDLE_TURNS = 4
+MAX_IDLE_TURNS = 4
 
 
 class Buffer:
@@ -23,12 +23,12 @@ class Buffer:
         self.flat: Array = np.empty(layout.size, layout.dtype) if self.shared is None else self.shared.values
         self.views = layout.views(self.flat)
         #: The first shard of the push that the buffer holds; None if it has been reused since.
-        self.pushed: int | None = None
+        self.pushed_shard: int | None = None
         #: The version of θ that a server computes from this buffer in shared memory; -1 if it was never lent to a
         #: server.
-        self.lent_for = -1
+        self.lent_until_version = -1
         #: The last turn in which the buffer was acquired.
-        self.used_in = 0
+        self.last_used_turn = 0
 
 
 class SendBuffers:
@@ -41,16 +41,22 @@ class SendBuffers:
         self._numbers = itertools.count()
         self._turn = 0
         #: The buffer of the last push that began at each shard.
-        self._last: dict[int, Buffer] = {}
+        self._last_pushed: dict[int, Buffer] = {}
 
     def begin(self, version: int) -> None:
         """Begin work at this version of θ: free all buffers except those that a server has yet to apply."""
         self._turn += 1
         # Free the newest buffer if it is idle, unless a server has mapped it, in which case no memory would be saved.
-        if self._all and self._all[-1].used_in < self._turn - IDLE_TURNS and self._all[-1].lent_for < 0:
-            self._all.pop().pushed = None
-            self._last = {shard: buffer for shard, buffer in self._last.items() if buffer.pushed == shard}
-        self._free = [buffer for buffer in reversed(self._all) if buffer.lent_for <= version]
+        if (
+            self._all
+            and self._all[-1].last_used_turn < self._turn - MAX_IDLE_TURNS
+            and self._all[-1].lent_until_version < 0
+        ):
+            self._all.pop().pushed_shard = None
+            self._last_pushed = {
+                shard: buffer for shard, buffer in self._last_pushed.items() if buffer.pushed_shard == shard
+            }
+        self._free = [buffer for buffer in reversed(self._all) if buffer.lent_until_version <= version]
 
     def acquire(self, is_shared: bool) -> Buffer:
         """Return a free buffer; a new one is in shared memory if `is_shared` is set."""
@@ -58,24 +64,24 @@ class SendBuffers:
             self._all.append(Buffer(next(self._numbers), self._layout, is_shared))
             self._free.append(self._all[-1])
         buffer = self._free.pop()
-        buffer.pushed = None
-        buffer.used_in = self._turn
+        buffer.pushed_shard = None
+        buffer.last_used_turn = self._turn
         return buffer
 
     def release(self, buffer: Buffer) -> None:
         """Return a buffer to the pool, because its values are no longer needed."""
         self._free.append(buffer)
 
-    def note_push(self, buffer: Buffer, shard: int, version: int, is_lent: bool) -> None:
+    def record_push(self, buffer: Buffer, shard: int, version: int, is_lent: bool) -> None:
         """Record a push at a version of θ. If `is_lent`, the buffer must not change until the next version."""
-        buffer.pushed = shard
-        self._last[shard] = buffer
+        buffer.pushed_shard = shard
+        self._last_pushed[shard] = buffer
         if is_lent:
-            buffer.lent_for = version + 1
+            buffer.lent_until_version = version + 1
         else:
             self.release(buffer)
 
     def last(self, shard: int) -> Buffer | None:
         """Return the buffer with the last push that began at a shard; None if it was overwritten."""
-        buffer = self._last.get(shard)
-        return buffer if buffer is not None and buffer.pushed == shard else None
+        buffer = self._last_pushed.get(shard)
+        return buffer if buffer is not None and buffer.pushed_shard == shard else None

@@ -36,26 +36,26 @@ class LazyChunks:
 Chunks = list[Chunk] | LazyChunks
 
 
-def in_chunks(flat: Array, chunk_bytes: int) -> list[Chunk]:
+def split_into_chunks(flat: Array, chunk_bytes: int) -> list[Chunk]:
     """Return the chunks of a vector, at least one, each with its offset."""
     size = chunk_bytes // flat.itemsize
     return [(start, flat[start : start + size]) for start in range(0, max(1, flat.size), size)]
 
 
-def in_blocks(count: int, size: int) -> Iterator[slice]:
+def block_slices(count: int, size: int) -> Iterator[slice]:
     """Yield consecutive blocks of up to `size` of `count` items; none if there are no items."""
     return (slice(start, min(start + size, count)) for start in range(0, count, size))
 
 
-async def send_chunks(stream: Stream, chunks: Chunks, framed: Callable[[int, Array, bool], Message]) -> None:
-    """Send the chunks of a gradient; `framed(offset, chunk, is_last)` builds the message for each.
+async def send_chunks(stream: Stream, chunks: Chunks, frame_chunk: Callable[[int, Array, bool], Message]) -> None:
+    """Send the chunks of a gradient; `frame_chunk(offset, chunk, is_last)` builds the message for each.
 
     Raises:
         grpc.RpcError: if the stream has ended or broken.
         ModelError: if a chunk cannot be encoded.
     """
     numbered = enumerate(chunks, start=1)
-    messages = (framed(start, chunk, number == len(chunks)) for number, (start, chunk) in numbered)
+    messages = (frame_chunk(start, chunk, number == len(chunks)) for number, (start, chunk) in numbered)
     if isinstance(chunks, list):
         await stream.send_all(list(messages))
         return
@@ -82,7 +82,7 @@ def read_chunk(out: Array, offset: int, payload: memoryview, codec: Codec | None
     return codec.decode(payload, out[offset : offset + count])
 
 
-def bytes_of_chunk(out: Array, offset: int, nbytes: int) -> memoryview | None:
+def chunk_destination(out: Array, offset: int, nbytes: int) -> memoryview | None:
     """Return the bytes of a vector that a chunk fills, or None if it does not fit."""
     start = offset * out.itemsize
     fits = nbytes % out.itemsize == 0 and start + nbytes <= out.nbytes

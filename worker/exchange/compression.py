@@ -33,7 +33,7 @@ class Encoder:
         self._seed = job.train.seed
         self._in_rounds = job.train.mode == "sync"
         self._layout = layout
-        self._sizes = sizes
+        self._chunk_sizes = sizes
         self._codec = codec_named(job.wire.push)
         self._vector_codec = vector_codec(job, methods, layout)
         parts = partition_layouts(layout, job)
@@ -55,17 +55,17 @@ class Encoder:
         if codec is None:
             return self._encode_whole(flat, node[0], step)
         encode = partial(self._encode_chunk, flat, node, step)
-        plain = self._cut(flat, self._covering)
+        plain = self._split(flat, self._covering)
         encoded = [
-            [(start, encode(place.start + start, values)) for start, values in chunks]
-            for place, chunks in zip(self._covering, plain, strict=True)
+            [(start, encode(span.start + start, values)) for start, values in chunks]
+            for span, chunks in zip(self._covering, plain, strict=True)
         ]
         if in_place:
             for (_, data), (_, values) in zip(chain(*encoded), chain(*plain), strict=True):
                 codec.decode(data.data, values)
         return encoded
 
-    def round(self, flat: Array, node: Node, step: int, place: slice) -> None:
+    def round(self, flat: Array, node: Node, step: int, span: slice) -> None:
         """Change a range of `flat`, which starts at a multiple of `GRID`, to the values that a message would deliver.
 
         Raises:
@@ -73,8 +73,8 @@ class Encoder:
         """
         assert self._codec is not None
         buffer = np.empty(self._codec.nbytes(min(GRID, flat.size)), np.uint8)
-        for start in range(place.start, place.stop, GRID):
-            values = flat[start : min(start + GRID, place.stop)]
+        for start in range(span.start, span.stop, GRID):
+            values = flat[start : min(start + GRID, span.stop)]
             self._codec.decode(self._encode_chunk(flat, node, step, start, values, buffer).data, values)
 
     def encode_lazily(self, flat: Array, node: Node, step: int) -> list[Chunks]:
@@ -90,8 +90,8 @@ class Encoder:
         codec = self._codec
         if codec is None or len(self._ranges) > 1:
             return [*self.encode(flat, node, step)]
-        [plain] = self._cut(flat, self._ranges)
-        buffer = np.empty(codec.nbytes(min(flat.size, self._sizes[0])), np.uint8)
+        [plain] = self._split(flat, self._ranges)
+        buffer = np.empty(codec.nbytes(min(flat.size, self._chunk_sizes[0])), np.uint8)
         return [LazyChunks(plain, partial(self._encode_chunk, flat, node, step, buffer=buffer))]
 
     @np.errstate(over="ignore", invalid="ignore")  # `_check_finite` reports it.
@@ -113,14 +113,14 @@ class Encoder:
             self._residuals = {other: entry for other, entry in self._residuals.items() if entry[0] >= step}
         self._check_finite(flat, flat, origin)
         if self._wire.flushes_residual(step):
-            return self._cut(flat, self._ranges)
+            return self._split(flat, self._ranges)
         whole = flat.copy()
         coded = self._vector_codec.encode(whole, origin)
         # Pass a copy, because the user's method may overwrite its argument.
         self._vector_codec.decode(coded.copy(), flat, origin)
         if self._wire.has_residual:
             self._residuals[shard] = step + 1, whole - flat
-        return self._cut(coded, [slice(None)])
+        return self._split(coded, [slice(None)])
 
     def _encode_chunk(
         self, flat: Array, node: Node, step: int, offset: int, values: Array, buffer: Array | None = None
@@ -137,12 +137,12 @@ class Encoder:
             self._check_finite(values, decoded, origin)
         return out
 
-    def _cut(self, vector: Array, places: list[slice]) -> list[list[Chunk]]:
+    def _split(self, vector: Array, spans: list[slice]) -> list[list[Chunk]]:
         """Cut these ranges of a vector into chunks. Offsets count from the start of each range."""
-        parts = [vector[place] for place in places]
+        parts = [vector[span] for span in spans]
         return [
             [(start, part[start : start + size]) for start in range(0, part.size, size)]
-            for part, size in zip(parts, self._sizes, strict=True)
+            for part, size in zip(parts, self._chunk_sizes, strict=True)
         ]
 
     def _check_finite(self, values: Array, decoded: Array, origin: Origin) -> None:

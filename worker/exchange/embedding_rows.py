@@ -56,9 +56,9 @@ class DistinctKeys:
         dim = gradient.shape[-1]
         if self.inverse is None:
             return np.multiply(gradient, scale, order="C")
-        places = self.inverse[:, None] * dim + np.arange(dim)
+        flat_indices = self.inverse[:, None] * dim + np.arange(dim)
         weights = gradient.reshape(-1).astype(np.float64)
-        total = np.bincount(places.ravel(), weights, self.keys.size * dim)
+        total = np.bincount(flat_indices.ravel(), weights, self.keys.size * dim)
         return (total * scale).astype(gradient.dtype).reshape(self.keys.size, dim)
 
 
@@ -66,7 +66,7 @@ async def pull_rows(
     servers: Servers, assignment: pb.Assignment, tables: Mapping[str, Table], keys: Mapping[str, Keys]
 ) -> dict[str, Array]:
     """Return the rows of these keys by table, shape (n, dim), from the servers that hold them."""
-    shares = _shares(servers, keys)
+    shares = _split_by_server(servers, keys)
     parts = await gather_all([server.pull_rows(assignment, tables, _select(keys, share)) for server, share in shares])
     if len(parts) == 1:
         return parts[0]
@@ -81,13 +81,13 @@ async def push_rows(
     servers: Servers, assignment: pb.Assignment, keys: Mapping[str, Keys], sums: Mapping[str, Array]
 ) -> list[int]:
     """Send the gradients of rows for the next push, and return how many each server received."""
-    shares = _shares(servers, keys)
+    shares = _split_by_server(servers, keys)
     return await gather_all(
         [server.push_rows(assignment, _select(keys, share), _select(sums, share)) for server, share in shares]
     )
 
 
-def _shares(servers: Servers, keys: Mapping[str, Keys]) -> list[tuple[Server, Share]]:
+def _split_by_server(servers: Servers, keys: Mapping[str, Keys]) -> list[tuple[Server, Share]]:
     if len(servers) == 1:
         return [(servers.first, dict.fromkeys(keys, slice(None)))]
     owners = {name: partition_of(each, len(servers)) for name, each in keys.items()}

@@ -19,7 +19,7 @@ from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.worker.compute import Gradient
 from paramserver.worker.exchange.buffers import Buffer, SendBuffers
-from paramserver.worker.exchange.chunks import Chunks, in_chunks
+from paramserver.worker.exchange.chunks import Chunks, split_into_chunks
 from paramserver.worker.exchange.compression import Encoder
 from paramserver.worker.exchange.embedding_rows import DistinctKeys, pull_rows, push_rows
 from paramserver.worker.exchange.server import Server
@@ -30,7 +30,7 @@ from paramserver.worker.exchange.sums import Addend, Sum
 SLOW_MESSAGE_BYTES = 1 << 16
 
 #: The minimum gradient size at which it is worth saving a buffer; see `adds_directly`.
-LARGE_BYTES = 1 << 22
+LARGE_VECTOR_BYTES = 1 << 22
 
 #: The chunks of a push without values: they are in shared memory, or the server holds no part of θ but counts pushes.
 _NO_VALUES: Chunks = [(0, np.empty(0, np.uint8))]
@@ -65,7 +65,7 @@ class Exchange:
         #: Read-only views of the tensors of θ, in a local copy or in the server's memory.
         self.theta = layout.views(self._place_theta(description))
         #: Maximum number of tensor bytes in a message to each server.
-        self._limits = [_chunk_bytes(server, description) for server in servers]
+        self._chunk_limits = [_chunk_bytes(server, description) for server in servers]
         #: Whether each server shares memory. For all but the first server, this is known only after the first pull.
         self._shares_memory = [server.shares_memory for server in servers]
         self._is_large = layout.size * layout.dtype.itemsize > SLOW_MESSAGE_BYTES
@@ -75,7 +75,7 @@ class Exchange:
         #: None if gradients are sent uncompressed.
         self._encoder: Encoder | None = None
         if job.wire.push != "full":
-            self._encoder = Encoder(job, methods, layout, [chunk_elements(job, limit) for limit in self._limits])
+            self._encoder = Encoder(job, methods, layout, [chunk_elements(job, limit) for limit in self._chunk_limits])
 
     def _place_theta(self, description: pb.Layout) -> Array:
         """Tell each server where its range of θ belongs, and return a read-only view of the whole vector."""
@@ -100,7 +100,7 @@ class Exchange:
         Every range then has the version of the work. If the policy allows stale gradients, it may have a later one.
 
         Raises:
-            WorkGivenUp: if the job has ended.
+            WorkAbandoned: if the job has ended.
         """
         first = self.servers.first
         others = self.servers.others
@@ -135,13 +135,13 @@ class Exchange:
         """Return θ with the embedding rows of these keys, and the distinct keys of each table for `prepare`.
 
         Raises:
-            WorkGivenUp: if the step is obsolete.
+            WorkAbandoned: if the step is obsolete.
         """
-        wanted = {name: DistinctKeys.of(keys[name]) for name in self.tables}
+        distinct_keys = {name: DistinctKeys.of(keys[name]) for name in self.tables}
         rows = await pull_rows(
-            self.servers, assignment, self.tables, {name: table.keys for name, table in wanted.items()}
+            self.servers, assignment, self.tables, {name: table.keys for name, table in distinct_keys.items()}
         )
-        return self.theta | {name: wanted[name].spread(values) for name, values in rows.items()}, wanted
+        return self.theta | {name: distinct_keys[name].spread(values) for name, values in rows.items()}, distinct_keys
 
     @property
     def receives_large_messages(self) -> bool:
@@ -158,7 +158,7 @@ class Exchange:
         version: int,
         gradient: Gradient,
         buffer: Buffer,
-        wanted: Mapping[str, DistinctKeys],
+        distinct_keys: Mapping[str, DistinctKeys],
     ) -> Sum:
         """Write a gradient to its buffer, and send the gradients of its embedding rows, which have to arrive first.
 
@@ -166,24 +166,28 @@ class Exchange:
             ModelError: if the job has tables and a value is not finite. Otherwise `add` or the server checks that.
         """
         if not gradient.is_packed:
-            if buffer.flat.nbytes >= LARGE_BYTES and self._encoder is None and not self.tables:
-                outside = sum(view.size for name, view in buffer.views.items() if gradient.arrays[name] is not view)
-                self.adds_directly = 2 * outside > buffer.flat.size
+            if buffer.flat.nbytes >= LARGE_VECTOR_BYTES and self._encoder is None and not self.tables:
+                elements_to_copy = sum(
+                    view.size for name, view in buffer.views.items() if gradient.arrays[name] is not view
+                )
+                self.adds_directly = 2 * elements_to_copy > buffer.flat.size
             pack(gradient.arrays, buffer.views, scale=gradient.scale)
-        row_counts = await self._push_rows(assignment, gradient, buffer, wanted) if self.tables else []
+        row_counts = await self._push_rows(assignment, gradient, buffer, distinct_keys) if self.tables else []
         return Sum([Addend(_header(assignment, version, gradient), row_counts)], buffer)
 
     async def _push_rows(
-        self, assignment: pb.Assignment, gradient: Gradient, buffer: Buffer, wanted: Mapping[str, DistinctKeys]
+        self, assignment: pb.Assignment, gradient: Gradient, buffer: Buffer, distinct_keys: Mapping[str, DistinctKeys]
     ) -> list[int]:
         """Check the whole gradient, send its embedding rows, and return how many rows each server received."""
         where = f"shard {assignment.shard}, step {assignment.step}: "
         check_flat(buffer.flat, self._layout, where)
         sums = gradient.arrays
         if not gradient.is_gathered:
-            sums = {name: table.gather(gradient.arrays[name], gradient.scale) for name, table in wanted.items()}
+            sums = {name: table.gather(gradient.arrays[name], gradient.scale) for name, table in distinct_keys.items()}
         check_finite(sums, where)
-        return await push_rows(self.servers, assignment, {name: table.keys for name, table in wanted.items()}, sums)
+        return await push_rows(
+            self.servers, assignment, {name: table.keys for name, table in distinct_keys.items()}, sums
+        )
 
     def ranges(self, count: int) -> list[slice]:
         """Return up to `count` ranges of the vector that can be added independently."""
@@ -191,7 +195,7 @@ class Exchange:
         length = math.ceil(size / (count * GRID)) * GRID
         return [slice(start, min(start + length, size)) for start in range(0, size, length)]
 
-    def add(self, left: Sum, right: Sum, place: slice) -> None:
+    def add(self, left: Sum, right: Sum, span: slice) -> None:
         """Add a range of the right half of a subtree to the left half, as the server would.
 
         Call `finish_sum` after the last range.
@@ -203,14 +207,14 @@ class Exchange:
             flat = half.buffer.flat
             step = half.first.step
             if self._encoder is not None:
-                self._encoder.round(flat, half.node, step, place)
-            elif len(half.addends) == 1 and not is_finite(flat[place]):
+                self._encoder.round(flat, half.node, step, span)
+            elif len(half.addends) == 1 and not is_finite(flat[span]):
                 # Report the error here: from the sum alone, the server could not tell which shard caused it.
                 check_flat(flat, self._layout, f"shard {half.first.shard}, step {step}: ")
-        total = left.buffer.flat[place]
+        total = left.buffer.flat[span]
         # Ignore overflow here, because the server refuses a sum that is not finite.
         with np.errstate(over="ignore", invalid="ignore"):
-            np.add(total, right.buffer.flat[place], out=total)
+            np.add(total, right.buffer.flat[span], out=total)
 
     def add_directly(self, left: Sum, assignment: pb.Assignment, version: int, gradient: Gradient) -> Sum:
         """Add a gradient that has no buffer to a left half. The sum is bitwise equal to `prepare` followed by `add`.
@@ -258,7 +262,7 @@ class Exchange:
                 for number, server in enumerate(servers.others, start=1)
             ]
             await gather_all([pushing, *others])
-        self._buffers.note_push(buffer, header.shard, header.version, any(self._shares_memory))
+        self._buffers.record_push(buffer, header.shard, header.version, any(self._shares_memory))
 
     def _chunks(self, total: Sum) -> list[Chunks]:
         """Return the chunks of a sum for each server. In shared memory, store what a message would deliver."""
@@ -269,8 +273,8 @@ class Exchange:
             return [_NO_VALUES] * len(shares)
         if self._encoder is None:
             chunks = [
-                _NO_VALUES if is_shared else in_chunks(part.part_of(flat), limit)
-                for part, limit, is_shared in zip(self._parts, self._limits, shares, strict=True)
+                _NO_VALUES if is_shared else split_into_chunks(part.part_of(flat), limit)
+                for part, limit, is_shared in zip(self._parts, self._chunk_limits, shares, strict=True)
             ]
         elif any(shares):
             chunks = self._encoder.encode(flat, total.node, total.first.step, in_place=True)
@@ -306,9 +310,9 @@ class Exchange:
         payload = None if first.shares_memory else np.concatenate(values)
         await self.servers.send(pb.TrainRequest(pushes=pb.Pushes(pushes=headers)), payload)
         for total in sums:
-            self._buffers.note_push(total.buffer, total.first.shard, total.first.version, first.shares_memory)
+            self._buffers.record_push(total.buffer, total.first.shard, total.first.version, first.shares_memory)
 
-    def check_last(self, shard: int, step: int) -> None:
+    def check_last_push(self, shard: int, step: int) -> None:
         """Check the last push that began at a shard again, after the server has refused it.
 
         Raises:

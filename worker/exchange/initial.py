@@ -11,7 +11,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table, TableRows, tables_to_proto, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.partitions import partition_layouts, partition_of
-from paramserver.worker.exchange.chunks import Chunk, in_blocks
+from paramserver.worker.exchange.chunks import Chunk, block_slices
 from paramserver.worker.exchange.servers import Servers
 
 
@@ -54,24 +54,24 @@ def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> It
 
 async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows) -> None:
     streams = [server.stream for server in servers]
-    sent = [0] * len(servers)
+    rows_sent = [0] * len(servers)
     header.has_versions = table.versions is not None
     # Copy one message's worth of rows at a time, because there may be millions.
-    for block in in_blocks(table.keys.size, servers.first.welcome.chunk_bytes // table.row_bytes):
+    for block in block_slices(table.keys.size, servers.first.welcome.chunk_bytes // table.row_bytes):
         owners = partition_of(table.keys[block], len(servers))
         for owner in np.unique(owners).tolist():
-            places = block.start + np.flatnonzero(owners == owner)
-            header.count = places.size
-            header.offset = sent[owner]
-            payload = np.frombuffer(table.select(places).payload(), np.uint8)
+            row_indices = block.start + np.flatnonzero(owners == owner)
+            header.count = row_indices.size
+            header.offset = rows_sent[owner]
+            payload = np.frombuffer(table.select(row_indices).payload(), np.uint8)
             await streams[owner].send(pb.TrainRequest(initial=header), payload)
-            sent[owner] += places.size
+            rows_sent[owner] += row_indices.size
 
 
 def _count_rows(rows: Sequence[TableRows], servers: int) -> list[int]:
     """Return how many of these rows each server holds."""
     counts = np.zeros(servers, np.int64)
     for keys, _, _ in rows:
-        for block in in_blocks(keys.size, 1 << 20):
+        for block in block_slices(keys.size, 1 << 20):
             counts += np.bincount(partition_of(keys[block], servers), minlength=servers)
     return counts.tolist()

@@ -10,13 +10,13 @@ import grpc
 from paramserver.system.linux.progress import Meter, sockets
 from paramserver.worker.exchange.stream import Stream
 
-#: The probe sizes in bytes, 1 MB in total. A measurement stops early once it has used up `ENOUGH_S`.
-SIZES = tuple(16_000 << doublings for doublings in range(6))
-ENOUGH_S = 0.3
+#: The probe sizes in bytes, 1 MB in total. A measurement stops early once it has used up `PROBE_BUDGET_S`.
+PROBE_SIZES = tuple(16_000 << doublings for doublings in range(6))
+PROBE_BUDGET_S = 0.3
 #: Timeout for a single probe.
-PAYLOAD_S = 1.5
+PROBE_TIMEOUT_S = 1.5
 #: Timeout for the first request, which also establishes the connection.
-CONNECT_S = 5.0
+CONNECT_TIMEOUT_S = 5.0
 
 
 class Link:
@@ -50,29 +50,29 @@ async def measure(
     If the link is too slow for a payload, the result is an upper bound.
     """
 
-    async def timed(size: int, timeout_s: float = PAYLOAD_S) -> float:
+    async def time_probe(size: int, timeout_s: float = PROBE_TIMEOUT_S) -> float:
         began = clock()
         await probe(size, timeout_s)
         return clock() - began
 
-    async def busy_s(size: int) -> float:
-        took_s = await timed(size, PAYLOAD_S + round_trip_s)
+    async def time_transfer(size: int) -> float:
+        elapsed_s = await time_probe(size, PROBE_TIMEOUT_S + round_trip_s)
         # Subtract the round-trip time, but keep at least a quarter of the total, because round trips are noisy.
-        return max(took_s - round_trip_s, took_s / 4)
+        return max(elapsed_s - round_trip_s, elapsed_s / 4)
 
     size = 0
     total_s = 0.0
     try:
-        await timed(0, CONNECT_S)
-        round_trip_s = await timed(0)
-        for size in SIZES:
-            last_s = await busy_s(size)
+        await time_probe(0, CONNECT_TIMEOUT_S)
+        round_trip_s = await time_probe(0)
+        for size in PROBE_SIZES:
+            last_s = await time_transfer(size)
             total_s += last_s
-            if total_s > ENOUGH_S:
+            if total_s > PROBE_BUDGET_S:
                 # Measure once more: a rate-limited link lets an initial burst through at full speed, and that burst may
                 # have included part of the last probe.
-                size = max(1, min(size, round(size / last_s * ENOUGH_S / 2)))
-                return size / await busy_s(size)
+                size = max(1, min(size, round(size / last_s * PROBE_BUDGET_S / 2)))
+                return size / await time_transfer(size)
     except grpc.RpcError as error:
-        return size / PAYLOAD_S if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED else 0.0
+        return size / PROBE_TIMEOUT_S if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED else 0.0
     return size / last_s

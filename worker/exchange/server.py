@@ -18,27 +18,27 @@ from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.framing import Message, frame
 from paramserver.wire.transport.shared_memory import SharedVector
 from paramserver.worker.exchange.buffers import Buffer
-from paramserver.worker.exchange.chunks import Chunks, bytes_of_chunk, in_blocks, read_chunk, send_chunks
+from paramserver.worker.exchange.chunks import Chunks, block_slices, chunk_destination, read_chunk, send_chunks
 from paramserver.worker.exchange.stream import Stream
 
 log = logging.getLogger(__name__)
 
 #: Maximum number of row pulls in flight. It is well below the number of responses that the server queues.
-MAX_ASKED = 16
+MAX_PENDING_ROW_PULLS = 16
 
 #: Seconds to wait after each failed attempt to send a buffer. A memory socket queues only a few hundred buffers.
-_OFFER_PAUSES_S = 0.01, 0.1, 0.4, 1.5, 8.0
+_OFFER_RETRY_DELAYS_S = 0.01, 0.1, 0.4, 1.5, 8.0
 
 #: Handles a server message and its payload.
 OnMessage = Callable[[pb.TrainResponse, memoryview], Awaitable[None]]
 
 
-class WorkGivenUp(Exception):
-    """The assigned work is obsolete. `asks_again` is True if only the lease ended, False if the job did."""
+class WorkAbandoned(Exception):
+    """The assigned work is obsolete. `should_pull_again` is True if only the lease ended, False if the job did."""
 
-    def __init__(self, asks_again: bool) -> None:
+    def __init__(self, should_pull_again: bool) -> None:
         super().__init__()
-        self.asks_again = asks_again
+        self.should_pull_again = should_pull_again
 
 
 class Server:
@@ -109,7 +109,7 @@ class Server:
         if buffer.number in self._slots:
             return
         assert buffer.shared is not None
-        for pause_s in _OFFER_PAUSES_S:
+        for pause_s in _OFFER_RETRY_DELAYS_S:
             if self.stream.memory is not None and (memory := self.stream.memory.send(buffer.shared)):
                 self._slots.add(buffer.number)
                 await self.stream.send(pb.TrainRequest(slot=pb.Slot(number=buffer.number, memory=memory)))
@@ -183,7 +183,7 @@ class Server:
             in_step: False if the policy has changed since the last push, which makes a prefetched version useless.
 
         Raises:
-            WorkGivenUp: if the job has ended.
+            WorkAbandoned: if the job has ended.
         """
         prefetched = self._prefetched
         self._prefetched = None
@@ -206,7 +206,7 @@ class Server:
                     if message.work.last:
                         return
                 case "ended" if message.ended.job_id == self._job_id:
-                    raise WorkGivenUp(asks_again=False)
+                    raise WorkAbandoned(should_pull_again=False)
                 case _:
                     await self._on_message(message, payload)
         raise PeerGone(f"{self.stream.address} ended the stream")
@@ -220,7 +220,7 @@ class Server:
     def _receive_in_place(self) -> None:
         """Let the stream write the next answer straight into θ, unless it is shared or needs decoding."""
         if self._codec is None and self._changes is None and self._memory is None:
-            self.stream.destination = partial(bytes_of_chunk, self._values)
+            self.stream.destination = partial(chunk_destination, self._values)
 
     async def push(self, push: pb.Push, chunks: Chunks, pulls_next: bool, buffer: Buffer | None = None) -> None:
         """Send this server's part of a gradient.
@@ -240,7 +240,7 @@ class Server:
             if buffer.number not in self._slots:
                 await self.offer(buffer)
 
-        def framed(start: int, chunk: Array, is_last: bool) -> Message:
+        def frame_chunk(start: int, chunk: Array, is_last: bool) -> Message:
             header.offset = start
             if pulls_next and is_last:
                 self._receive_in_place()
@@ -252,7 +252,7 @@ class Server:
                     self._prefetched = push.version + 1
             return frame(message, chunk)
 
-        await send_chunks(self.stream, chunks, framed)
+        await send_chunks(self.stream, chunks, frame_chunk)
 
     async def pull_rows(
         self, assignment: pb.Assignment, tables: Mapping[str, Table], keys: Mapping[str, Keys]
@@ -260,29 +260,29 @@ class Server:
         """Return the rows of keys that this server holds, by table, shape (n, dim); `tables` is in layout order.
 
         Raises:
-            WorkGivenUp: if the step is obsolete.
+            WorkAbandoned: if the step is obsolete.
             ProtocolError: if the server breaks the protocol.
         """
         dtype = self._part.dtype
         rows = {name: np.empty((keys[name].size, table.dim), dtype) for name, table in tables.items()}
-        asked: deque[tuple[int, Array]] = deque()
+        pending_pulls: deque[tuple[int, Array]] = deque()
         request = partial(pb.PullRows, shard=assignment.shard, term=assignment.term, step=assignment.step)
         for position, (name, table) in enumerate(tables.items()):
-            for block in in_blocks(keys[name].size, self.welcome.chunk_bytes // max(8, table.dim * dtype.itemsize)):
-                if len(asked) == MAX_ASKED:
-                    await self._receive_rows(assignment, *asked.popleft())
+            for block in block_slices(keys[name].size, self.welcome.chunk_bytes // max(8, table.dim * dtype.itemsize)):
+                if len(pending_pulls) == MAX_PENDING_ROW_PULLS:
+                    await self._receive_rows(assignment, *pending_pulls.popleft())
                 self._row_pulls += 1
                 message = pb.TrainRequest(pull_rows=request(table=position, number=self._row_pulls))
                 await self.stream.send(message, keys[name][block])
-                asked.append((self._row_pulls, rows[name][block]))
-        for number, out in asked:
+                pending_pulls.append((self._row_pulls, rows[name][block]))
+        for number, out in pending_pulls:
             await self._receive_rows(assignment, number, out)
         return rows
 
     async def _receive_rows(self, assignment: pb.Assignment, number: int, out: Array) -> None:
         while True:
             if (received := await self.stream.receive()) is None:
-                raise WorkGivenUp(asks_again=False)
+                raise WorkAbandoned(should_pull_again=False)
             message, payload = received
             kind = message.WhichOneof("kind")
             if kind == "rows" and message.rows.number >= number:
@@ -292,11 +292,11 @@ class Server:
                 continue
             await self._on_message(message, payload)
             if kind in ("job", "ended"):
-                raise WorkGivenUp(asks_again=False)
+                raise WorkAbandoned(should_pull_again=False)
             refusal = message.refusal
             if kind == "refusal" and (refusal.shard, refusal.step) == (assignment.shard, assignment.step):
                 # Abandon the step. The server refuses its remaining pulls too, before sending new work.
-                raise WorkGivenUp(asks_again=True)
+                raise WorkAbandoned(should_pull_again=True)
         if message.rows.number > number or payload.nbytes != out.nbytes:
             raise ProtocolError(
                 f"received {payload.nbytes} bytes of rows for pull {message.rows.number};"
@@ -309,7 +309,7 @@ class Server:
         header = partial(pb.PushRows, shard=assignment.shard, term=assignment.term, step=assignment.step)
         for position, name in enumerate(keys):
             row_bytes = 8 + sums[name].shape[1] * sums[name].itemsize
-            for block in in_blocks(keys[name].size, self.welcome.chunk_bytes // row_bytes):
+            for block in block_slices(keys[name].size, self.welcome.chunk_bytes // row_bytes):
                 message = header(table=position, count=block.stop - block.start, offset=block.start)
                 payload = keys[name][block].view(np.uint8), sums[name][block].reshape(-1).view(np.uint8)
                 await self.stream.send(pb.TrainRequest(push_rows=message), np.concatenate(payload))

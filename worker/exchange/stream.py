@@ -80,7 +80,7 @@ class Stream:
         #: The last write on gRPC. If its caller is cancelled, the write continues after the lock is released.
         self._writing: asyncio.Task[None] | None = None
         #: The move to a data channel. Sends wait for it, because it decides which channel the server reads.
-        self._moving: asyncio.Task[None] | None = None
+        self._move_task: asyncio.Task[None] | None = None
         #: When the last message was sent, on the monotonic clock.
         self.last_sent = 0.0
         self._data_channel: DataChannel | None = None
@@ -92,11 +92,11 @@ class Stream:
         #: A read on gRPC whose result `receive` has yet to return.
         self._reading: asyncio.Future[Any] | None = None
         #: Done when the gRPC stream ends. Only set with a data channel.
-        self._ending: asyncio.Future[Any] | None = None
+        self._final_read: asyncio.Future[Any] | None = None
         #: Why the data channel has failed.
-        self._fault: ParamserverError | None = None
+        self._channel_error: ParamserverError | None = None
         #: Done when a message, the end or a fault arrives.
-        self._waiting: asyncio.Future[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
         #: Set when the data channel has sent everything.
         self._drained = asyncio.Event()
         #: None unless the server is a process of this user on this machine.
@@ -109,7 +109,7 @@ class Stream:
         self.memory = None
         if self._data_channel is not None:
             self._data_channel.close()
-        for task in (self._ending, self._reading, self._writing, self._moving):
+        for task in (self._final_read, self._reading, self._writing, self._move_task):
             if task is not None:
                 task.cancel()
         self._call.cancel()
@@ -137,8 +137,8 @@ class Stream:
         Raises:
             grpc.RpcError: if the stream has ended or broken.
         """
-        if self._moving is not None and not self._moving.done():
-            await asyncio.wait([self._moving])
+        if self._move_task is not None and not self._move_task.done():
+            await asyncio.wait([self._move_task])
         if self._data_channel is not None:
             await self._send_on(self._data_channel, messages)
         else:
@@ -161,7 +161,7 @@ class Stream:
         data = self._arrived.popleft() if self._arrived else await self._next()
         if data is grpc.aio.EOF:
             if await self._call.code() is not grpc.StatusCode.OK:
-                raise await self._failure()
+                raise await self._rpc_error()
             return None
         return decode_server_message(data)
 
@@ -174,14 +174,14 @@ class Stream:
         return self._reading.done()
 
     async def _arrives_on_data_channel(self, done: asyncio.Future[Any]) -> bool:
-        assert self._ending is not None
+        assert self._final_read is not None
         done.add_done_callback(self._wake)
         try:
-            while not (self._arrived or self._ending.done() or self._fault or done.done()):
+            while not (self._arrived or self._final_read.done() or self._channel_error or done.done()):
                 await self._wait()
         finally:
             done.remove_done_callback(self._wake)
-        return bool(self._arrived or self._ending.done() or self._fault)
+        return bool(self._arrived or self._final_read.done() or self._channel_error)
 
     async def probe(self, size: int, timeout_s: float) -> None:
         """Send `size` filler bytes over the gRPC connection, and return when the server has them.
@@ -207,8 +207,8 @@ class Stream:
         except OSError as error:
             await self._fall_back(port, error)
             return
-        self._moving = start_task(self._move(connection, port))
-        await _result_of(self._moving)
+        self._move_task = start_task(self._move(connection, port))
+        await _result_of(self._move_task)
         if self._data_channel is None:
             await self._fall_back(port)
 
@@ -221,8 +221,8 @@ class Stream:
                 return
             stack.pop_all()
         connection = Connection(connection.socket) if moved.plain else connection
-        self._ending = start_task(self._call.read())
-        self._ending.add_done_callback(self._on_ending)
+        self._final_read = start_task(self._call.read())
+        self._final_read.add_done_callback(self._on_final_read)
         channel = DataChannel(connection, self._on_message, self._drained.set, self._on_failure)
         channel.allocate = self._allocate
         if moved.pings:
@@ -245,7 +245,7 @@ class Stream:
             if message.HasField("moved"):
                 return message.moved
             self._arrived.append(data)
-        raise await self._failure()
+        raise await self._rpc_error()
 
     def _allocate(self, beginning: memoryview, size: int) -> InPlaceMessage | None:
         """Return the memory for parameters in a large message, if `destination` knows it."""
@@ -262,35 +262,35 @@ class Stream:
         self._wake()
 
     def _wake(self, _cause: object = None) -> None:
-        if self._waiting is not None and not self._waiting.done():
-            self._waiting.set_result(None)
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
     def _note_end(self, _call: Any = None) -> None:
         if not self.ended.done():
             self.ended.set_result(None)
 
     def _on_failure(self, error: ParamserverError) -> None:
-        self._fault = error
+        self._channel_error = error
         self._note_end()
         self._wake()
         self._drained.set()
 
-    def _on_ending(self, _ending: asyncio.Future[Any]) -> None:
+    def _on_final_read(self, _final_read: asyncio.Future[Any]) -> None:
         self._wake()
         self._drained.set()
 
     async def _next(self) -> Any:
         """Wait for the next message; EOF at the end of the stream."""
-        if self._data_channel is None or self._ending is None:
+        if self._data_channel is None or self._final_read is None:
             return await self._read_from_grpc()
         while not self._arrived:
-            if self._ending.done():
+            if self._final_read.done():
                 # Read once more, because the server's last messages may still be in the socket.
                 self._data_channel.read()
                 if not self._arrived:
-                    return self._ending.result()
-            elif self._fault is not None:
-                raise self._fault
+                    return self._final_read.result()
+            elif self._channel_error is not None:
+                raise self._channel_error
             else:
                 await self._wait()
         return self._arrived.popleft()
@@ -302,8 +302,8 @@ class Stream:
         return reading.result()
 
     async def _wait(self) -> None:
-        self._waiting = asyncio.get_running_loop().create_future()
-        await self._waiting
+        self._wakeup = asyncio.get_running_loop().create_future()
+        await self._wakeup
 
     async def _send_on_grpc(self, messages: Sequence[Message]) -> None:
         async with self._write_lock:
@@ -318,21 +318,21 @@ class Stream:
                     await _result_of(self._writing)
                 except asyncio.InvalidStateError:
                     # gRPC raises this if another task has already seen the stream break.
-                    raise await self._failure() from None
+                    raise await self._rpc_error() from None
 
     async def _send_on(self, channel: DataChannel, messages: Sequence[Message]) -> None:
-        assert self._ending is not None
+        assert self._final_read is not None
         channel.outbox.append(messages)
         channel.flush()
-        while not channel.is_drained and not self._ending.done() and self._fault is None:
+        while not channel.is_drained and not self._final_read.done() and self._channel_error is None:
             self._drained.clear()
             await self._drained.wait()
-        if self._ending.done():
-            raise await self._failure()
-        if self._fault is not None:
-            raise self._fault
+        if self._final_read.done():
+            raise await self._rpc_error()
+        if self._channel_error is not None:
+            raise self._channel_error
 
-    async def _failure(self) -> grpc.aio.AioRpcError:
+    async def _rpc_error(self) -> grpc.aio.AioRpcError:
         code = await self._call.code()
         details = await self._call.details()
         if code is grpc.StatusCode.OK:

@@ -69,8 +69,8 @@ class Callee:
         if call.method == "gradient":
             return _packed_gradient(computation, *call.arguments)
         if call.method == "copied_gradient":
-            theta, shard, step, forms = call.arguments
-            out = {name: np.empty(*form) for name, form in forms.items()}
+            theta, shard, step, shapes_and_dtypes = call.arguments
+            out = {name: np.empty(*shape_and_dtype) for name, shape_and_dtype in shapes_and_dtypes.items()}
             return _packed_gradient(computation, theta, shard, step, out), out
         member = getattr(computation, call.method)
         return member(*call.arguments) if callable(member) else member

@@ -32,7 +32,7 @@ from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.processes.calls import Call, Reply, Setup, dumps
 from paramserver.worker.runner import Runner
 
-_POLL_S = 0.02
+_RESTART_POLL_INTERVAL_S = 0.02
 
 
 class ComputingProcess(Supervised):
@@ -109,7 +109,7 @@ class ComputingProcess(Supervised):
                     f"{self.exit_reason()} at {label}, and has had all its {MAX_RESTARTS} restarts. The model or the "
                     "data probably kills the process, for example because memory runs out or a C library crashes"
                 )
-            time.sleep(_POLL_S)
+            time.sleep(_RESTART_POLL_INTERVAL_S)
 
     def stop(self) -> None:
         """Kill the process."""
@@ -163,8 +163,8 @@ class ProcessRunner(Runner):
                 computation.call, shard, label, "gradient", theta, shard, step, out
             )
             return gradient
-        forms = {name: (values.shape, values.dtype) for name, values in out.items()}
-        arguments = "copied_gradient", theta, shard, step, forms
+        shapes_and_dtypes = {name: (values.shape, values.dtype) for name, values in out.items()}
+        arguments = "copied_gradient", theta, shard, step, shapes_and_dtypes
         copied: tuple[Gradient, dict[str, Array]] = await self.in_thread(computation.call, shard, label, *arguments)
         for name, values in copied[1].items():
             out[name][...] = values

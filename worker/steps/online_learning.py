@@ -24,7 +24,7 @@ from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.worker.data.job_data import JobData
 
 #: 2⁶⁴ divided by the golden ratio. The highest bits of a product with it differ even for neighbouring keys.
-_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+_HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 
 
 class IndexedBatch(NamedTuple):
@@ -47,7 +47,7 @@ class OnlineLearning:
         #: For each shard, the step and examples from the last call of `keys`.
         self._indexed: dict[int, tuple[int, IndexedBatch]] = {}
         #: For each shard, the next step and its prefetched examples.
-        self._ahead: dict[int, tuple[int, Future[IndexedBatch | None]]] = {}
+        self._prefetched: dict[int, tuple[int, Future[IndexedBatch | None]]] = {}
         self._reader = ThreadPoolExecutor(1, "read-ahead")
 
     def batch(self, shard: int, step: int) -> Batch:
@@ -57,7 +57,7 @@ class OnlineLearning:
 
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         """Return the distinct keys of the rows that (shard, step) needs, by table."""
-        ahead = self._ahead.pop(shard, None)
+        ahead = self._prefetched.pop(shard, None)
         indexed = ahead[1].result() if ahead is not None and ahead[0] == step else None
         indexed = indexed or self._indexed_batch(shard, step)
         self._indexed[shard] = step, indexed
@@ -82,13 +82,13 @@ class OnlineLearning:
         with self._data.in_step(shard, step):
             loss = checked_loss(call(self._model, "learn", new, indexed.places, indexed.batch, rate))
         # Read the next examples while the server applies this step.
-        self._ahead[shard] = step + 1, self._reader.submit(self._read_ahead, shard, step + 1)
+        self._prefetched[shard] = step + 1, self._reader.submit(self._read_ahead, shard, step + 1)
         return loss, {name: theta[name] - new[name] for name in theta}, indexed.batch.n
 
     def forget(self, shard: int) -> None:
         """Free the examples of a shard."""
         self._indexed.pop(shard, None)
-        self._ahead.pop(shard, None)
+        self._prefetched.pop(shard, None)
 
     def _read_ahead(self, shard: int, step: int) -> IndexedBatch | None:
         return self._indexed_batch(shard, step) if self._data.has_read(shard) else None
@@ -117,11 +117,11 @@ def unique_keys(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
     unique = np.empty(keys.size, np.uint64)
     places = np.empty(keys.size, np.int32)
     count = _compiled_distinct()(keys.ravel().view(np.uint64), slots, np.uint64(64 - bits), unique, places)
-    different = unique[:count].view(np.int64)
-    order = np.argsort(different)
+    distinct_keys = unique[:count].view(np.int64)
+    order = np.argsort(distinct_keys)
     ranks = np.empty(count, np.int32)
     ranks[order] = np.arange(count, dtype=np.int32)
-    return different[order], ranks[places].reshape(keys.shape)
+    return distinct_keys[order], ranks[places].reshape(keys.shape)
 
 
 @lru_cache
@@ -138,7 +138,7 @@ def _distinct(keys: Any, slots: Any, shift: Any, unique: Any, places: Any) -> in
     count = 0
     mask = slots.size - 1
     for i in range(keys.size):
-        slot = np.int64((keys[i] * _GOLDEN) >> shift)
+        slot = np.int64((keys[i] * _HASH_MULTIPLIER) >> shift)
         while slots[slot] >= 0 and unique[slots[slot]] != keys[i]:
             slot = (slot + 1) & mask
         if slots[slot] < 0:

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class WorkerContext:
-    """The options of a worker, and its means to read the output of its processes and to send it to the server."""
+    """A worker's options, the pipes from its child processes, and its reporting channel to the server."""
 
     options: WorkerOptions
     #: The key of the run; empty for the user's key.
@@ -51,7 +51,7 @@ class WorkerContext:
 
 
 def in_background(function: Callable[[], T]) -> Future[T]:
-    """Call a function in a thread that does not keep the program from ending, unlike that of an executor."""
+    """Call a function in a daemon thread. An executor's thread would keep the program from exiting."""
     future = Future[T]()
 
     def call() -> None:

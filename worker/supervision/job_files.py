@@ -19,10 +19,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.logs import is_routine_line
 from paramserver.worker.supervision.context import WorkerContext
-from paramserver.worker.supervision.pipes import START_AGAIN, STDERR, STDOUT, PipedProcess
+from paramserver.worker.supervision.pipes import RESTART_EXIT_STATUS, STDERR, STDOUT, PipedProcess
 
 #: A process that has not ended this long after its job, or after SIGTERM, is killed.
-GRACE_S = 2.0
+SHUTDOWN_GRACE_S = 2.0
 
 #: The environment variable with the random prefix of notes. It keeps a model's output from being mistaken for one.
 _TOKEN_VARIABLE = "PARAMSERVER_NOTE"
@@ -41,7 +41,7 @@ class JobProcess(PipedProcess):
         self._supervisor = Supervisor(
             restarts=context.options.restarts, report=lambda text: context.notify(self.job_id, text)
         )
-        #: The job whose deaths the supervisor counts.
+        #: The job for which the supervisor is counting crashes.
         self._counted_job_id = ""
         super().__init__(f"the job process of worker {context.options.name}", context.pipes)
 
@@ -73,7 +73,7 @@ class JobProcess(PipedProcess):
             return
         self.attempt = self.attempt or response.attempt
         if (response.job_id, response.attempt) != (self.job_id, self.attempt):
-            self._deadline = min(self._deadline, time.monotonic() + GRACE_S)
+            self._deadline = min(self._deadline, time.monotonic() + SHUTDOWN_GRACE_S)
         elif (reason := response.restart.get(self._context.options.name)) and request.attempt:
             self.kill(reason)
 
@@ -87,11 +87,11 @@ class JobProcess(PipedProcess):
             self.kill()
         if (status := self.collect()) is None:
             return None
-        # With a job, any exit status may come from the user's code.
+        # During a job, trust only an announced exit, because the user's code can exit with any status.
         is_deliberate = "exit_status" in self._notes or (status >= 0 and not self.job_id)
-        # A signal can still kill a process that has finished its work and announced its status.
+        # Prefer the announced status, because a signal can still kill a process after it has finished.
         status = int(self._notes.get("exit_status", status))
-        if is_deliberate and status != START_AGAIN:
+        if is_deliberate and status != RESTART_EXIT_STATUS:
             return status
         if is_ending or (is_overdue and self._context.options.once):
             return None
@@ -112,7 +112,7 @@ class JobProcess(PipedProcess):
     def end(self) -> None:
         """Ask the process to end, and kill it if it does not."""
         self.process.terminate()
-        self._deadline = min(self._deadline, time.monotonic() + GRACE_S)
+        self._deadline = min(self._deadline, time.monotonic() + SHUTDOWN_GRACE_S)
 
     def _on_stdout(self, data: bytes) -> None:
         for note in self._note_pattern.findall(data):
@@ -127,7 +127,7 @@ class JobProcess(PipedProcess):
 
     def _forward(self, stream: pb.Output.Stream, data: bytes, for_owner: bytes) -> None:
         context = self._context
-        # The job continues if the log is on a full disk.
+        # Ignore write errors, so that a full log disk does not stop the job.
         with suppress(OSError, ValueError):
             file = sys.stdout if stream == STDOUT else sys.stderr
             file.buffer.write(data)

@@ -36,6 +36,6 @@ def _check(job: Job, access: Access) -> None:
     for name, source in sources.items():
         if source.digest not in job.versions.values():
             raise ModelError(f"{name} in {base} is not the file that was submitted: copy that file to this machine")
-    # Otherwise a member could run any program in the folder, with any arguments.
+    # Require the script to use paramserver. Otherwise a member could run any program in the folder with any arguments.
     if access.is_restricted and not any(b"paramserver" in source.file.read_bytes() for source in sources.values()):
         raise ModelError(f"neither {job.task.use} nor the files that it imports use paramserver")

@@ -19,7 +19,7 @@ STDERR = pb.Output.STREAM_STDERR
 NOTICE = pb.Output.STREAM_NOTICE
 
 #: The exit status with which a process asks to be replaced at once. It is EX_TEMPFAIL of sysexits.h.
-START_AGAIN = 75
+RESTART_EXIT_STATUS = 75
 
 #: A read of this size empties a pipe. The size also limits the length of a line.
 _READ_BYTES = 1 << 20
@@ -67,7 +67,7 @@ class PipedProcess(Supervised):
         """Return the exit status; None while the process runs. After its end, kill its group and read the rest."""
         if not self._is_collected and self.process.poll() is not None:
             self._is_collected = True
-            # The workers of a DataLoader would keep the connection to the server open.
+            # Kill leftover children, such as DataLoader workers, which would keep the server connection open.
             kill_process_group(self.process)
             read_pipes(self._pipes, 0)
             self._on_stderr_lines([self._partial_line] if self._partial_line else [])
@@ -83,7 +83,7 @@ class PipedProcess(Supervised):
         if not self._is_collected:
             self._kill_reason = reason
             kill_process_group(self.process)
-            # A process that hangs again and again must use up its restarts, however long it has lived.
+            # Discount the uptime, so that a process that keeps hanging uses up its restarts however long it ran.
             self.started_at = float("inf")
 
     def exit_reason(self) -> str:

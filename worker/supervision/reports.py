@@ -21,17 +21,17 @@ from paramserver.wire.transport.grpc_channels import PINGS, open_channel
 
 log = logging.getLogger(__name__)
 
-#: Maximum size of the output that waits for the server. Beyond it, the oldest output is dropped.
-_UNSENT_BYTES = 1 << 21
+#: Maximum size of the output buffered for the server. Beyond this, the oldest output is dropped.
+_MAX_UNSENT_BYTES = 1 << 21
 
 #: Memory that a piece of output needs besides its data.
-_PIECE_BYTES = 256
+_PIECE_OVERHEAD_BYTES = 256
 
 #: Pause after a report that got no answer.
-_RETRY_S = 0.25
+_RETRY_DELAY_S = 0.25
 
 #: Timeout of a report, long enough for the largest one on a slow link. Pings detect a lost server sooner.
-_ANSWER_S = 120.0
+_REPORT_TIMEOUT_S = 120.0
 
 
 class Reports:
@@ -51,7 +51,7 @@ class Reports:
         #: Pieces of output with the ids of their jobs, the oldest first.
         self.unsent: deque[tuple[str, pb.Output]] = deque()
         self._unsent_bytes = 0
-        # A worker that is restarted under the same name must continue with higher numbers.
+        # Start the sequence numbers from the clock, so that they keep increasing if the worker restarts.
         self._number = time.time_ns() // 1000
         #: When the last answered report was made.
         self.answered_at = self._sent_at = time.monotonic()
@@ -63,12 +63,12 @@ class Reports:
         if data:
             self._number += 1
             self.unsent.append((job_id, pb.Output(number=self._number, process=process, stream=stream, data=data)))
-            self._unsent_bytes += len(data) + _PIECE_BYTES
-            while self._unsent_bytes > _UNSENT_BYTES:
+            self._unsent_bytes += len(data) + _PIECE_OVERHEAD_BYTES
+            while self._unsent_bytes > _MAX_UNSENT_BYTES:
                 self._drop_oldest()
 
     def _drop_oldest(self) -> None:
-        self._unsent_bytes -= len(self.unsent.popleft()[1].data) + _PIECE_BYTES
+        self._unsent_bytes -= len(self.unsent.popleft()[1].data) + _PIECE_OVERHEAD_BYTES
 
     def send_soon(self) -> None:
         """Send the next report without a pause, unless the server is unreachable."""
@@ -78,12 +78,12 @@ class Reports:
     @property
     def is_waiting(self) -> bool:
         """Whether an answer is expected at any moment."""
-        return self._call is not None and time.monotonic() < self._sent_at + _RETRY_S
+        return self._call is not None and time.monotonic() < self._sent_at + _RETRY_DELAY_S
 
     @property
     def is_full(self) -> bool:
-        """Whether the worker should let its processes wait, instead of dropping output that the server would take."""
-        return self._unsent_bytes > _UNSENT_BYTES // 2 and self.error is None and self._call is not None
+        """Whether to apply backpressure to the processes, instead of dropping output that the server would accept."""
+        return self._unsent_bytes > _MAX_UNSENT_BYTES // 2 and self.error is None and self._call is not None
 
     def exchange(self, report: Callable[[], pb.ReportRequest]) -> tuple[pb.ReportRequest, pb.ReportResponse] | None:
         """Send a report if one is due. Return the last one with its answer, once that has arrived."""
@@ -100,14 +100,14 @@ class Reports:
             self.error = error if isinstance(error, Unreachable) else from_rpc_error(error, self.address)
             if type(self.error) in (Busy, RequestError) and str(self.error) != previous_error:
                 log.warning("the server refuses this worker's reports: %s", self.error)
-            self._due_at = now + _RETRY_S
-            # The server may come back with another address or key.
+            self._due_at = now + _RETRY_DELAY_S
+            # Reconnect next time, because the server may come back with a different address or key.
             self.close()
         return None
 
     @property
     def _is_behind(self) -> bool:
-        return self._unsent_bytes > _UNSENT_BYTES // 8
+        return self._unsent_bytes > _MAX_UNSENT_BYTES // 8
 
     def _send(self, request: pb.ReportRequest) -> None:
         if self._channel is None:
@@ -123,7 +123,7 @@ class Reports:
         request.output.extend(output for _, output in takewhile(lambda each: each[0] == request.job_id, self.unsent))
         stub = WorkerServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._request = request
-        self._call = stub.Report.future(request, timeout=_ANSWER_S)
+        self._call = stub.Report.future(request, timeout=_REPORT_TIMEOUT_S)
 
     def _receive(self) -> pb.ReportResponse:
         response: pb.ReportResponse = self._call.result()

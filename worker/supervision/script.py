@@ -21,17 +21,17 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import NOTICE_PREFIX
-from paramserver.worker.project import close_project, open_project, why_missing
+from paramserver.worker.project import close_project, missing_file_hint, open_project
 from paramserver.worker.supervision.context import WorkerContext, in_background
 from paramserver.worker.supervision.own_copy import why_refused
-from paramserver.worker.supervision.pipes import NOTICE, START_AGAIN, STDERR, STDOUT, PipedProcess
+from paramserver.worker.supervision.pipes import NOTICE, RESTART_EXIT_STATUS, STDERR, STDOUT, PipedProcess
 
 #: Time for a process to save its state after SIGTERM.
-GRACE_S = 10.0
+SHUTDOWN_GRACE_S = 10.0
 
-_RETRY_S = 0.5
+_RETRY_DELAY_S = 0.5
 
-_STARTUP = str(Path(__file__).with_name("startup"))
+_STARTUP_FOLDER = str(Path(__file__).with_name("startup"))
 
 T = TypeVar("T")
 
@@ -63,8 +63,8 @@ class ScriptProcess(PipedProcess):
         self.id = f"{context.options.name}/{self._number}#{os.urandom(4).hex()}"
         #: When the process ended without being restarted; infinite until then.
         self.ended_at = math.inf
-        self._tail = b""
-        # A launcher such as torchrun starts a worker with one process for each GPU.
+        self._stderr_tail = b""
+        # With a single process, inherit LOCAL_RANK: a launcher such as torchrun starts one such worker per GPU.
         rank = os.environ.get("LOCAL_RANK", "0") if context.options.processes == 1 else str(self._number)
         variables = {
             "PARAMSERVER_SERVER": context.options.server,
@@ -73,7 +73,7 @@ class ScriptProcess(PipedProcess):
         }
         variables |= {"LOCAL_RANK": rank, **dict.fromkeys(ONE_THREAD, str(script.threads)), **context.environment}
         variables["PARAMSERVER_SHARDS"] = str(script.shards)
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP, os.environ.get("PYTHONPATH")]))
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [_STARTUP_FOLDER, os.environ.get("PYTHONPATH")]))
         folder = self._folder
         file = self._job.task.use
         if (
@@ -87,17 +87,19 @@ class ScriptProcess(PipedProcess):
         popen_options = self._popen_options({"PYTHONHASHSEED": "0"} | child_environment(variables), folder)
         return start_command([sys.executable, *target, *script.arguments], **popen_options)
 
-    def report(self, main: str, shows_end: bool) -> pb.ProcessReport:
-        """Describe the process; without `shows_end`, as if it were still running."""
+    def report(self, main: str, reports_exit: bool) -> pb.ProcessReport:
+        """Describe the process; without `reports_exit`, as if it were still running."""
         report = pb.ProcessReport(name=self.id, is_main=self.id == main)
-        if shows_end and self.ended_at < math.inf:
+        if reports_exit and self.ended_at < math.inf:
             report.exit_status = self.process.returncode
         if report.exit_status:
-            start = self._tail.find(_TRACEBACK)
-            text = self._tail[start:] if start >= 0 else b"\n".join(self._tail.splitlines()[-_TAIL_LINES:])
+            start = self._stderr_tail.find(_TRACEBACK)
+            text = (
+                self._stderr_tail[start:] if start >= 0 else b"\n".join(self._stderr_tail.splitlines()[-_TAIL_LINES:])
+            )
             report.error = text.decode(errors="replace").rstrip()
             if self._job.project:
-                report.error += why_missing(self._folder, report.error)
+                report.error += missing_file_hint(self._folder, report.error)
         return report
 
     def _on_stdout(self, data: bytes) -> None:
@@ -107,7 +109,7 @@ class ScriptProcess(PipedProcess):
         add = partial(self._context.reports.add, self._job_id, self.id)
         text = b"".join(line for line in lines if not line.startswith(_NOTICE_PREFIX))
         add(STDERR, text)
-        self._tail = (self._tail + text)[-_TAIL_BYTES:]
+        self._stderr_tail = (self._stderr_tail + text)[-_TAIL_BYTES:]
         for line in lines:
             if line.startswith(_NOTICE_PREFIX):
                 add(NOTICE, line.removeprefix(_NOTICE_PREFIX).rstrip())
@@ -142,9 +144,9 @@ class Script:
         #: Where the processes run; None if none may start.
         self._folder: Path | None = None
         #: The download of the project; None if the worker runs its own copy.
-        self._opening: Future[Path] | None = None
+        self._project_download: Future[Path] | None = None
         #: The upload of the main process's files, or the removal of the folder; None until it begins.
-        self._closing: Future[str] | None = None
+        self._project_cleanup: Future[str] | None = None
         self._is_closed = False
         options = context.options
         if options.site or options.shards:
@@ -152,7 +154,7 @@ class Script:
         elif job.script.is_running:
             return
         elif options.accepts_code and job.project:
-            self._opening = self._transfer(
+            self._project_download = self._transfer(
                 partial(open_project, context.options.server, job_id, job, context.options.access.base)
             )
         else:
@@ -166,9 +168,9 @@ class Script:
         return self._deadline < math.inf
 
     def report(self) -> pb.ReportRequest:
-        """Describe the processes. One that the worker has ended is left out: its status says nothing of the job."""
+        """Describe the processes, except any that the worker terminated: their exit status is not the job's fault."""
         children = [child for child in self._children if child.alive or not self.is_ending]
-        processes = [child.report(self._main_id, self._shows_end(child)) for child in children]
+        processes = [child.report(self._main_id, self._should_report_exit(child)) for child in children]
         return pb.ReportRequest(
             job_id=self.job_id,
             attempt=self.attempt,
@@ -177,9 +179,9 @@ class Script:
             planned=self._planned_processes,
         )
 
-    def _shows_end(self, child: ScriptProcess) -> bool:
-        """Hide an end until the files are returned, or it is certain that the process is not the main one."""
-        if self._opening is None or (child.process.returncode or 0) < 0:
+    def _should_report_exit(self, child: ScriptProcess) -> bool:
+        """Return whether to report a child's exit: not until the files are uploaded, if it may be the main process."""
+        if self._project_download is None or (child.process.returncode or 0) < 0:
             return True
         return self._is_closed if child.id == self._main_id else child.ended_at < self._context.reports.answered_at
 
@@ -188,9 +190,9 @@ class Script:
         is_new_attempt = response.attempt != self.attempt
         if self.is_ending:
             return
-        if self._closing is not None or self._refusal:
+        if self._project_cleanup is not None or self._refusal:
             if is_new_attempt or any(child.id in response.restart for child in self._children):
-                # The worker begins again with a new `Script`.
+                # End this `Script`, so that the worker starts over with a new one.
                 self.end()
             return
         self.attempt = response.attempt
@@ -202,7 +204,7 @@ class Script:
             if has_ended and (reason or is_new_attempt):
                 self._context.notify(self.job_id, reason)
                 self._supervisor.forget(child)
-                with self._starting():
+                with self._handling_start_errors():
                     child.start_again()
                 if self.is_ending:
                     return
@@ -212,34 +214,34 @@ class Script:
     def end(self) -> None:
         """Ask the processes to end."""
         if not self.is_ending:
-            self._deadline = time.monotonic() + GRACE_S
+            self._deadline = time.monotonic() + SHUTDOWN_GRACE_S
             for child in self._children:
                 child.process.terminate()
 
     def supervise(self) -> bool:
         """Start and restart processes. Return False once they have all ended after `end`."""
-        if self._closing is not None and self._closing.done() and not self._is_closed:
-            self._on_project_closed(self._closing)
-        if self._opening is not None and self._opening.done() and self._folder is None:
-            if error := self._opening.exception():
+        if self._project_cleanup is not None and self._project_cleanup.done() and not self._is_closed:
+            self._on_project_closed(self._project_cleanup)
+        if self._project_download is not None and self._project_download.done() and self._folder is None:
+            if error := self._project_download.exception():
                 self._refusal = str(error)
             else:
-                self._folder = self._opening.result()
+                self._folder = self._project_download.result()
         if self.is_ending:
             return self._wind_down()
-        if self._folder is not None and self._closing is None and not self._refusal:
-            with self._starting():
+        if self._folder is not None and self._project_cleanup is None and not self._refusal:
+            with self._handling_start_errors():
                 self._keep_running(self._folder)
         return True
 
     @contextmanager
-    def _starting(self) -> Iterator[None]:
+    def _handling_start_errors(self) -> Iterator[None]:
         """Keep the worker alive if the system refuses to start a process, for example for very long arguments."""
         try:
             yield
         except (OSError, ValueError) as error:
             if self._children:
-                # The worker begins again with a new `Script`, instead of leaving the others unsupervised.
+                # Start over with a new `Script`, instead of leaving the other processes unsupervised.
                 self._context.notify(self.job_id, f"a process cannot be started: {error}")
                 self.end()
             else:
@@ -254,7 +256,7 @@ class Script:
             context.reports.send_soon()
         for child in self._children:
             if child.ended_at == math.inf and (status := child.collect()) is not None:
-                if status == START_AGAIN:
+                if status == RESTART_EXIT_STATUS:
                     child.start_again()
                 elif status >= 0 or not self._supervisor.keep_running(child):
                     child.ended_at = time.monotonic()
@@ -264,10 +266,10 @@ class Script:
                 self._close_project(returns=True)
 
     def _close_project(self, returns: bool) -> None:
-        if self._opening is not None and self._folder is not None and self._closing is None:
+        if self._project_download is not None and self._folder is not None and self._project_cleanup is None:
             was_main = any(child.id == self._main_id for child in self._children)
             arguments = self._context.options.server, self.job_id, self._folder, was_main, returns
-            self._closing = self._transfer(partial(close_project, *arguments))
+            self._project_cleanup = self._transfer(partial(close_project, *arguments))
 
     def _transfer(self, function: Callable[[], T]) -> Future[T]:
         """Call a function in the background, and again for as long as the server is unreachable."""
@@ -276,7 +278,7 @@ class Script:
             while not self.is_ending:
                 with suppress(Unreachable):
                     return function()
-                time.sleep(_RETRY_S)
+                time.sleep(_RETRY_DELAY_S)
             return function()
 
         return in_background(retry)
@@ -295,4 +297,8 @@ class Script:
         if None in [child.collect() for child in self._children]:
             return True
         self._close_project(returns=False)
-        return self._closing is not None and not self._is_closed and time.monotonic() < self._deadline + GRACE_S
+        return (
+            self._project_cleanup is not None
+            and not self._is_closed
+            and time.monotonic() < self._deadline + SHUTDOWN_GRACE_S
+        )

@@ -25,18 +25,18 @@ if TYPE_CHECKING:
     from paramserver.worker.supervision.script import Script
 
 #: The processes of a script end if the server has not named their job for this long.
-ORPHANED_S = 600.0
+ORPHAN_TIMEOUT_S = 600.0
 
-#: How long a worker that ends waits for the server to accept the last output.
-_LAST_REPORT_S = 1.0
+#: How long an exiting worker waits for the server to accept its last output.
+_LAST_REPORT_TIMEOUT_S = 1.0
 
-#: The usual pause of the loop.
-_PAUSE_S = 0.05
-#: The pause of the loop while an answer is expected.
-_SHORT_PAUSE_S = 0.005
+#: The normal polling interval.
+_POLL_INTERVAL_S = 0.05
+#: The polling interval while a response is expected.
+_FAST_POLL_INTERVAL_S = 0.005
 
 
-def status_after(ended: pb.JobEnded) -> int:
+def report_exit_status(ended: pb.JobEnded) -> int:
     """Return the exit status of a worker with `--once`, and print the reason for a failure."""
     if ended.status in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED):
         return 0
@@ -75,7 +75,7 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
         #: The last job and attempt that the server has named.
         self._last_attempt = ("", 0.0)
         #: When the server last named the script's job as the running one.
-        self._named_at = time.monotonic()
+        self._job_confirmed_at = time.monotonic()
         #: Why the last job could not be prepared; usually empty.
         self._refusal = ""
         self._is_stopped = False
@@ -117,21 +117,23 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
             self._end()
         if self._status is not None:
             return self._status
-        # A scheduler that has stopped a worker with `--once` should start another one.
+        # With `--once`, exit with a non-zero status, so that the scheduler starts a replacement.
         return 128 + signal.SIGTERM if self._once else 0
 
     def _poll(self, is_ending: bool) -> None:
         if self._reports.is_full and self._reports.is_waiting:
-            time.sleep(_SHORT_PAUSE_S)
+            time.sleep(_FAST_POLL_INTERVAL_S)
         else:
-            read_pipes(self._pipes, _SHORT_PAUSE_S if self._reports.is_waiting or is_ending else _PAUSE_S)
+            read_pipes(
+                self._pipes, _FAST_POLL_INTERVAL_S if self._reports.is_waiting or is_ending else _POLL_INTERVAL_S
+            )
         if self._is_stopped and not is_ending:
-            # A scheduler signals all processes at once, and their exit statuses are no failures.
+            # Skip supervision: a scheduler signals all processes at once, and those exits are not failures.
             return
         status = None if self._job_process is None else self._job_process.supervise(is_ending)
         if self._status is None:
             self._status = status
-        if self._script is not None and time.monotonic() > self._named_at + ORPHANED_S:
+        if self._script is not None and time.monotonic() > self._job_confirmed_at + ORPHAN_TIMEOUT_S:
             self._script.end()
         if self._script is not None and not self._script.supervise():
             self._script = None
@@ -156,10 +158,10 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
             self._job_process.on_response(request, response)
         is_over = response.HasField("ended")
         if is_over and self._once and self._is_last_job(request.job_id):
-            self._status = status_after(response.ended)
+            self._status = report_exit_status(response.ended)
         elif script is not None:
             if response.job_id == script.job_id and not is_over:
-                self._named_at = time.monotonic()
+                self._job_confirmed_at = time.monotonic()
                 script.on_response(response)
             elif (is_over and request.job_id == script.job_id) or response.job_id:
                 script.end()
@@ -168,7 +170,7 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
                 self._refusal = ""
                 self._begin_job(response)
             except Exception as error:
-                # Whatever is wrong with one job, the worker must be there for the next.
+                # Refuse the job instead of crashing, so that the worker survives for the next one.
                 self._last_attempt = (response.job_id, response.attempt)
                 self._refusal = f"the job cannot start: {error!r}"
                 self._context.log(f"job {response.job_id}: {self._refusal}")
@@ -183,13 +185,13 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
     def _begin_job(self, response: pb.ReportResponse) -> None:
         is_script = self._only_job is not None or "script" in json.loads(response.job_json)
         if is_script and self._job_process is not None and self._job_process.job_id:
-            # The process of the last job has to end first.
+            # Wait until the previous job's process has exited.
             return
         self._last_attempt = (response.job_id, response.attempt)
-        self._named_at = time.monotonic()
+        self._job_confirmed_at = time.monotonic()
         if not is_script:
             return
-        # These modules load numpy, which would delay the start of every worker.
+        # Import lazily: these modules load numpy, which would slow down the start of every worker.
         from paramserver.wire.job.schema import Job
         from paramserver.worker.supervision.script import Script
 
@@ -211,7 +213,7 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
             self._job_process.end()
         while self._script is not None or (self._job_process is not None and self._job_process.alive):
             self._poll(is_ending=True)
-        deadline = time.monotonic() + _LAST_REPORT_S
+        deadline = time.monotonic() + _LAST_REPORT_TIMEOUT_S
         while self._reports.unsent and self._reports.error is None and time.monotonic() < deadline:
             self._reports.send_soon()
             self._poll(is_ending=True)

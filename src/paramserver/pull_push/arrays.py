@@ -63,13 +63,13 @@ def first_parameters(
 
 def _finite_copy(name: str, value: Any, dtype: str) -> Array:
     with np.errstate(over="ignore"):
-        array = _numbers(f"init {name!r}", value).astype(dtype, order="C")
+        array = _as_numeric_array(f"init {name!r}", value).astype(dtype, order="C")
     if not is_finite(array):
         raise NotFinite(f"init {name!r} holds {array[~np.isfinite(array)][0]}, but all values must be finite")
     return array
 
 
-def _numbers(label: str, value: Any) -> Array:
+def _as_numeric_array(label: str, value: Any) -> Array:
     try:
         array = np.asarray(as_numpy(value))
     except ValueError:
@@ -85,13 +85,13 @@ def checked_keys(table: str, keys: Any) -> Keys:
     Raises:
         ModelError: if they are not whole numbers.
     """
-    array = _numbers(f"the list of keys for table {table!r}", keys)
+    array = _as_numeric_array(f"the list of keys for table {table!r}", keys)
     if array.size and array.dtype.kind == "f":
         raise ModelError(f"the keys for table {table!r} have the type {array.dtype}, but must be 64-bit integers")
     return array.astype(np.int64, order="C")
 
 
-def wanted_rows(rows: Any) -> dict[str, DistinctKeys]:
+def parse_row_keys(rows: Any) -> dict[str, DistinctKeys]:
     """Return the distinct keys of each table in the argument `rows`.
 
     Raises:
@@ -144,14 +144,14 @@ def write_gradient(
     wanted = {}
     with np.errstate(over="ignore", invalid="ignore"):
         for name, view in out.items():
-            values = _gradient_of(name, gradient[name], view.shape, dtype)
+            values = _checked_gradient(name, gradient[name], view.shape, dtype)
             _check_finite(name, values, np.multiply(values, samples, out=view))
         for name, table in tables.items():
             pair = gradient.get(name, (NO_KEYS, np.empty((0, table.dim), dtype)))
             if not isinstance(pair, tuple | list) or len(pair) != 2:
                 raise ModelError(f"{name!r} is a table, so its gradient must be a pair (keys, gradients)")
             keys = DistinctKeys.of(checked_keys(name, pair[0]))
-            values = _gradient_of(name, pair[1], (*keys.shape, table.dim), dtype)
+            values = _checked_gradient(name, pair[1], (*keys.shape, table.dim), dtype)
             rows[name] = keys.gather(values, samples)
             wanted[name] = keys
             _check_finite(name, values, rows[name])
@@ -166,8 +166,8 @@ def _check_gradient_names(gradient: Any, tensors: Collection[str], tables: Colle
             raise ModelError(f"the gradient lacks {name!r}: it needs every tensor of init, with zeros if necessary")
 
 
-def _gradient_of(name: str, value: Any, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
-    array = value if type(value) is np.ndarray else _numbers(f"gradient {name!r}", value)
+def _checked_gradient(name: str, value: Any, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
+    array = value if type(value) is np.ndarray else _as_numeric_array(f"gradient {name!r}", value)
     if not hasattr(value, "dtype"):
         # Convert Python numbers and lists silently, since they have no dtype of their own.
         array = array.astype(dtype)

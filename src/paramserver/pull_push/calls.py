@@ -32,12 +32,12 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 #: A wait is logged only after this many seconds.
-QUIET_S = 2.0
+LOG_WAIT_AFTER_S = 2.0
 
 #: The same reason for waiting is logged again after this many seconds.
-REMIND_S = 60.0
+REMINDER_INTERVAL_S = 60.0
 
-_PAUSE_S = 0.1
+_RETRY_DELAY_S = 0.1
 
 
 class Calls:
@@ -51,8 +51,8 @@ class Calls:
         self.timeout_s = timeout_s
         self._logged_at: dict[str, float] = {}
         #: The addresses of all servers, the coordinator first.
-        self.addresses = self.repeat(lambda: addresses_of(server), Unreachable)
-        self.repeat(self._check_key_exists, Unreachable)
+        self.addresses = self.retry(lambda: addresses_of(server), Unreachable)
+        self.retry(self._check_key_exists, Unreachable)
         self._connect()
 
     def _check_key_exists(self) -> None:
@@ -87,7 +87,7 @@ class Calls:
         # These calls have no deadline, because the server may be writing a large snapshot. Pings notice a dead server.
         return RetryPolicy(self._locate, self.timeout_s, reconnect=self._reconnect).call(lambda _left_s: attempt())
 
-    def repeat(self, attempt: Callable[[], T], temporary: type[Exception]) -> T:
+    def retry(self, attempt: Callable[[], T], temporary: type[Exception]) -> T:
         """Retry `attempt` for up to `timeout_s` seconds while it raises a `temporary` error, and log why."""
         began = time.monotonic()
         while True:
@@ -97,13 +97,13 @@ class Calls:
                 if time.monotonic() >= began + self.timeout_s:
                     raise
                 self.log_wait(f"waiting: {error}", began)
-            time.sleep(_PAUSE_S)
+            time.sleep(_RETRY_DELAY_S)
 
     def log_wait(self, message: str, began: float) -> None:
         """Log why the program has waited since `began`, unless the wait is short or the reason is not new."""
         now = time.monotonic()
-        if now >= began + QUIET_S and now >= self._logged_at.get(message, -math.inf) + REMIND_S:
-            self._logged_at = {text: at for text, at in self._logged_at.items() if now < at + REMIND_S}
+        if now >= began + LOG_WAIT_AFTER_S and now >= self._logged_at.get(message, -math.inf) + REMINDER_INTERVAL_S:
+            self._logged_at = {text: at for text, at in self._logged_at.items() if now < at + REMINDER_INTERVAL_S}
             self._logged_at[message] = now
             log.warning("%s", message)
 
@@ -111,7 +111,7 @@ class Calls:
         """Create or join a job, and return its id and its settings. Wait if somebody else has to create it."""
         job_json = "" if job is None else job.to_json()
         request = pb.OpenProgramRequest(name=name, job_json=job_json, user=user_and_host(), finished_ok=finished_ok)
-        response = self.repeat(lambda: self._call(lambda: self._stub.OpenProgram(request)), NotReady)
+        response = self.retry(lambda: self._call(lambda: self._stub.OpenProgram(request)), NotReady)
         return response.job_id, Job.from_json(response.job_json)
 
     def poll(self, job_id: str) -> pb.PollProgramResponse | None:

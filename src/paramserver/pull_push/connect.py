@@ -80,9 +80,11 @@ def connect(
     if not isinstance(name, str) or not name:
         raise RequestError(f"name is {name!r:.80}, but the job needs a name, such as 'line'")
     check_job_name(name)
-    rank = _plain(rank)
-    workers = _plain(workers)
-    settings = {key: _plain(value) for key, value in (settings | {"steps": steps}).items() if value is not None}
+    rank = _to_python_scalar(rank)
+    workers = _to_python_scalar(workers)
+    settings = {
+        key: _to_python_scalar(value) for key, value in (settings | {"steps": steps}).items() if value is not None
+    }
     if "dtype" in settings:
         settings["dtype"] = _dtype_name(settings["dtype"])
     allow_forks()
@@ -92,7 +94,7 @@ def connect(
         settings.setdefault("partitions", len(calls.addresses))
         if init is None and tables is None:
             job_id, job = _join_by_name(calls, name, rank, workers, settings, finished_ok)
-            first = dense = None
+            initial_theta = dense = None
         else:
             init = {} if init is None else init
             tables = {} if tables is None else tables
@@ -102,8 +104,8 @@ def connect(
             shapes = {tensor: values.shape for tensor, values in dense.items()}
             job = program_job(shapes, tables, _checked_workers(workers, rank), rank is not None, settings)
             job_id, _ = calls.open(name, job, finished_ok)
-            first = dict(sorted(dense.items())) | rows
-        session = SessionThread(address, _identity(job_id, job, rank), first, timeout_s)
+            initial_theta = dict(sorted(dense.items())) | rows
+        session = SessionThread(address, _identity(job_id, job, rank), initial_theta, timeout_s)
         on_error.callback(session.close)
         connection = Connection(calls, session, name, job_id, job, rank, dense)
         on_error.pop_all()
@@ -114,12 +116,14 @@ def _join_by_name(
     calls: Calls, name: str, rank: int | None, workers: int | None, settings: Mapping[str, Any], finished_ok: bool
 ) -> tuple[str, Job]:
     """Wait until a job exists and has its first θ, and return its id and its settings."""
-    _, saved = calls.open(name, None, finished_ok=True)
-    shapes = {tensor.name: tensor.shape for tensor in layout_of(saved).tensors}
-    workers = _checked_workers(saved.data.shards if workers is None else workers, rank)
+    _, saved_job = calls.open(name, None, finished_ok=True)
+    shapes = {tensor.name: tensor.shape for tensor in layout_of(saved_job).tensors}
+    workers = _checked_workers(saved_job.data.shards if workers is None else workers, rank)
     # Open the job again with the caller's settings, so that the server checks them against the saved ones.
-    wanted = program_job(shapes, tables_of(saved), workers, rank is not None, {**settings_of(saved), **settings})
-    job_id, job = calls.open(name, wanted, finished_ok)
+    requested_job = program_job(
+        shapes, tables_of(saved_job), workers, rank is not None, {**settings_of(saved_job), **settings}
+    )
+    job_id, job = calls.open(name, requested_job, finished_ok)
 
     def check_initialised() -> None:
         progress = calls.poll(job_id)
@@ -128,7 +132,7 @@ def _join_by_name(
             awaited = "its server" if progress is None else progress.reason
             raise NotReady(f"this worker has no init, and job {name} waits for {awaited}")
 
-    calls.repeat(check_initialised, NotReady)
+    calls.retry(check_initialised, NotReady)
     return job_id, job
 
 
@@ -142,7 +146,7 @@ def _identity(job_id: str, job: Job, rank: int | None) -> WorkerIdentity:
     return WorkerIdentity(f"rank-{rank}-{secrets.token_hex(3)}", (rank,), acknowledge=acknowledge, program=job_id)
 
 
-def _plain(value: Any) -> Any:
+def _to_python_scalar(value: Any) -> Any:
     """Turn a numpy scalar into a Python number."""
     return value.item() if isinstance(value, np.generic) else value
 

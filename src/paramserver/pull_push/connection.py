@@ -11,7 +11,7 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import ArrayLike
 
-from paramserver.pull_push.arrays import NO_KEYS, check_names, wanted_rows, write_gradient
+from paramserver.pull_push.arrays import NO_KEYS, check_names, parse_row_keys, write_gradient
 from paramserver.pull_push.calls import Calls
 from paramserver.pull_push.session_thread import SessionThread
 from paramserver.pull_push.step_source import StepSource
@@ -24,7 +24,7 @@ from paramserver.worker.exchange.embedding_rows import DistinctKeys
 from paramserver.worker.program_session import Push, Step
 
 #: How long a program that ends with an exception waits for the server to confirm its last push.
-LAST_PUSH_S = 2.0
+LAST_PUSH_TIMEOUT_S = 2.0
 
 
 class Connection:
@@ -54,10 +54,10 @@ class Connection:
         self._has_rank = rank is not None
         self._tables = tables_of(job)
         #: The names of the dense tensors, in the order in which the program has given them.
-        self._order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
+        self._tensor_order = [tensor.name for tensor in layout_of(job).tensors] if init is None else list(init)
         self._init = init
         label = f"job {name}" if rank is None else f"job {name}, rank {rank}"
-        self._source = StepSource(calls, session, job_id, label, self._number_of)
+        self._source = StepSource(calls, session, job_id, label, self._step_number)
         #: The step that has arrived and is not pushed yet.
         self._step: Step | None = None
         #: When `steps` yielded `_step`; None if it has not.
@@ -65,7 +65,7 @@ class Connection:
         #: Whether `_step` was lost during a pull of rows, or the job was stopped. Its push is dropped.
         self._is_obsolete = False
         self._has_looped = self._has_finished = self._is_closed = False
-        self._source.until_joined()
+        self._source.wait_until_joined()
         atexit.register(self._abort)
 
     @property
@@ -88,7 +88,7 @@ class Connection:
         if not self._has_looped:
             self._begin_loop()
         while (step := self._current_step()) is not None:
-            number = self._number_of(step.assignment)
+            number = self._step_number(step.assignment)
             if self._yielded_at is not None:
                 raise RequestError(f"step {number} was not pushed. If this rank has no data for it, call push(None)")
             self.rank = step.assignment.shard
@@ -102,17 +102,17 @@ class Connection:
         if step is None:
             return
         if step.assignment.step or (step.version and not self._has_rank):
-            number = self._number_of(step.assignment)
+            number = self._step_number(step.assignment)
             verb = "continuing" if self._has_rank else "joining the run"
             self._source.warn(f"{verb} at step {number}. To start a new run instead, choose another name")
-        elif self._has_other_init(step):
+        elif self._has_different_init(step):
             self._source.warn("init is ignored, because the job already has other values. To use it, choose a new name")
         if not step.is_in_round:
             # Request the step again with a fresh θ: its θ may have gone stale while the program loaded its data.
             self._source.give_back(step)
             self._step = None
 
-    def _has_other_init(self, step: Step) -> bool:
+    def _has_different_init(self, step: Step) -> bool:
         """Return whether rank 0's `init` differs from the job's initial θ, as when a crashed program was edited."""
         if self.rank != 0 or self._init is None or step.version or self._job.wire.pull != "full":
             return False
@@ -140,8 +140,8 @@ class Connection:
         if rows is None:
             step = None if self._source.end is not None else self._current_step()
             theta = self._result()[0] if step is None else step.theta
-            return {name: theta[name].copy() for name in self._order}
-        wanted = wanted_rows(rows)
+            return {name: theta[name].copy() for name in self._tensor_order}
+        wanted = parse_row_keys(rows)
         check_names("table", wanted, self._tables)
         distinct = self._pull_rows(wanted)
         return {name: keys.spread(distinct[name]).copy() for name, keys in wanted.items()}
@@ -192,7 +192,7 @@ class Connection:
             raise RequestError(reason)
         if self._is_obsolete:
             why = "the server has withdrawn the step" if self._source.end is None else "the job has ended"
-            self._source.warn(f"the push of step {self._number_of(step.assignment)} does not count, because {why}")
+            self._source.warn(f"the push of step {self._step_number(step.assignment)} does not count, because {why}")
             self._step = None
             self._yielded_at = None
             self._is_obsolete = False
@@ -205,7 +205,7 @@ class Connection:
             self._source.push(step, Push(copied, wanted, min(version, step.version), time.perf_counter() - yielded_at))
             if self._job.server.durability != "log":
                 return
-            self._source.until_confirmed()
+            self._source.wait_until_confirmed()
             step = self._source.repeated_step(step)
 
     def stop(self, reason: str = "") -> None:
@@ -217,28 +217,28 @@ class Connection:
             JobFailed: if a crash of the server has just undone this worker's last steps. The job is not stopped then.
         """
         self._check_open()
-        self._source.until_confirmed()
+        self._source.wait_until_confirmed()
         self._stop(reason, leaving_rank=None)
 
     def _stop(self, reason: str, leaving_rank: int | None) -> None:
-        if self._source.end is None and (lost := self._lost_pushes(self._calls.running_clocks(self._job_id))):
+        if self._source.end is None and (lost := self._describe_lost_pushes(self._calls.running_clocks(self._job_id))):
             raise JobFailed(f"the server has lost {lost} in a crash, so the job is not stopped: run this worker again")
-        self._source.until_stopped(lambda: self._calls.stop(self._job_id, reason, leaving_rank))
+        self._source.stop_and_wait(lambda: self._calls.stop(self._job_id, reason, leaving_rank))
         # Drop any push that the rest of the loop body still makes.
         self._is_obsolete = True
 
-    def _lost_pushes(self, clocks: Sequence[int]) -> str:
+    def _describe_lost_pushes(self, clocks: Sequence[int]) -> str:
         if not self._has_rank and self._job.train.mode == "sync":
             # Do not count the open round as lost: its pushes may still be in flight, and any worker can repeat them.
             clocks = [clock + 1 for clock in clocks]
-        return self._source.lost_pushes(clocks)
+        return self._source.describe_lost_pushes(clocks)
 
     def close(self) -> None:
         """Leave the job, as the end of the `with` block does."""
         if self._is_closed:
             return
         try:
-            self._source.until_confirmed()
+            self._source.wait_until_confirmed()
             if not self._has_looped:
                 # Wait until the server has the initial θ, because the caller may have connected only to create the job.
                 self._current_step()
@@ -256,7 +256,7 @@ class Connection:
         progress = self._calls.poll(self._job_id)
         if progress is None:
             self._source.warn("the server does not answer. If it has crashed, the pushes since its snapshot are lost")
-        elif lost := self._lost_pushes(progress.clock):
+        elif lost := self._describe_lost_pushes(progress.clock):
             self._source.warn(f"the server has lost {lost} in a crash")
 
     def __enter__(self) -> Self:
@@ -275,7 +275,7 @@ class Connection:
             return
         try:
             with suppress(ParamserverError):
-                self._source.until_confirmed(LAST_PUSH_S)
+                self._source.wait_until_confirmed(LAST_PUSH_TIMEOUT_S)
         finally:
             self._release(reason)
 
@@ -306,7 +306,7 @@ class Connection:
             raise result
         return result
 
-    def _number_of(self, assignment: pb.Assignment) -> int:
+    def _step_number(self, assignment: pb.Assignment) -> int:
         if self._has_rank or self._job.train.mode == "sync":
             return assignment.step
         # Make step numbers unique across shards. Each shard counts from 0, so interchangeable workers would otherwise

@@ -7,7 +7,7 @@ from contextlib import closing
 
 from numpy.typing import ArrayLike
 
-from paramserver.pull_push.arrays import wanted_rows
+from paramserver.pull_push.arrays import parse_row_keys
 from paramserver.pull_push.calls import Calls
 from paramserver.wire.errors import NotReady
 from paramserver.wire.tensors.layout import Array
@@ -45,7 +45,7 @@ def read(
     """
     with closing(Calls(address, timeout_s)) as calls:
         if rows is None:
-            return calls.repeat(lambda: calls.read(name, None), NotReady)[0]
-        wanted = wanted_rows(rows)
-        distinct, _ = calls.repeat(lambda: calls.read_rows(name, wanted), NotReady)
+            return calls.retry(lambda: calls.read(name, None), NotReady)[0]
+        wanted = parse_row_keys(rows)
+        distinct, _ = calls.retry(lambda: calls.read_rows(name, wanted), NotReady)
         return {table: keys.spread(distinct[table]).copy() for table, keys in wanted.items()}

@@ -20,10 +20,10 @@ from paramserver.worker.reconnect import work
 
 #: How long to wait for a rank that is in use before failing. By then, the server would have noticed an unresponsive
 #: holder.
-RANK_S = 2.0
+RANK_IN_USE_TIMEOUT_S = 2.0
 
 #: The session blocks its event loop this long for a request. Waking it through the loop would slow short steps down.
-_BLOCK_S = 0.01
+_BLOCKING_WAIT_S = 0.01
 
 
 class SessionThread:
@@ -39,7 +39,9 @@ class SessionThread:
         self._session = ProgramSession(identity, init, self)
         self._loop = new_event_loop()
         self._loop.set_exception_handler(_log_unless_harmless)
-        self._task = self._loop.create_task(work(lambda: addresses_of(server), self._session, timeout_s, RANK_S))
+        self._task = self._loop.create_task(
+            work(lambda: addresses_of(server), self._session, timeout_s, RANK_IN_USE_TIMEOUT_S)
+        )
         self._thread = threading.Thread(target=self._run, name="paramserver-connection", daemon=True)
         self._thread.start()
 
@@ -63,7 +65,7 @@ class SessionThread:
         """Wait, in the session's thread, for a request about this step. Requests about earlier steps are dropped."""
         while True:
             try:
-                requested_step, request = self._requests.get(timeout=_BLOCK_S)
+                requested_step, request = self._requests.get(timeout=_BLOCKING_WAIT_S)
             except queue.Empty:
                 self._wake = asyncio.Event()
                 # Check again, because a request may have arrived before `_wake` was set.

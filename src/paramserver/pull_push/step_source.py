@@ -19,7 +19,7 @@ from paramserver.worker.program_session import Ask, Event, PullRows, Push, Rows,
 log = logging.getLogger(__name__)
 
 #: Seconds without an event after which the server is asked what the job waits for.
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 class StepSource:
@@ -30,31 +30,31 @@ class StepSource:
 
     Args:
         label: begins each line of the log, such as "job line, rank 0".
-        number_of: returns the number by which the program knows a step.
+        step_number: returns the number by which the program knows a step.
     """
 
     def __init__(
-        self, calls: Calls, session: SessionThread, job_id: str, label: str, number_of: Callable[[pb.Assignment], int]
+        self, calls: Calls, session: SessionThread, job_id: str, label: str, step_number: Callable[[pb.Assignment], int]
     ) -> None:
         self._calls = calls
         self._session = session
         self._job_id = job_id
         self._label = label
-        self._number_of = number_of
+        self._step_number = step_number
         #: Set once the job is done or stopped, and its result is saved.
         self.end: pb.PollProgramResponse | None = None
         #: The dense tensors of the result and their version, or why they cannot be read; None before the end.
         self.result: tuple[dict[str, Array], int] | ParamserverError | None = None
         #: A step that has arrived, and that `next_step` has yet to return.
-        self._offered: Step | None = None
+        self._offered_step: Step | None = None
         #: The step on which the session waits for `Ask.NEXT_STEP`, if it does.
-        self._paused: Step | None = None
+        self._paused_step: Step | None = None
         #: The last push, until its outcome is known. In rounds, the next step is its confirmation.
-        self._unconfirmed: pb.Assignment | None = None
+        self._unconfirmed_push: pb.Assignment | None = None
         #: The last push of each shard, unless it was refused.
-        self._pushed: dict[int, pb.Assignment] = {}
+        self._last_pushes: dict[int, pb.Assignment] = {}
         #: Whether the server has rolled back to a snapshot, and the program has not yet begun to repeat its steps.
-        self._has_gone_back = False
+        self._has_rolled_back = False
         #: The version of the last step.
         self._version = 0
         self._rows: Rows | None = None
@@ -62,24 +62,24 @@ class StepSource:
         self._has_just_joined = False
         #: The server's answer to the last push; None if none has arrived.
         self._outcome: pb.Acknowledged | pb.Refusal | None = None
-        self._refusals = 0
+        self._refusal_count = 0
 
-    def until_joined(self) -> None:
+    def wait_until_joined(self) -> None:
         """Wait until the job has left the queue and accepted this worker."""
         self._wait(lambda: self._has_just_joined)
 
     def next_step(self) -> Step | None:
         """Wait for the next step; return None if the job has ended. In mode sync, this is the barrier."""
-        self._until_offered()
-        step = self._offered
-        self._offered = None
+        self._wait_until_offered()
+        step = self._offered_step
+        self._offered_step = None
         return step
 
-    def _until_offered(self) -> None:
-        if self._paused is not None:
-            self._session.request(self._paused, Ask.NEXT_STEP)
-            self._paused = None
-        self._wait(lambda: self._offered is not None)
+    def _wait_until_offered(self) -> None:
+        if self._paused_step is not None:
+            self._session.request(self._paused_step, Ask.NEXT_STEP)
+            self._paused_step = None
+        self._wait(lambda: self._offered_step is not None)
 
     def give_back(self, step: Step) -> None:
         """Give up a step without pushing, so that it comes again with the newest θ."""
@@ -95,50 +95,52 @@ class StepSource:
 
     def push(self, step: Step, push: Push) -> None:
         """Send a gradient, without waiting."""
-        if self._has_gone_back:
-            self._pushed = {}
-            self._has_gone_back = False
-        self._unconfirmed = self._pushed[step.assignment.shard] = step.assignment
-        self._paused = None if step.is_in_round else step
+        if self._has_rolled_back:
+            self._last_pushes = {}
+            self._has_rolled_back = False
+        self._unconfirmed_push = self._last_pushes[step.assignment.shard] = step.assignment
+        self._paused_step = None if step.is_in_round else step
         self._outcome = None
         self._session.request(step, push)
 
-    def until_confirmed(self, timeout_s: float = math.inf) -> None:
+    def wait_until_confirmed(self, timeout_s: float = math.inf) -> None:
         """Wait until the server has accepted or refused the last push."""
-        if self._unconfirmed is not None and self._paused is not None:
-            self._session.request(self._paused, Ask.OUTCOME)
-        self._wait(lambda: self._unconfirmed is None, timeout_s)
+        if self._unconfirmed_push is not None and self._paused_step is not None:
+            self._session.request(self._paused_step, Ask.OUTCOME)
+        self._wait(lambda: self._unconfirmed_push is None, timeout_s)
 
     def repeated_step(self, pushed: Step) -> Step | None:
-        """After `until_confirmed`, return the same step if a broken connection has lost its push."""
-        if self._outcome is not None or self._offered is None:
+        """After `wait_until_confirmed`, return the same step if a broken connection has lost its push."""
+        if self._outcome is not None or self._offered_step is None:
             return None
-        return self.next_step() if _is_same_step(self._offered.assignment, pushed.assignment) else None
+        return self.next_step() if _is_same_step(self._offered_step.assignment, pushed.assignment) else None
 
-    def lost_pushes(self, clocks: Sequence[int]) -> str:
+    def describe_lost_pushes(self, clocks: Sequence[int]) -> str:
         """Describe the pushes missing from a server with these clocks, such as "the push of step 3"; empty if none."""
-        lost = [each for shard, each in self._pushed.items() if clocks and each.step >= clocks[shard]]
+        lost = [each for shard, each in self._last_pushes.items() if clocks and each.step >= clocks[shard]]
         if not lost:
             return ""
-        first = min(self._number_of(pb.Assignment(shard=each.shard, step=clocks[each.shard])) for each in lost)
-        last = max(self._number_of(each) for each in lost)
+        first = min(self._step_number(pb.Assignment(shard=each.shard, step=clocks[each.shard])) for each in lost)
+        last = max(self._step_number(each) for each in lost)
         return f"the push of step {last}" if first == last else f"the pushes of steps {first} to {last}"
 
-    def until_stopped(self, stop: Callable[[], bool]) -> None:
+    def stop_and_wait(self, stop: Callable[[], bool]) -> None:
         """Call `stop` until the final state is saved, since a crash can undo a stop. Give up on a False result."""
         began = time.monotonic()
         while self.end is None and stop():
             self._poll(began)
             if self.end is None:
-                time.sleep(POLL_S)
+                time.sleep(POLL_INTERVAL_S)
 
     def close(self, reason: str) -> None:
         """Leave the job."""
         self._session.close(reason)
-        if self._unconfirmed is not None:
-            self.warn(f"the server has not confirmed step {self._number_of(self._unconfirmed)}, so it may be repeated")
-        if self._refusals > 1:
-            self.warn(f"the server has refused {self._refusals} pushes in all")
+        if self._unconfirmed_push is not None:
+            self.warn(
+                f"the server has not confirmed step {self._step_number(self._unconfirmed_push)}, so it may be repeated"
+            )
+        if self._refusal_count > 1:
+            self.warn(f"the server has refused {self._refusal_count} pushes in all")
 
     def warn(self, message: str) -> None:
         """Log a line for the user."""
@@ -147,7 +149,7 @@ class StepSource:
     def _wait(self, is_over: Callable[[], bool], timeout_s: float = math.inf) -> None:
         began = time.monotonic()
         while not is_over() and self.end is None:
-            event = self._session.next_event(min(POLL_S, timeout_s))
+            event = self._session.next_event(min(POLL_INTERVAL_S, timeout_s))
             if event is None and time.monotonic() >= began + timeout_s:
                 return
             if event is None or isinstance(event, pb.JobEnded):
@@ -160,10 +162,10 @@ class StepSource:
             case Step():
                 if self._has_just_joined:
                     self._report_lost_steps(event)
-                self._offered = event
+                self._offered_step = event
                 self._version = event.version
-                self._paused = None
-                self._unconfirmed = None
+                self._paused_step = None
+                self._unconfirmed_push = None
                 self._has_just_joined = False
             case Rows():
                 self._rows = event
@@ -172,31 +174,33 @@ class StepSource:
             case pb.JobEnded(status=pb.JOB_STATE_REFUSED):
                 raise JobFailed(printable(event.reason))
             case pb.Acknowledged() | pb.Refusal():
-                if self._unconfirmed is not None and _is_same_step(event, self._unconfirmed):
-                    self._unconfirmed = None
+                if self._unconfirmed_push is not None and _is_same_step(event, self._unconfirmed_push):
+                    self._unconfirmed_push = None
                     self._outcome = event
                 if isinstance(event, pb.Refusal):
                     self._report_refusal(event)
 
     def _report_lost_steps(self, step: Step) -> None:
         """Warn about pushes that were lost with a connection. `step` is the first step after reconnecting."""
-        number = self._number_of(step.assignment)
-        last = self._pushed.get(step.assignment.shard)
+        number = self._step_number(step.assignment)
+        last = self._last_pushes.get(step.assignment.shard)
         if step.version < self._version or (last is not None and step.assignment.step < last.step):
             self.warn(f"the server has gone back to its last snapshot, so the steps are repeated from step {number}")
-            self._has_gone_back = True
+            self._has_rolled_back = True
         elif last is not None and step.assignment.step == last.step:
             self.warn(f"the push of step {number} was lost with the connection, so it is repeated")
-        elif self._unconfirmed is not None and self._unconfirmed.shard != step.assignment.shard:
-            self.warn(f"the server has not confirmed step {self._number_of(self._unconfirmed)}, so it may be repeated")
+        elif self._unconfirmed_push is not None and self._unconfirmed_push.shard != step.assignment.shard:
+            self.warn(
+                f"the server has not confirmed step {self._step_number(self._unconfirmed_push)}, so it may be repeated"
+            )
 
     def _report_refusal(self, refusal: pb.Refusal) -> None:
-        self._pushed.pop(refusal.shard, None)
+        self._last_pushes.pop(refusal.shard, None)
         if refusal.code == pb.Refusal.CODE_INVALID:
             raise ModelError(f"the server has refused the last push: {printable(refusal.reason)}")
-        self._refusals += 1
+        self._refusal_count += 1
         # Warn only once, because refusals are routine with backup workers or max_delay.
-        if self._refusals == 1:
+        if self._refusal_count == 1:
             self.warn(f"a push did not count: {printable(refusal.reason)}")
 
     def _poll(self, began: float) -> None:
@@ -205,7 +209,7 @@ class StepSource:
             # Log nothing here, because the session already reports an unreachable server.
             return
         if progress.state == pb.JOB_STATE_FAILED:
-            self._unconfirmed = None
+            self._unconfirmed_push = None
             raise JobFailed(progress.reason)
         if progress.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED):
             self._finish(progress)
@@ -220,9 +224,9 @@ class StepSource:
             self.result = error
         self._session.close()
         self.end = end
-        self._offered = None
-        self._unconfirmed = None
-        if lost := self.lost_pushes(end.clock):
+        self._offered_step = None
+        self._unconfirmed_push = None
+        if lost := self.describe_lost_pushes(end.clock):
             self.warn(f"the job has ended without {lost}: {end.reason}")
         elif end.state == pb.JOB_STATE_STOPPED:
             self.warn(f"the job is stopped: {end.reason}")

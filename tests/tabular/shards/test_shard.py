@@ -16,7 +16,7 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.statistics.moments import combine
 from paramserver.worker.compute import GradientComputation
-from paramserver.worker.data.batch_order import dealt_rows
+from paramserver.worker.data.batch_order import select_shard_rows
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(5, 3, (31, 4))
@@ -119,7 +119,7 @@ def test_a_worker_reads_nothing_of_other_shards(tmp_path):
     shard = open_shard(work, 0, tmp_path)
     # The file is overwritten after opening. A memory map shows the change, but only in the rows of this shard.
     table = np.load(tmp_path / "data.npy", mmap_mode="r+")
-    table[dealt_rows(work.data, work.train.seed, 1, 8)] = np.nan
+    table[select_shard_rows(work.data, work.train.seed, 1, 8)] = np.nan
     table.flush()
     assert shard.stats()[1].mean.tolist() == [1]
     with pytest.raises(DataError):

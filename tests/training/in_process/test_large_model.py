@@ -12,11 +12,11 @@ import pytest
 
 import paramserver as ps
 from paramserver.worker.exchange import buffers
-from paramserver.worker.exchange.exchange import LARGE_BYTES
+from paramserver.worker.exchange.exchange import LARGE_VECTOR_BYTES
 
 X = np.random.default_rng(0).normal(size=(70, 1))
 #: The shapes of θ. The largest tensor ends in the middle of a block.
-SHAPES = {"scalar": (), "matrix": (LARGE_BYTES // 4 // 3 + 1, 3), "empty": (0,)}
+SHAPES = {"scalar": (), "matrix": (LARGE_VECTOR_BYTES // 4 // 3 + 1, 3), "empty": (0,)}
 
 
 class OwnMemory:
@@ -82,7 +82,7 @@ def test_a_step_allocates_only_one_gradient_outside_shared_memory() -> None:
     # Each of up to two threads of the optimizer has two blocks.
     scratch = 2 * 2 * (1 << 20)
     assert len(held) == 8
-    assert max(held) < scratch + LARGE_BYTES / 2
+    assert max(held) < scratch + LARGE_VECTOR_BYTES / 2
 
 
 def test_memory_is_freed_after_training_without_the_garbage_collector() -> None:

@@ -21,7 +21,7 @@ from paramserver.tabular.shards.shard import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job
-from paramserver.worker.data.batch_order import dealt_rows, shard_range, split_rows
+from paramserver.worker.data.batch_order import select_shard_rows, shard_range, split_rows
 from paramserver.worker.data.examples import ExampleShard
 from tests.support.oracles.shard_rows import rows_of_shard
 
@@ -62,7 +62,7 @@ def test_no_row_of_a_site_is_in_two_of_training_validation_and_test() -> None:
 
 def test_a_site_with_too_few_rows_says_what_helps() -> None:
     with pytest.raises(DataError, match="3 rows for training, but each of its 4 shards needs one: set shards=6"):
-        dealt_rows(DataSection(source="any", sites=2, shards=8), 0, 5, 3)
+        select_shard_rows(DataSection(source="any", sites=2, shards=8), 0, 5, 3)
     with pytest.raises(DataError, match="2 rows, which are too few to hold out some as test and validation data"):
         split_rows(DataSection(source="any", sites=2, test=0.1, validation=0.1), 0, 2)
 
@@ -70,13 +70,15 @@ def test_a_site_with_too_few_rows_says_what_helps() -> None:
 @pytest.mark.long
 @given(rows=st.integers(6, 20_000), shards=st.integers(1, 6), seed=st.integers(0, 2**32 - 1))
 def test_the_shards_are_those_of_the_specification(rows: int, shards: int, seed: int) -> None:
-    found = [dealt_rows(DataSection(source="any", shards=shards), seed, each, rows).tolist() for each in range(shards)]
+    found = [
+        select_shard_rows(DataSection(source="any", shards=shards), seed, each, rows).tolist() for each in range(shards)
+    ]
     assert found == [rows_of_shard(rows, shards, shard, seed) for shard in range(shards)]
     assert sorted(row for shard in found for row in shard) == [*range(rows)]
 
 
 def test_a_shard_of_large_data_has_few_ranges_from_all_over_the_data() -> None:
-    rows = dealt_rows(DataSection(source="any", shards=8), 0, 3, 10_000_001)
+    rows = select_shard_rows(DataSection(source="any", shards=8), 0, 3, 10_000_001)
     assert (np.diff(rows) > 1).sum() <= 1025
     np.testing.assert_allclose(np.bincount(rows // 1_000_001) / len(rows), 0.1, atol=0.03)
 

@@ -63,7 +63,7 @@ def test_without_an_answer_the_speed_is_unknown(code: grpc.StatusCode) -> None:
 
 
 def test_a_transfer_is_reported_long_before_a_heartbeat_is_due(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.worker.heartbeats.TRANSFER_PAUSE_S", 0.001)
+    monkeypatch.setattr("paramserver.worker.heartbeats.TRANSFER_HEARTBEAT_INTERVAL_S", 0.001)
 
     async def first_message() -> pb.TrainRequest:
         sent: asyncio.Queue[pb.TrainRequest] = asyncio.Queue()

@@ -239,7 +239,7 @@ def test_a_worker_in_a_program_runs_only_its_own_command_and_as_many_processes_a
         stage.response.further = 1
         stage.started(4)
         assert len(stage.requests[-1].processes) == 5
-        monkeypatch.setattr(worker, "ORPHANED_S", 0.0)
+        monkeypatch.setattr(worker, "ORPHAN_TIMEOUT_S", 0.0)
         stage.response = pb.ReportResponse(pause_s=0.01)
         until(lambda: not is_running(last["pid"]), "a process without a job to end")
         running.check()

@@ -14,7 +14,7 @@ from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from typing import Any
 
-_SETTINGS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".txt", ".xml", ".properties")
+_CONFIG_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".txt", ".xml", ".properties")
 
 #: A script that reads more or larger configuration files is reading data, such as labels or a corpus.
 _MAX_FILES = 200
@@ -49,7 +49,7 @@ def _note_event(event: str, details: tuple[Any, ...]) -> None:
         if not isinstance(path, str | os.PathLike):
             return
         is_written = event != "open" or details[2] & (os.O_WRONLY | os.O_RDWR)
-        if str(path).endswith(_SETTINGS):
+        if str(path).endswith(_CONFIG_SUFFIXES):
             _note_file(os.path.abspath(path), "written" if is_written else "read")
         if event == "open" and (not is_written or details[2] & os.O_TRUNC):
             _note_recent(str(path), bool(is_written))

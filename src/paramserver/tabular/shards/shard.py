@@ -33,7 +33,7 @@ from paramserver.wire.statistics.labels import (
     kind_of_labels,
 )
 from paramserver.wire.statistics.moments import Moments
-from paramserver.worker.data.batch_order import BatchOrder, batches_of, dealt_rows
+from paramserver.worker.data.batch_order import BatchOrder, batches_of, select_shard_rows
 
 #: A shard with more encoded values than this is encoded batch by batch, even if it is in memory.
 MAX_ENCODED_VALUES = 1 << 26
@@ -52,7 +52,7 @@ class Shard:
     order: BatchOrder
 
     def __init__(self, job: Job, shard: int, source: Source) -> None:
-        rows = source.select(dealt_rows(job.data, job.train.seed, shard, source.rows))
+        rows = source.select(select_shard_rows(job.data, job.train.seed, shard, source.rows))
         rows, self._dropped_row_count = usable_rows(rows, job.data.missing, _describe_shard(job, shard))
         self.rows = len(rows.x)
         self._job = job

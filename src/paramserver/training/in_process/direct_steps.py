@@ -19,7 +19,7 @@ from paramserver.wire.tensors.layout import Array, is_finite, pack
 from paramserver.wire.tensors.sum_tree import PartialSums, sum_tree
 from paramserver.worker import user_warnings
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
-from paramserver.worker.exchange.exchange import LARGE_BYTES
+from paramserver.worker.exchange.exchange import LARGE_VECTOR_BYTES
 
 
 class DirectSteps:
@@ -61,7 +61,7 @@ class DirectSteps:
         """Take over a worker's assignments if they need no messages, see `Session.on_grant`."""
         if self._shares_memory is None and (store := self._controller.store) is not None:
             session = self._controller.sessions[grant.worker]
-            self._shares_memory = store.theta.nbytes >= LARGE_BYTES and session.accept_memory()
+            self._shares_memory = store.theta.nbytes >= LARGE_VECTOR_BYTES and session.accept_memory()
             session.memory_offer = None
         if self._shares_memory or self._computation is None:
             return False
