@@ -276,7 +276,7 @@ def test_the_returned_files_of_a_job_that_is_not_kept_are_removed_at_once(cluste
 def test_a_snapshot_that_a_follower_rejects_does_not_block_the_queue(cluster: Cluster) -> None:
     data(cluster.folder)
     # No known snapshot passes the coordinator's checks and fails here, so this follower refuses all that it is sent.
-    change = "from paramserver.server.storage.snapshot_transfer import SnapshotReceiver; del SnapshotReceiver.snapshots"
+    change = "from paramserver.server.storage.snapshot_transfer import SnapshotReceiver; del SnapshotReceiver.finish"
     admin, follower = with_coordinator(cluster, changed_server(cluster, change, "--partition=1/2", "--state=other"))
     worker = cluster.start("worker", "--server", f"{admin.address},{follower.address}")
     short = partial(job, server__partitions=2, train__steps=2)

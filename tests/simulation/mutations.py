@@ -437,7 +437,7 @@ MUTATIONS = (
     Mutation(
         "accept a job without saving it",
         "server.jobs.durability.persistence:Persistence.save_submission",
-        "self._directory.begin(first)",
+        "self._directory.begin(initial_snapshot)",
         "pass",
         CRASHES,
     ),
