@@ -635,17 +635,17 @@ MUTATIONS = (
     Mutation(
         "report the end during the last update",
         "server.jobs.durability.persistence:Persistence.until_idle",
-        "await job.inbox.until_handled()",
+        "await controller.inbox.until_handled()",
         # The wait and `Controller.phase` each hide the end from clients, so the fault must remove both.
-        "job.__class__ = type('Hasty', (Controller,), {'phase': property(lambda job: job.engine.phase)})",
+        "controller.__class__ = type('Hasty', (Controller,), {'phase': property(lambda job: controller.engine.phase)})",
         RESETS_IN_ONLY_STEP,
         seed=15,
     ),
     Mutation(
         "acknowledge a version that a lost server has not written",
         "server.jobs.durability.persistence:_check_remotes",
-        "if job.inbox.closed_by is not None:",
-        "return\n    if job.inbox.closed_by is not None:",
+        "if controller.inbox.closed_by is not None:",
+        "return\n    if controller.inbox.closed_by is not None:",
         KILLS_IN_LAST_SNAPSHOT,
         seed=8,
     ),
