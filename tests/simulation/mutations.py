@@ -637,7 +637,7 @@ MUTATIONS = (
         "server.jobs.durability.persistence:Persistence.until_idle",
         "await controller.inbox.until_handled()",
         # The wait and `Controller.phase` each hide the end from clients, so the fault must remove both.
-        "controller.__class__ = type('Hasty', (Controller,), {'phase': property(lambda job: controller.engine.phase)})",
+        "controller.__class__ = type('Hasty', (Controller,), {'phase': property(lambda job: job.engine.phase)})",
         RESETS_IN_ONLY_STEP,
         seed=15,
     ),
