@@ -23,7 +23,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost, ParamserverError, ProtocolError, RequestError, ScriptFailed
 from paramserver.wire.job.identity import identity_of
 from paramserver.wire.job.schema import MAX_STEPS, Job
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import enum_name
 from paramserver.wire.logs import NOTICE_PREFIX
 from paramserver.wire.security.keys import own_key
 from paramserver.wire.security.printable import printable, printable_output
@@ -96,7 +96,7 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
     joins_running_job = False
     if (earlier := _look_up(client, job_id)) is not None:
         after = earlier.newest
-        joins_running_job = has_own_worker and to_word(pb.JobState, earlier.job.state) not in FINAL_STATES
+        joins_running_job = has_own_worker and enum_name(pb.JobState, earlier.job.state) not in FINAL_STATES
     try:
         client.submit(job, job_id, name=name)
         if detach:
@@ -110,7 +110,7 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
                 client.stop("interrupted", interrupt=True)
         error.add_note("the same command continues from the saved state" if is_stopped else "the job continues")
         raise
-    state = to_word(pb.JobState, reply.job.state)
+    state = enum_name(pb.JobState, reply.job.state)
     reason = printable(reply.job.reason)
     folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
     has_returned = bool(job.project) and (state == "done" or reply.exit_status != 0)
@@ -139,7 +139,7 @@ def _choose_id(client: ControlClient, job: Job) -> str:
         return versioned_id
     if (earlier := _look_up(client, command_id)) is None or not (sent := client.files(command_id)):
         return command_id
-    if to_word(pb.JobState, earlier.job.state) in FINAL_STATES:
+    if enum_name(pb.JobState, earlier.job.state) in FINAL_STATES:
         results = client.files(command_id, returned=True, unless_fetched=True, is_preview=True)
         try:
             if not unpack_results(results).files:
@@ -200,7 +200,7 @@ def _follow(client: ControlClient, job: Job, job_id: str, after: int) -> pb.Read
             has_waited = True
             log.warning("job %s waits for its turn: %s", reply.job.name, client.status(job_id).reason)
         if not reply.output:
-            if to_word(pb.JobState, reply.job.state) in FINAL_STATES:
+            if enum_name(pb.JobState, reply.job.state) in FINAL_STATES:
                 return reply
             time.sleep(_POLL_INTERVAL_S)
 

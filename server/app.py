@@ -53,7 +53,7 @@ from paramserver.wire.transport.address import (
 )
 from paramserver.wire.transport.data_channel import MAX_BYTES
 from paramserver.wire.transport.data_port import DataPort
-from paramserver.wire.transport.grpc_channels import PINGS, add_port, max_connections, port_options
+from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS, add_port, max_connections, port_options
 
 if TYPE_CHECKING:
     from paramserver.server.monitoring.metrics_port import MetricsPort
@@ -70,7 +70,7 @@ ADDRESS_FILE = "address"
 SHUTDOWN_GRACE_S = 1.0
 
 OPTIONS = (
-    *PINGS,
+    *KEEPALIVE_OPTIONS,
     # Peers ping just as often, and a stream may be silent for hours. By default, gRPC would treat the fourth ping
     # without data as an attack and close the connection.
     ("grpc.http2.max_ping_strikes", 0),

@@ -41,7 +41,7 @@ from paramserver.wire.errors import ParamserverError, ProtocolError, RequestErro
 from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.address import Server, addresses_of
-from paramserver.wire.transport.grpc_channels import PINGS, open_channel
+from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS, open_channel
 
 T = TypeVar("T")
 
@@ -161,7 +161,7 @@ def close_project(server: Server, job_id: str, folder: Path, was_main: bool, ret
 def _call(server: Server, method: Callable[[Any], T]) -> T:
     address = addresses_of(server)[0]
     try:
-        with open_channel(address, PINGS) as channel:
+        with open_channel(address, KEEPALIVE_OPTIONS) as channel:
             return method(FileServiceStub(channel))  # type: ignore[no-untyped-call]
     except grpc.RpcError as error:
         raise from_rpc_error(error, address) from None

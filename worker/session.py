@@ -21,8 +21,8 @@ from paramserver.wire.errors import (
     failure_kind,
 )
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import to_enum, to_word
-from paramserver.wire.limits import TEXT
+from paramserver.wire.job.states import enum_name, to_enum
+from paramserver.wire.limits import MAX_TEXT_CHARS
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.notes import site_note
 from paramserver.worker import user_warnings
@@ -310,7 +310,7 @@ class WorkerSession:
                 await self._fail(error)
 
     def _on_job_ended(self, ended: pb.JobEnded) -> None:
-        log.info("job %s is %s: %s", ended.job_id, to_word(pb.JobState, ended.status), ended.reason)
+        log.info("job %s is %s: %s", ended.job_id, enum_name(pb.JobState, ended.status), ended.reason)
         self._job_id = ""
         self._computation = None
         self._exchange = None
@@ -341,7 +341,7 @@ class WorkerSession:
         """Tell the server that this worker cannot do the job."""
         await send_warnings(self.servers)
         is_expected = isinstance(error, ParamserverError)
-        reason = (str(error) if is_expected else describe_error(error))[:TEXT]
+        reason = (str(error) if is_expected else describe_error(error))[:MAX_TEXT_CHARS]
         if self.logs_failures or not is_expected:
             log.error("%s", reason, exc_info=exception_to_log(error))
         kind = to_enum(pb.FailureKind, failure_kind(error))

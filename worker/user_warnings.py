@@ -16,7 +16,7 @@ from typing import Any
 
 from paramserver.models.loading.error_text import is_redacting
 from paramserver.wire.security.printable import printable
-from paramserver.wire.statistics.notes import MAX_WARNING, MAX_WARNINGS, warning_pattern
+from paramserver.wire.statistics.notes import MAX_WARNING_CHARS, MAX_WARNINGS, warning_pattern
 
 
 @dataclass
@@ -75,4 +75,4 @@ def _format_warning(text: str, category: str, place: str) -> str:
     """Format a warning as one line. A restricted worker redacts the message, which may contain data."""
     if is_redacting():
         return f"{category} ({place}), which the worker's log explains"
-    return f"{category} ({place}): {printable(' '.join(text.split()))}"[:MAX_WARNING]
+    return f"{category} ({place}): {printable(' '.join(text.split()))}"[:MAX_WARNING_CHARS]

@@ -14,7 +14,7 @@ from paramserver.system.temporary import TemporaryFolder
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import BackupServiceStub
 from paramserver.wire.errors import ProtocolError, RequestError
-from paramserver.wire.security.backup_key import add_key, may_travel
+from paramserver.wire.security.backup_key import add_key, is_transferable
 from paramserver.wire.security.keys import KEY_VARIABLE, own_key, run_key_for
 from paramserver.wire.security.named_keys import signer_of
 from paramserver.wire.transport.address import addresses_of
@@ -59,7 +59,7 @@ def back_up(server: str, target: Path, timeout_s: float) -> bool:
 
 def _write_files(replies: Iterator[pb.BackupResponse], folder: Path) -> None:
     for path, pieces in groupby(replies, lambda reply: reply.path):
-        if len(path) > 255 or not all(map(may_travel, path.split("/"))):
+        if len(path) > 255 or not all(map(is_transferable, path.split("/"))):
             raise ProtocolError(f"the server has sent the file {path[:255]!r}, which cannot be part of a backup")
         for parent in reversed(Path(path).parents):
             (folder / parent).mkdir(mode=0o700, exist_ok=True)

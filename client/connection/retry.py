@@ -18,7 +18,7 @@ from paramserver.wire.errors import Unreachable, from_rpc_error
 from paramserver.wire.logs import duration
 from paramserver.wire.security.printable import printable
 from paramserver.wire.transport.address import likely_cause, port_of
-from paramserver.wire.transport.grpc_channels import PINGS
+from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS
 from paramserver.wire.transport.grpc_channels import open_channel as new_channel
 from paramserver.wire.transport.handshake import check_key
 
@@ -45,7 +45,7 @@ _CHANNEL_OPTIONS = (
     ("grpc.min_reconnect_backoff_ms", 5000),
     ("grpc.max_reconnect_backoff_ms", 250),
     # Pings detect a dead or frozen server even during calls that have no deadline, see `ControlClient._call`.
-    *PINGS,
+    *KEEPALIVE_OPTIONS,
     # Otherwise the first call after a pause could find a dead connection, and wait for its ping.
     ("grpc.keepalive_permit_without_calls", 1),
     # Lift the size limit, which the status of a job with tens of thousands of shards could exceed.

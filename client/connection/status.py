@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job.states import Cause, FailureKind, JobState, WorkerActivity, WorkerState, to_word
+from paramserver.wire.job.states import Cause, FailureKind, JobState, WorkerActivity, WorkerState, enum_name
 
 if TYPE_CHECKING:
     # Type checkers see each view as a subclass of its message that overrides the types of some fields.
@@ -20,7 +20,7 @@ else:
                 raise AttributeError(name)
             value = getattr(self.message, name)
             field = self.message.DESCRIPTOR.fields_by_name.get(name)
-            return value if field is None or field.enum_type is None else to_word(field.enum_type, value)
+            return value if field is None or field.enum_type is None else enum_name(field.enum_type, value)
 
         def __eq__(self, other: object) -> bool:
             return type(other) is type(self) and self.message == other.message

@@ -17,7 +17,7 @@ import numpy as np
 from paramserver.server.engine.events import Progress, Validated
 from paramserver.snapshots.snapshot import HISTORY_COLUMNS
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.limits import HISTORY_POINTS
+from paramserver.wire.limits import MAX_HISTORY_POINTS
 from paramserver.wire.tensors.layout import Array
 
 T = TypeVar("T")
@@ -65,8 +65,8 @@ class History:
 
     def record(self, progress: Progress) -> None:
         """Add a point. Steps must increase."""
-        if len(self._steps) >= HISTORY_POINTS:
-            old = HISTORY_POINTS // 2
+        if len(self._steps) >= MAX_HISTORY_POINTS:
+            old = MAX_HISTORY_POINTS // 2
             kept_indices = [*evenly_spaced(np.array(self._steps[:old]), old // 2), *range(old, len(self._steps))]
             for name, values in self.columns().items():
                 column = self._columns[name]

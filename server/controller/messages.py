@@ -5,8 +5,8 @@ from __future__ import annotations
 from paramserver.server.engine import events as ev
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job.states import to_word
-from paramserver.wire.limits import TEXT
+from paramserver.wire.job.states import enum_name
+from paramserver.wire.limits import MAX_TEXT_CHARS
 
 
 def read_pull(session: Session, pull: pb.PullWork) -> list[ev.Event]:
@@ -31,7 +31,7 @@ def read_scores(worker: str, scores: pb.Scores) -> ev.Scored:
 
 def read_failure(worker: str, failure: pb.Failure) -> ev.Failed:
     """Return the event for a worker that cannot take part in the job."""
-    return ev.Failed(worker, failure.reason[:TEXT], to_word(pb.FailureKind, failure.kind))
+    return ev.Failed(worker, failure.reason[:MAX_TEXT_CHARS], enum_name(pb.FailureKind, failure.kind))
 
 
 def reported_timing(session: Session | None) -> ev.Timing | None:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from paramserver.server.engine.events import Code, GradientHeader, Refuse
 from paramserver.server.engine.view import TrainingView
-from paramserver.wire.limits import PROGRAM_SAMPLES
+from paramserver.wire.limits import MAX_PROGRAM_SAMPLES
 from paramserver.wire.tensors.sum_tree import name_of, sum_tree
 
 
@@ -70,8 +70,10 @@ def _why_invalid(engine: TrainingView, header: GradientHeader) -> str:
     if engine.job.program is not None:
         # A program may leave out the loss, which is NaN then, and may have no examples for a round.
         min_samples = 0 if engine.policy.has_rounds else 1
-        if not min_samples <= samples <= PROGRAM_SAMPLES or math.isinf(loss):
-            return f"samples = {samples} is not between {min_samples} and {PROGRAM_SAMPLES:,}, or the loss is infinite"
+        if not min_samples <= samples <= MAX_PROGRAM_SAMPLES or math.isinf(loss):
+            return (
+                f"samples = {samples} is not between {min_samples} and {MAX_PROGRAM_SAMPLES:,}, or the loss is infinite"
+            )
     else:
         max_samples = engine.leases.shards[header.shard].rows * engine.job.train.local_steps
         if not 1 <= samples <= max_samples or not math.isfinite(loss):

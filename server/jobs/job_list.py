@@ -17,7 +17,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import NotAllowed, RequestError, StateError
 from paramserver.wire.job.names import check_job_name, default_name, is_same_user, unique_name
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import LISTED_TEXT, MAX_COUNT, MAX_FINISHED, NAME
+from paramserver.wire.limits import MAX_COUNT, MAX_FINISHED, MAX_JOB_LIST_CHARS, MAX_NAME_CHARS
 from paramserver.wire.logs import event
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import ADMIN, KeyIdentity
@@ -170,7 +170,9 @@ class JobList:
                 self._check_reusable(name, caller, running_job_id)
             name = name or unique_name(default_name(job), used_names)
             record = JobRecord(job_id=job_id, name=name, key=caller.key.name, submitted_by=caller.user)
-        return _with_fields(record, model=job.task.use[-NAME:], job_json=job.to_json(), submitted_at=time.time())
+        return _with_fields(
+            record, model=job.task.use[-MAX_NAME_CHARS:], job_json=job.to_json(), submitted_at=time.time()
+        )
 
     def _check_reusable(self, name: str, caller: Caller, running_job_id: str) -> None:
         other = self._records[self.id_of(name)]
@@ -271,7 +273,7 @@ class JobList:
             text_lengths[record.key] += len(record.job_json)
             if counts[record.key] > MAX_FINISHED:
                 del self._records[record.job_id]
-            elif record.job_json and text_lengths[record.key] > LISTED_TEXT:
+            elif record.job_json and text_lengths[record.key] > MAX_JOB_LIST_CHARS:
                 self._records[record.job_id] = _with_fields(record, job_json="")
 
     def _with_start(self, record: JobRecord, previous: RunningJob | None) -> dict[str, JobRecord]:

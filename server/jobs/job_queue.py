@@ -23,7 +23,7 @@ from paramserver.snapshots.snapshot import Snapshot
 from paramserver.wire.errors import Busy, JobError, NotReady, ParamserverError, RequestError, StateError, Unreachable
 from paramserver.wire.job.identity import differences, identity_of
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import TEXT
+from paramserver.wire.limits import MAX_TEXT_CHARS
 
 log = logging.getLogger(__name__)
 
@@ -341,7 +341,7 @@ class JobQueue:
             if not is_expected:
                 log.exception("job %s cannot start", record.job_id)
             end = JobOutcome(
-                "failed", f"the job could not start: {error if is_expected else repr(error)}"[:TEXT], "job"
+                "failed", f"the job could not start: {error if is_expected else repr(error)}"[:MAX_TEXT_CHARS], "job"
             )
             if (begun := self._current(record.job_id)) is not None:
                 begun.feed(ev.Broken(end.reason, end.failure))

@@ -76,8 +76,10 @@ class Quotas:
 
     def check_job(self, key: str, job: Job) -> None:
         """Check that a key may submit a job; raise `JobError` if it has too many shards."""
-        if key != ROOT and (shards := max(job.data.shards, job.data.sites)) > limits.SHARDS:
-            raise JobError(f"the job has {shards} shards, but the key {key} is limited to {limits.SHARDS}: use fewer")
+        if key != ROOT and (shards := max(job.data.shards, job.data.sites)) > limits.MAX_NAMED_KEY_SHARDS:
+            raise JobError(
+                f"the job has {shards} shards, but the key {key} is limited to {limits.MAX_NAMED_KEY_SHARDS}: use fewer"
+            )
 
     def make_room(self, key: str, run: RunIdentity) -> None:
         """Before a script saves a state, remove its oldest ones beyond the quota; raise `Busy` if it needs them all."""
@@ -102,7 +104,7 @@ class Quotas:
         if key == ROOT:
             return
         files = self._files.unclaimed((each for each in self._jobs.records if self.retention_by_job[each.job_id]), key)
-        if sum(max(_size([file]), _MIN_CHARGED_FILE_BYTES) for file in files) + nbytes > limits.UNCLAIMED_BYTES:
+        if sum(max(_size([file]), _MIN_CHARGED_FILE_BYTES) for file in files) + nbytes > limits.MAX_UNCLAIMED_BYTES:
             raise Busy(
                 f"the key {key} has uploaded too many files for jobs that it has not submitted. The server removes "
                 f"them after {UNCLAIMED_FILE_TTL_S / 60:g} minutes: try again then"
@@ -113,8 +115,8 @@ class Quotas:
         """Check that a job can wait, with snapshots of `nbytes`; raise `Busy` if it cannot."""
         others = [each for each in self._jobs.waiting if each.key == record.key and each.job_id != record.job_id]
         text_length = sum(len(each.job_json) for each in (record, *others))
-        max_jobs = limits.OWN_WAITING_JOBS if record.key == ROOT else limits.WAITING_JOBS
-        if len(others) >= max_jobs or (record.key != ROOT and text_length > limits.LISTED_TEXT):
+        max_jobs = limits.MAX_ROOT_WAITING_JOBS if record.key == ROOT else limits.MAX_WAITING_JOBS
+        if len(others) >= max_jobs or (record.key != ROOT and text_length > limits.MAX_JOB_LIST_CHARS):
             size = "" if len(others) >= max_jobs else " for jobs with such long settings"
             raise Busy(
                 f"{len(others)} jobs of the key {record.key} are waiting, which is the limit{size}: try again later"
@@ -132,7 +134,7 @@ class Quotas:
         names = self._names[key]
         size = limits.NAME_BYTES + nbytes
         if (added := size - names.get(hash(name), 0)) > 0:
-            if self._charged_bytes[key] + added > limits.REMEMBERED_BYTES:
+            if self._charged_bytes[key] + added > limits.MAX_REMEMBERED_BYTES:
                 raise Busy(
                     f"the key {key} has named {len(names):,} workers and processes during this job, and the server has "
                     "no room for more: give each machine its own key"

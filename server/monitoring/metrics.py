@@ -14,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from paramserver.server.partition.totals import Totals
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import enum_name
 
 JOB_STATES = ("idle", "statistics", "initialise", "train", "done", "failed", "stopped")
 WORKER_STATES = ("ready", "silent", "stuck", "slow", "failed")
@@ -38,14 +38,14 @@ def training_metrics(totals: Totals, status: pb.StatusResponse, unix_time: float
     if status.HasField("loss"):
         yield GaugeMetricFamily("paramserver_loss", "Training loss of the last step of the current job.", status.loss)
 
-    state = to_word(pb.JobState, status.state)
+    state = enum_name(pb.JobState, status.state)
     yield _by_label(
         GaugeMetricFamily("paramserver_job_state", "1 for the state of the current job, else 0.", labels=["state"]),
         {each: each == state for each in JOB_STATES},
     )
     yield GaugeMetricFamily("paramserver_waiting_jobs", "Jobs that wait for their turn.", status.waiting_jobs)
 
-    workers = Counter(to_word(pb.WorkerState, worker.state) for worker in status.workers)
+    workers = Counter(enum_name(pb.WorkerState, worker.state) for worker in status.workers)
     yield _by_label(
         GaugeMetricFamily("paramserver_workers", "Connected workers.", labels=["state"]),
         {each: workers[each] for each in WORKER_STATES},

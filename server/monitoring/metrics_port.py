@@ -34,10 +34,10 @@ MAX_CONNECTIONS = 64
 MAX_REQUEST_BYTES = 16 << 10
 
 #: Scrapes within this time get the same answer. With many workers, building one takes milliseconds.
-REUSE_S = 0.25
+CACHE_TTL_S = 0.25
 
-_TEXT = "text/plain; charset=utf-8"
-_PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+_PLAIN_CONTENT_TYPE = "text/plain; charset=utf-8"
+_PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MetricsPort:
@@ -88,10 +88,10 @@ class MetricsPort:
             case b"/health":
                 head, body = _response(HTTPStatus.OK, b"up\n")
             case b"/metrics":
-                if time.monotonic() >= self._built_at + REUSE_S:
+                if time.monotonic() >= self._built_at + CACHE_TTL_S:
                     self._metrics = generate_latest(self._registry)
                     self._built_at = time.monotonic()
-                head, body = _response(HTTPStatus.OK, self._metrics, _PROMETHEUS_TEXT)
+                head, body = _response(HTTPStatus.OK, self._metrics, _PROMETHEUS_CONTENT_TYPE)
             case _:
                 head, body = _response(HTTPStatus.NOT_FOUND, b"this port has /metrics and /health\n")
         return head if method == b"HEAD" else head + body
@@ -137,7 +137,7 @@ class _HttpConnection(asyncio.Protocol):
             self._connections.remove(self._transport)
 
 
-def _response(status: HTTPStatus, body: bytes, content_type: str = _TEXT) -> tuple[bytes, bytes]:
+def _response(status: HTTPStatus, body: bytes, content_type: str = _PLAIN_CONTENT_TYPE) -> tuple[bytes, bytes]:
     """Return the head and the body of a response."""
     head = (
         f"HTTP/1.1 {status.value} {status.phrase}\r\n"

@@ -10,8 +10,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError, did_you_mean
 from paramserver.wire.job.program import tables_of
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import SELECTED_KEYS, SELECTED_VALUES
-from paramserver.wire.tensors.embeddings import Keys, ascending, initial_rows
+from paramserver.wire.limits import MAX_SELECTED_KEYS, MAX_SELECTED_VALUES
+from paramserver.wire.tensors.embeddings import Keys, initial_rows, is_ascending
 from paramserver.wire.tensors.partitions import Place, partition_of
 
 
@@ -27,14 +27,14 @@ def check_selection(selection: pb.Selection, job: Job) -> None:
         if name not in tables:
             hint = did_you_mean(name, tables) or "."
             raise RequestError(f"the job has no table {name!r:.80}{hint} Its tables: {', '.join(tables) or 'none'}")
-        if len(keys) % 8 or not ascending(np.frombuffer(keys, "<i8")):
+        if len(keys) % 8 or not is_ascending(np.frombuffer(keys, "<i8")):
             raise RequestError(f"the keys of table {name!r} must be int64 and strictly ascending")
         rows += len(keys) // 8
         values += len(keys) // 8 * tables[name].dim
-    if rows > SELECTED_KEYS or values > SELECTED_VALUES:
+    if rows > MAX_SELECTED_KEYS or values > MAX_SELECTED_VALUES:
         raise RequestError(
-            f"{rows:,} rows with {values:,} values are too many for one read; the limits are {SELECTED_KEYS:,} and "
-            f"{SELECTED_VALUES:,}. Read them in parts, or read all of θ"
+            f"{rows:,} rows with {values:,} values are too many for one read; the limits are {MAX_SELECTED_KEYS:,} and "
+            f"{MAX_SELECTED_VALUES:,}. Read them in parts, or read all of θ"
         )
 
 

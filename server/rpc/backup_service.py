@@ -11,7 +11,7 @@ import grpc
 from paramserver.server.controller.remote.remote_partition import OPTIONS
 from paramserver.server.follower.follower import Follower
 from paramserver.server.jobs.job_manager import JobManager
-from paramserver.server.rpc.caller import AbortOnError, Context, caller
+from paramserver.server.rpc.caller import AbortOnError, Context, caller_address
 from paramserver.server.storage.open_files import OpenFiles
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -50,7 +50,7 @@ class BackupService(rpc.BackupServiceServicer):
                 for stream in streams:
                     await opened.enter_async_context(aclosing(stream))
                     first_messages.append(await anext(stream))
-            address = caller(context)
+            address = caller_address(context)
             log.info("a backup was started by %s", address, extra=event("backup_started", address=address))
             yield first_messages[0]
             for partition, stream in enumerate(streams):

@@ -28,13 +28,13 @@ T = TypeVar("T")
 Context = grpc.aio.ServicerContext[Any, Any]
 
 #: A call is aborted if its next request is due, and nothing arrives for this many seconds.
-SILENCE_S = 60.0
+IDLE_TIMEOUT_S = 60.0
 
 #: gRPC refuses a status of more than 8 KiB, and percent-encoding can triple the length.
 _MAX_ERROR_BYTES = 2600
 
 #: The log has at most one line in this many seconds for refusals of the same key and kind.
-QUIET_S = 60.0
+REFUSAL_LOG_INTERVAL_S = 60.0
 
 #: When a refusal was last logged, by key and kind. Peers cannot invent either of them, so this stays small.
 _logged_at: dict[tuple[str, str], float] = {}
@@ -66,14 +66,14 @@ def identity_of(context: Context) -> KeyIdentity:
     return ADMIN if holder is None else KeyIdentity(holder.name, holder.role)
 
 
-def caller(context: Context) -> str:
+def caller_address(context: Context) -> str:
     """Return the address of the caller."""
     # gRPC writes ipv4:127.0.0.1:50051 and ipv6:%5B::1%5D:50051.
     kind, _, address = unquote(context.peer()).partition(":")
     return address if kind in ("ipv4", "ipv6") else "a process on this machine"
 
 
-def remote_end(peer: str) -> tuple[str, int]:
+def peer_endpoint(peer: str) -> tuple[str, int]:
     """Return the IP address and the port in gRPC's name of a peer; "" and 0 for a Unix socket."""
     kind, _, address = unquote(peer).partition(":")
     host, port = split_address(address) if kind in ("ipv4", "ipv6") else ("", 0)
@@ -86,7 +86,7 @@ def meter_of(context: Context) -> Meter:
 
     @cache
     def find() -> list[int]:
-        host, port = remote_end(context.peer())
+        host, port = peer_endpoint(context.peer())
         return [end.descriptor for end in sockets((port,)) if end.host == host] if port else []
 
     return Meter(find)
@@ -95,13 +95,13 @@ def meter_of(context: Context) -> Meter:
 async def next_message(messages: AsyncIterator[T], meter: Meter) -> T | None:
     """Return the next request of a call; None at its end. Raise `RequestError` if the caller stays silent."""
     try:
-        async with idle_timeout(SILENCE_S, meter):
+        async with idle_timeout(IDLE_TIMEOUT_S, meter):
             return await anext(messages, None)
     except TimeoutError:
-        raise RequestError(f"the client has sent nothing for {SILENCE_S:g} s") from None
+        raise RequestError(f"the client has sent nothing for {IDLE_TIMEOUT_S:g} s") from None
 
 
-async def completed(change: Awaitable[T]) -> T:
+async def run_to_completion(change: Awaitable[T]) -> T:
     """Finish a change even if the caller leaves. Its call counts as open meanwhile, so that changes cannot pile up."""
     task = asyncio.ensure_future(change)
     try:
@@ -137,10 +137,10 @@ class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
     def _log_refusal(self, error: NotAllowed) -> None:
         key = ""
         now = time.monotonic()
-        address = caller(self._context)
+        address = caller_address(self._context)
         with suppress(NotAllowed):
             key = identity_of(self._context).name
-        if now - _logged_at.get((key, self._kind), -math.inf) >= QUIET_S:
+        if now - _logged_at.get((key, self._kind), -math.inf) >= REFUSAL_LOG_INTERVAL_S:
             _logged_at[key, self._kind] = now
             fields = event("call_refused", key=key, address=address, reason=str(error))
             log.warning("a call from %s was refused: %s", address, error, extra=fields)

@@ -18,7 +18,15 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.kinds import exit_status_of
 from paramserver.server.jobs.readers import Readers
 from paramserver.server.jobs.results import AnyJob, history_after, read_parameters, read_snapshots, statistics_of
-from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of, meter_of, next_message
+from paramserver.server.rpc.caller import (
+    AbortOnError,
+    Context,
+    caller_address,
+    identity_of,
+    meter_of,
+    next_message,
+    run_to_completion,
+)
 from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs, summarise
 from paramserver.server.rpc.timeline import describe_timeline
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
@@ -31,10 +39,10 @@ from paramserver.wire.job.names import is_same_user
 from paramserver.wire.job.schema import Job
 
 #: Seconds between two messages to a client that watches a job.
-WATCH_EVERY_S = 0.2
+WATCH_INTERVAL_S = 0.2
 
 #: Seconds between two messages to a client whose job waits in the queue.
-WAITING_EVERY_S = 1.0
+QUEUED_WATCH_INTERVAL_S = 1.0
 
 #: Maximum number of clients with one key that read a snapshot at the same time.
 MAX_SNAPSHOT_READERS = 2
@@ -47,15 +55,15 @@ class ControlService(rpc.ControlServiceServicer):
 
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
-        self._shared = SharedStatus(jobs, WATCH_EVERY_S)
+        self._shared_status = SharedStatus(jobs, WATCH_INTERVAL_S)
         # These limit the memory for snapshots in transit. Each key has its own, so a slow client holds nobody else up.
-        self._uploading = defaultdict[str, asyncio.Lock](asyncio.Lock)
-        self._copying = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_SNAPSHOT_READERS))
+        self._upload_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._download_slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_SNAPSHOT_READERS))
 
     def _id_of(self, job: str) -> str:
         return self._jobs.job_list.id_of(job)
 
-    def _owned(self, context: Context, job_id: str) -> str:
+    def _authorized_job_id(self, context: Context, job_id: str) -> str:
         """Return the id of a job after checking that the caller may control it. An empty id means the current job."""
         job_id = job_id or ("" if self._jobs.controller is None else self._jobs.controller.job_id)
         self._jobs.job_list.check_access(job_id, identity_of(context))
@@ -63,7 +71,7 @@ class ControlService(rpc.ControlServiceServicer):
 
     def _target_job_id(self, context: Context, request: pb.StopRequest | pb.SetPolicyRequest, command: str) -> str:
         """Return the id of the job to change. Somebody else's job must be named, since the user may mean their own."""
-        job_id = self._owned(context, self._id_of(request.job_id))
+        job_id = self._authorized_job_id(context, self._id_of(request.job_id))
         requester = _caller(context, request.user)
         record = self._jobs.job_list.get(job_id)
         controller = self._jobs.controller
@@ -80,10 +88,10 @@ class ControlService(rpc.ControlServiceServicer):
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
         """Start a job, or let it wait."""
         async with AbortOnError(context):
-            job = _job_of(request)
+            job = _parse_job(request)
             requester = _caller(context, request.user)
             # A client that disconnects must not leave the job half replaced.
-            await completed(self._jobs.queue.submit(request.job_id, job, requester, request.name))
+            await run_to_completion(self._jobs.queue.submit(request.job_id, job, requester, request.name))
         return pb.SubmitResponse(job_id=request.job_id)
 
     async def Resume(self, requests: AsyncIterator[pb.ResumeRequest], context: Context) -> pb.ResumeResponse:
@@ -94,18 +102,20 @@ class ControlService(rpc.ControlServiceServicer):
             first = await next_message(messages, meter) or pb.ResumeRequest()
             request = first.job
             requester = _caller(context, first.job.user)
-            job_id = self._owned(context, self._id_of(request.job_id))
+            job_id = self._authorized_job_id(context, self._id_of(request.job_id))
             if request.job_id and not request.job_json:
-                return pb.ResumeResponse(resumed=await completed(self._resume_as_saved(job_id, requester)))
-            job = _job_of(request)
+                return pb.ResumeResponse(resumed=await run_to_completion(self._resume_as_saved(job_id, requester)))
+            job = _parse_job(request)
             steps = first.finished_steps if first.HasField("finished_steps") else -1
             snapshots = []
             if (second := await next_message(messages, meter)) is not None:
-                await held.enter_async_context(self._uploading[requester.key.name])
+                await held.enter_async_context(self._upload_locks[requester.key.name])
                 snapshots = await self._receive(second, messages, meter, requester.key.name)
                 steps = snapshots[0].finished_steps
             # A client that disconnects must not leave the job half replaced.
-            resumed = await completed(self._jobs.queue.resume(job_id, job, requester, steps, snapshots, request.name))
+            resumed = await run_to_completion(
+                self._jobs.queue.resume(job_id, job, requester, steps, snapshots, request.name)
+            )
         return pb.ResumeResponse(resumed=resumed)
 
     async def _resume_as_saved(self, job_id: str, requester: Caller) -> bool:
@@ -135,20 +145,20 @@ class ControlService(rpc.ControlServiceServicer):
         while (message := await next_message(others, meter)) is not None:
             receiver.add(message.chunk)
             self._jobs.check_state(key, receiver.nbytes)
-        return await completed(asyncio.get_running_loop().run_in_executor(None, receiver.finish))
+        return await run_to_completion(asyncio.get_running_loop().run_in_executor(None, receiver.finish))
 
     async def ReadSnapshot(
         self, request: pb.ReadSnapshotRequest, context: Context
     ) -> AsyncIterator[pb.ReadSnapshotResponse]:
         """Stream a snapshot of a job that is not private."""
         async with AbortOnError(context):
-            controller = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
+            controller = await self._jobs.find(self._authorized_job_id(context, self._id_of(request.job_id)))
             if controller.job.privacy is not None:
                 raise RequestError(
                     "the server does not give out snapshots of a private job, because they hold the secret of its "
                     "noise: back up its state directory with `paramserver backup` instead"
                 )
-            copying = self._copying[identity_of(context).name]
+            copying = self._download_slots[identity_of(context).name]
             if copying.locked():
                 raise Busy(f"{MAX_SNAPSHOT_READERS} clients are reading snapshots; try again later")
             async with copying:
@@ -170,23 +180,23 @@ class ControlService(rpc.ControlServiceServicer):
             while self._jobs.job_list.is_waiting(job_id):
                 changed = self._jobs.changed
                 yield pb.WatchResponse(status=describe_waiting(self._jobs, job_id))
-                await _ends_within(WAITING_EVERY_S, changed.wait())
+                await _finishes_within(QUEUED_WATCH_INTERVAL_S, changed.wait())
             job = await self._jobs.find(job_id)
             step = request.after_step
             validated_version = request.after_validation
             sent_stats: pb.DatasetStats | None = None
             with _readers_of(self._jobs, job).watching() as note_sent:
                 while True:
-                    job = self._continued(job)
+                    job = self._current_controller(job)
                     if self._as_running_job(job) is None:
                         # The end of a job must survive a restart once it is announced. If the disk is full, the client
                         # still gets its result, and the status says that the server has not saved it.
-                        while not await _ends_within(WATCH_EVERY_S, self._jobs.persistence.until_idle()):
+                        while not await _finishes_within(WATCH_INTERVAL_S, self._jobs.persistence.until_idle()):
                             # A client gives up if the server is silent.
                             yield pb.WatchResponse(status=_as_running(describe(self._jobs, job, with_data=False)))
                             note_sent()
                     # The controller may have been replaced during the wait.
-                    job = self._continued(job)
+                    job = self._current_controller(job)
                     running = self._as_running_job(job)
                     changed = self._jobs.changed
                     points, validations = history_after(job, step, validated_version)
@@ -194,7 +204,7 @@ class ControlService(rpc.ControlServiceServicer):
                         step = points[-1].step
                     if validations:
                         validated_version = validations[-1].version
-                    status = self._shared.get(running) if running else describe(self._jobs, job, with_data=False)
+                    status = self._shared_status.get(running) if running else describe(self._jobs, job, with_data=False)
                     reply = pb.WatchResponse(status=status, points=points, validations=validations)
                     stats, _ = statistics_of(job)
                     if stats is not sent_stats:
@@ -204,11 +214,11 @@ class ControlService(rpc.ControlServiceServicer):
                     yield reply
                     note_sent()
                     if running:
-                        await _ends_within(WATCH_EVERY_S, changed.wait())
+                        await _finishes_within(WATCH_INTERVAL_S, changed.wait())
                     elif not points and not validations:
                         return
 
-    def _continued(self, job: AnyJob) -> AnyJob:
+    def _current_controller(self, job: AnyJob) -> AnyJob:
         """Return the current controller of a job. When a follower is lost, a new controller takes over the job."""
         current = self._jobs.controller
         return current if current is not None and current.job_id == job.job_id else job
@@ -221,7 +231,7 @@ class ControlService(rpc.ControlServiceServicer):
     async def Pull(self, request: pb.PullRequest, context: Context) -> AsyncIterator[pb.PullResponse]:
         """Stream θ of one version."""
         async with AbortOnError(context):
-            controller = await self._jobs.find(self._owned(context, self._id_of(request.job_id)))
+            controller = await self._jobs.find(self._authorized_job_id(context, self._id_of(request.job_id)))
             if controller.job.is_script:
                 raise RequestError(
                     f"job {controller.job_id} is a script, so the server has no parameters: save the model "
@@ -254,7 +264,9 @@ class ControlService(rpc.ControlServiceServicer):
                 raise NotReady("no job is running")
             if not self._jobs.job_list.is_waiting(job_id):
                 await self._jobs.persistence.save_before_stop(requester.key.name)
-            version = await completed(self._jobs.queue.stop(request.reason, requester, request.interrupt, job_id))
+            version = await run_to_completion(
+                self._jobs.queue.stop(request.reason, requester, request.interrupt, job_id)
+            )
             if self._jobs.controller is not None and self._jobs.controller.job_id == job_id:
                 # The answer must stay true after a restart.
                 await self._jobs.persistence.until_saved(f"the job is stopped at version {version}")
@@ -267,13 +279,13 @@ class ControlService(rpc.ControlServiceServicer):
             if not self._jobs.job_list.is_waiting(job_id):
                 # This raises an error if the job is unknown or finished.
                 self._jobs.current_job(job_id)
-            await completed(self._jobs.queue.prioritize(job_id, _caller(context, request.user)))
+            await run_to_completion(self._jobs.queue.prioritize(job_id, _caller(context, request.user)))
         return pb.PrioritizeResponse()
 
     async def Snapshot(self, request: pb.SnapshotRequest, context: Context) -> pb.SnapshotResponse:
         """Take a snapshot now."""
         async with AbortOnError(context):
-            self._jobs.current_job(self._owned(context, self._id_of(request.job_id)))
+            self._jobs.current_job(self._authorized_job_id(context, self._id_of(request.job_id)))
             saved = await self._jobs.persistence.save()
         return pb.SnapshotResponse(version=saved.version, theta_sha256=saved.theta_sha256, file=str(saved.file))
 
@@ -286,7 +298,7 @@ class ControlService(rpc.ControlServiceServicer):
         """Return what the processes of a job have printed, and the state of the job."""
         async with AbortOnError(context):
             jobs = self._jobs
-            job_id = self._owned(context, self._id_of(request.job_id))
+            job_id = self._authorized_job_id(context, self._id_of(request.job_id))
             if (record := jobs.job_list.get(job_id)) is None:
                 jobs.current_job(job_id)
                 raise NotReady("no job was submitted")
@@ -330,10 +342,10 @@ def _readers_of(jobs: JobManager, controller: AnyJob) -> Readers:
 
 
 def _caller(context: Context, user: str) -> Caller:
-    return Caller(user, identity_of(context), caller(context))
+    return Caller(user, identity_of(context), caller_address(context))
 
 
-def _job_of(request: pb.SubmitRequest) -> Job:
+def _parse_job(request: pb.SubmitRequest) -> Job:
     if not request.job_id:
         raise RequestError("a job needs a job_id")
     return Job.from_json(request.job_json)
@@ -347,7 +359,7 @@ def _as_running(status: pb.StatusResponse) -> pb.StatusResponse:
     return status
 
 
-async def _ends_within(timeout_s: float, action: Awaitable[Any]) -> bool:
+async def _finishes_within(timeout_s: float, action: Awaitable[Any]) -> bool:
     """Wait for an action, but no longer than `timeout_s`; return whether it has ended."""
     try:
         async with asyncio.timeout(timeout_s):

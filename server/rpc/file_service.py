@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.server.jobs.job_manager import JobManager
-from paramserver.server.rpc.caller import AbortOnError, Context, completed, identity_of, meter_of, next_message
+from paramserver.server.rpc.caller import AbortOnError, Context, identity_of, meter_of, next_message, run_to_completion
 from paramserver.server.storage.job_files import write_archive
 from paramserver.system.new_files import PRIVATE_MODE
 from paramserver.v1 import paramserver_pb2 as pb
@@ -26,7 +26,7 @@ class FileService(rpc.FileServiceServicer):
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
         #: Limits the memory for archives in transit, for each key.
-        self._uploading = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(2))
+        self._upload_slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(2))
 
     async def WriteProject(
         self, requests: AsyncIterator[pb.WriteProjectRequest], context: Context
@@ -34,7 +34,7 @@ class FileService(rpc.FileServiceServicer):
         """Store the files of a job. The files of a waiting or running job are not replaced."""
         jobs = self._jobs
         key = identity_of(context)
-        async with AbortOnError(context), self._uploading[key.name]:
+        async with AbortOnError(context), self._upload_slots[key.name]:
             job_id, data = await _receive(requests, context)
             job_id = jobs.job_list.id_of(job_id)
             record = jobs.job_list.check_write_access(job_id, key)
@@ -52,7 +52,7 @@ class FileService(rpc.FileServiceServicer):
         """Store the files that the running job has written."""
         jobs = self._jobs
         key = identity_of(context)
-        async with AbortOnError(context), self._uploading[key.name]:
+        async with AbortOnError(context), self._upload_slots[key.name]:
             job_id, data = await _receive(requests, context)
             if (record := jobs.job_list.check_access(job_id, key, computes=True)) is None or not self._is_running(
                 job_id
@@ -91,7 +91,7 @@ class FileService(rpc.FileServiceServicer):
 
 async def _write(file: Path, data: bytearray, replace: bool) -> None:
     try:
-        await completed(asyncio.to_thread(write_archive, file, data, replace))
+        await run_to_completion(asyncio.to_thread(write_archive, file, data, replace))
     except OSError as error:
         raise NotSaved(f"the server cannot save the files of the job: {error.strerror}") from None
 

@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from paramserver.server.rpc.caller import AbortOnError, Context, meter_of, named_key_of, next_message, remote_end
+from paramserver.server.rpc.caller import AbortOnError, Context, meter_of, named_key_of, next_message, peer_endpoint
 from paramserver.server.rpc.permissions import check_role
 from paramserver.server.rpc.time_slices import slice_of
 from paramserver.server.storage.key_list import KeyList
 from paramserver.system.linux.progress import Endpoint, connections, disconnect
 from paramserver.wire.errors import ParamserverError, RequestError, Unreachable, status_code
-from paramserver.wire.limits import LARGE_CALLS, OPEN_CALLS, OPEN_LARGE_CALLS
+from paramserver.wire.limits import LARGE_CALLS, MAX_OPEN_CALLS, MAX_OPEN_LARGE_CALLS
 from paramserver.wire.logs import warn_once
 from paramserver.wire.security.certificates import signing_key
 from paramserver.wire.security.keys import accepted_keys
@@ -33,7 +33,7 @@ from paramserver.wire.transport.bounds import check_encoding, check_fields
 log = logging.getLogger(__name__)
 
 #: Seconds between checks of the server's key files. They are also checked at the start of every call.
-_KEY_CHECK_S = 0.5
+_KEY_CHECK_INTERVAL_S = 0.5
 
 
 class _Call(NamedTuple):
@@ -55,9 +55,9 @@ class Guard(grpc.aio.ServerInterceptor):
         #: The tasks of the open calls.
         self._calls: dict[asyncio.Task[Any], _Call] = {}
         #: The number of open calls of each named key, counted separately for each of `LARGE_CALLS`.
-        self._open = Counter[tuple[Holder, str]]()
+        self._open_call_counts = Counter[tuple[Holder, str]]()
         #: The calls that were cancelled because of their key, and what their callers are told.
-        self._ended: dict[asyncio.Task[Any], ParamserverError] = {}
+        self._cancelled_calls: dict[asyncio.Task[Any], ParamserverError] = {}
 
     def use(self, keys: KeyList) -> None:
         """Accept the keys of a list, and follow its changes."""
@@ -71,11 +71,15 @@ class Guard(grpc.aio.ServerInterceptor):
         """
         idle: set[Endpoint] = set()
         while self._server_keys:
-            await asyncio.sleep(_KEY_CHECK_S)
+            await asyncio.sleep(_KEY_CHECK_INTERVAL_S)
             self._read_server_keys()
             ends = connections(port, at_least=max_connections // 2)
             previously_idle = idle
-            used = {remote_end(call.peer) for task, call in self._calls.items() if ends and task not in self._ended}
+            used = {
+                peer_endpoint(call.peer)
+                for task, call in self._calls.items()
+                if ends and task not in self._cancelled_calls
+            }
             idle = {end for end in ends if (end.host, end.port) not in used}
             for end in idle & previously_idle:
                 warn_once(log, f"there are more than {max_connections // 2} connections, so idle ones are closed")
@@ -119,7 +123,7 @@ class Guard(grpc.aio.ServerInterceptor):
                     answer = self._read_and_answer(call, handler, request, context)
                     return await (answer if call.holder is None else slice_of(call.holder.name).drive(answer))
                 except asyncio.CancelledError:
-                    if (error := self._ended.get(task)) is None:
+                    if (error := self._cancelled_calls.get(task)) is None:
                         raise
                     task.uncancel()
                     # The call may have been aborted already.
@@ -127,7 +131,7 @@ class Guard(grpc.aio.ServerInterceptor):
                         await context.abort(status_code(error), str(error))
                 finally:
                     del self._calls[task]
-                    self._ended.pop(task, None)
+                    self._cancelled_calls.pop(task, None)
 
     async def _read_and_answer(self, call: _Call, handler: Any, request: Any, context: Context) -> Any:
         if not handler.request_streaming:
@@ -136,7 +140,7 @@ class Guard(grpc.aio.ServerInterceptor):
             # A thief could begin a call with the old key, and complete it just after the change.
             self._read_server_keys()
             self._check(call)
-        return await _answer(handler, request, context)
+        return await _run_handler(handler, request, context)
 
     def _check(self, call: _Call) -> None:
         keys = self._server_keys
@@ -155,27 +159,27 @@ class Guard(grpc.aio.ServerInterceptor):
             return
         is_large = method.rpartition(".")[2] in LARGE_CALLS
         kind = f"{method.rpartition('/')[2]} calls" if is_large else "calls"
-        limit = OPEN_LARGE_CALLS if is_large else OPEN_CALLS[holder.role]
-        if self._open[holder, kind] >= limit:
+        limit = MAX_OPEN_LARGE_CALLS if is_large else MAX_OPEN_CALLS[holder.role]
+        if self._open_call_counts[holder, kind] >= limit:
             # Clients and workers try again after this error.
             raise Unreachable(
                 f"the key {holder.name} has {limit} {kind} open, which is its limit: wait until one has ended, or give "
                 "each machine its own key"
             )
-        self._open[holder, kind] += 1
+        self._open_call_counts[holder, kind] += 1
         try:
             yield
         finally:
-            self._open[holder, kind] -= 1
+            self._open_call_counts[holder, kind] -= 1
 
     def _end_invalid_calls(self) -> None:
         # An admin who revokes their own key still gets the answer.
-        for task in self._calls.keys() - self._ended.keys() - {asyncio.current_task()}:
+        for task in self._calls.keys() - self._cancelled_calls.keys() - {asyncio.current_task()}:
             call = self._calls[task]
             try:
                 self._check(call)
             except ParamserverError as error:
-                self._ended[task] = error
+                self._cancelled_calls[task] = error
                 task.cancel(f"its key {ROOT if call.holder is None else call.holder.name} is no longer valid")
 
 
@@ -190,7 +194,7 @@ def _decode(kind: type[Message], data: bytes) -> Message:
     return kind.FromString(message.SerializeToString()) if 2 * message.ByteSize() < len(data) else message
 
 
-async def _answer(handler: Any, request: Any, context: Context) -> Any:
+async def _run_handler(handler: Any, request: Any, context: Context) -> Any:
     """Run a handler, which returns its response, yields its responses, or writes them itself."""
     if handler.response_streaming:
         # gRPC would send this with the first response, and could not abort the call while that is being written.

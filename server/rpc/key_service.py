@@ -6,7 +6,7 @@ import logging
 
 from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.jobs.job_manager import JobManager
-from paramserver.server.rpc.caller import AbortOnError, Context, caller, identity_of
+from paramserver.server.rpc.caller import AbortOnError, Context, caller_address, identity_of
 from paramserver.server.storage.key_list import KeyList
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -84,6 +84,6 @@ def _server_key() -> bytes:
 
 def _log_change(change: str, entry: pb.KeyEntry, context: Context) -> None:
     admin = identity_of(context).name
-    address = caller(context)
+    address = caller_address(context)
     fields = event(f"key_{change}", key=entry.name, role=entry.role, by=admin, address=address)
     log.info("key %s (role %s) was %s by %s, %s", entry.name, entry.role, change, admin, address, extra=fields)

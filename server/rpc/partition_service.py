@@ -25,7 +25,7 @@ from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data
 
 #: Seconds between two progress reports to the coordinator.
-BEAT_EVERY_S = 0.3
+HEARTBEAT_INTERVAL_S = 0.3
 
 SERVICE = "paramserver.v1.PartitionService"
 
@@ -68,7 +68,7 @@ class PartitionService(rpc.PartitionServiceServicer):
             following.port = self._data_port.port
             following.token = self._data_port.issue()
         reports.send(pb.FollowResponse(following=following))
-        tasks = [asyncio.create_task(_read(context, commands)), asyncio.create_task(self._beat())]
+        tasks = [asyncio.create_task(_read_commands(context, commands)), asyncio.create_task(self._send_heartbeats())]
         writer = asyncio.create_task(reports.write())
         try:
             while (command := await commands.get()) is not None and self._follower.cluster == cluster:
@@ -141,10 +141,10 @@ class PartitionService(rpc.PartitionServiceServicer):
             chunk, payload = rows.to_proto(table)
             yield pb.ReadResponse(rows=chunk, payload=payload)
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
             self._follower.send_heartbeat()
-            await asyncio.sleep(BEAT_EVERY_S)
+            await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
 
 class FollowerControl(rpc.ControlServiceServicer):
@@ -176,7 +176,7 @@ class FollowerControl(rpc.ControlServiceServicer):
     AddKey = ListKeys = RevokeKey = WriteProject = WriteResults = _refuse
 
 
-async def _read(context: Context, commands: asyncio.Queue[pb.FollowRequest | None]) -> None:
+async def _read_commands(context: Context, commands: asyncio.Queue[pb.FollowRequest | None]) -> None:
     """Queue the coordinator's commands until its stream ends."""
     try:
         while (command := await context.read()) is not grpc.aio.EOF:

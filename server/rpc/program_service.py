@@ -9,7 +9,7 @@ from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.partition.selection import check_selection
-from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of
+from paramserver.server.rpc.caller import AbortOnError, Context, caller_address, identity_of, run_to_completion
 from paramserver.server.rpc.control_service import stream_parameters
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -31,24 +31,26 @@ class ProgramService(rpc.ProgramServiceServicer):
         """Create, join or extend a job."""
         async with AbortOnError(context):
             wanted = Job.from_json(request.job_json) if request.job_json else None
-            requester = Caller(request.user, identity_of(context), caller(context))
-            job_id, job = await completed(self._programs.open(request.name, wanted, requester, request.finished_ok))
+            requester = Caller(request.user, identity_of(context), caller_address(context))
+            job_id, job = await run_to_completion(
+                self._programs.open(request.name, wanted, requester, request.finished_ok)
+            )
         return pb.OpenProgramResponse(job_id=job_id, job_json=job.to_json())
 
     async def PollProgram(self, request: pb.PollProgramRequest, context: Context) -> pb.PollProgramResponse:
         """Say what a job waits for, or how it has ended."""
         async with AbortOnError(context):
             record = self._programs.record_of(request.job_id, identity_of(context))
-            state, reason, clocks = await completed(self._programs.progress(record.job_id))
+            state, reason, clocks = await run_to_completion(self._programs.progress(record.job_id))
         return pb.PollProgramResponse(state=to_enum(pb.JobState, state), reason=reason, clock=clocks)
 
     async def StopProgram(self, request: pb.StopProgramRequest, context: Context) -> pb.StopProgramResponse:
         """Stop a job."""
         async with AbortOnError(context):
-            requester = Caller(request.user, identity_of(context), caller(context))
+            requester = Caller(request.user, identity_of(context), caller_address(context))
             record = self._programs.record_of(request.job_id, requester.key)
             leaving_rank = request.leaving_rank if request.HasField("leaving_rank") else None
-            has_ended = await completed(self._programs.stop(record, request.reason, requester, leaving_rank))
+            has_ended = await run_to_completion(self._programs.stop(record, request.reason, requester, leaving_rank))
         return pb.StopProgramResponse(has_ended=has_ended)
 
     async def ReadProgram(

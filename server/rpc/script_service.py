@@ -19,12 +19,12 @@ from paramserver.wire.errors import Busy, NotReady, Unreachable
 SERVICE = "paramserver.v1.ScriptService"
 
 #: An upload is aborted if the process sends nothing for this long.
-SILENCE_S = 120.0
+UPLOAD_IDLE_TIMEOUT_S = 120.0
 
 #: During a loop, a process waits this long to compare its state with that of the main process.
-COMPARE_S = 10.0
+COMPARE_TIMEOUT_S = 10.0
 
-_POLL_S = 0.005
+_POLL_INTERVAL_S = 0.005
 
 
 class ScriptService(rpc.ScriptServiceServicer):
@@ -33,7 +33,7 @@ class ScriptService(rpc.ScriptServiceServicer):
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
         #: The state that is arriving. A newer upload empties this list, so that only one takes memory.
-        self._arriving: list[bytes] = []
+        self._upload_chunks: list[bytes] = []
 
     def _job(self, caller: pb.Caller) -> ScriptController:
         controller = self._jobs.controller
@@ -69,7 +69,7 @@ class ScriptService(rpc.ScriptServiceServicer):
         async with AbortOnError(context):
             messages = aiter(requests)
             began = time.monotonic()
-            offer = await _next(messages)
+            offer = await _next_request(messages)
             self._jobs.quotas.charge_memory(
                 identity_of(context).name, ("offer", offer.caller.process), offer.ByteSize()
             )
@@ -78,10 +78,13 @@ class ScriptService(rpc.ScriptServiceServicer):
                 answer = controller.answer_offer(offer)
                 if answer is not None:
                     break
-                if not offer.is_last and time.monotonic() > max(began, controller.state_saver.received_at) + COMPARE_S:
+                if (
+                    not offer.is_last
+                    and time.monotonic() > max(began, controller.state_saver.received_at) + COMPARE_TIMEOUT_S
+                ):
                     answer = pb.SaveStateResponse()
                     break
-                await asyncio.sleep(_POLL_S + min(time.monotonic() - began, 10) / 100)
+                await asyncio.sleep(_POLL_INTERVAL_S + min(time.monotonic() - began, 10) / 100)
             # A cancelled call may never resume this generator.
             context.add_done_callback(lambda _context: controller.end_upload(offer))  # type: ignore[arg-type]
             yield answer
@@ -95,8 +98,8 @@ class ScriptService(rpc.ScriptServiceServicer):
         rest: AsyncIterator[pb.SaveStateRequest],
         context: Context,
     ) -> None:
-        self._arriving.clear()
-        chunks = self._arriving = []
+        self._upload_chunks.clear()
+        chunks = self._upload_chunks = []
         hasher = hashlib.sha256()
         began = time.monotonic()
         size = 0
@@ -105,8 +108,8 @@ class ScriptService(rpc.ScriptServiceServicer):
             if controller.loops.open is not None:
                 self._jobs.quotas.make_room(key, controller.loops.open.run)
             while True:
-                message = await _next(rest)
-                if self._controller_for(offer.caller, context) is not controller or chunks is not self._arriving:
+                message = await _next_request(rest)
+                if self._controller_for(offer.caller, context) is not controller or chunks is not self._upload_chunks:
                     break
                 chunks.append(message.payload)
                 hasher.update(chunks[-1])
@@ -138,9 +141,9 @@ class ScriptService(rpc.ScriptServiceServicer):
                 yield pb.LoadStateResponse(payload=chunk)
 
 
-async def _next(messages: AsyncIterator[pb.SaveStateRequest]) -> pb.SaveStateRequest:
+async def _next_request(messages: AsyncIterator[pb.SaveStateRequest]) -> pb.SaveStateRequest:
     try:
-        async with asyncio.timeout(SILENCE_S):
+        async with asyncio.timeout(UPLOAD_IDLE_TIMEOUT_S):
             return await anext(messages)
     except (TimeoutError, StopAsyncIteration):
         raise Unreachable("the state did not arrive completely") from None

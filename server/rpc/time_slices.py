@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import cache
 from typing import Any, TypeVar
 
-from paramserver.wire.limits import SLICE_S
+from paramserver.wire.limits import TIME_SLICE_S
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.framing import Data
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class TimeSlice:
-    """Once a key has worked for `SLICE_S` in one pass of the event loop, its calls pause for a tenth of that time."""
+    """Once a key has worked for `TIME_SLICE_S` in one pass of the event loop, its calls pause for a tenth of that time."""
 
     def __init__(self) -> None:
         self._used_s = self._paused_until = 0.0
@@ -38,7 +38,7 @@ class TimeSlice:
                 asyncio.get_running_loop().call_soon(setattr, self, "_used_s", 0.0)
             now = time.monotonic()
             self._used_s += now - began
-            if self._used_s > SLICE_S:
+            if self._used_s > TIME_SLICE_S:
                 self._paused_until = now + min(self._used_s / 10, 1.0)
 
     @types.coroutine

@@ -27,7 +27,7 @@ async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb
         controller = jobs.current_job(job_id)
         if controller is None:
             raise NotReady("no job was submitted")
-        reply = _of_current_job(controller, request.max_spans, max_points)
+        reply = _describe_current_job(controller, request.max_spans, max_points)
         has_ended = controller.engine.ended
     if max_points and has_ended and not reply.steps:
         saved_curve = jobs.outputs.curve(reply.job_id)
@@ -38,7 +38,7 @@ async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb
     return reply
 
 
-def _of_current_job(controller: RunningJob, max_spans: int, max_points: int) -> pb.TimelineResponse:
+def _describe_current_job(controller: RunningJob, max_spans: int, max_points: int) -> pb.TimelineResponse:
     numbers: dict[str, int] = {}
 
     def messages(spans: Iterable[Span]) -> list[pb.Span]:

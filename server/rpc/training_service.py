@@ -12,13 +12,13 @@ from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.rpc.caller import Context, abort, caller, meter_of
-from paramserver.server.rpc.caller import identity_of as key_of
+from paramserver.server.rpc.caller import Context, abort, caller_address, meter_of
+from paramserver.server.rpc.caller import connection_id as key_of
 from paramserver.server.rpc.time_slices import slice_of
 from paramserver.system.linux.progress import idle_timeout
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable
-from paramserver.wire.limits import TEXT
+from paramserver.wire.limits import MAX_TEXT_CHARS
 from paramserver.wire.security.ownership import ADMIN
 from paramserver.wire.transport.bounds import check_fields
 from paramserver.wire.transport.connection import Connection
@@ -26,14 +26,14 @@ from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.data_port import DataPort
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data, decode_worker_message, encode, whole
-from paramserver.wire.transport.tcp import identity_of
+from paramserver.wire.transport.tcp import connection_id
 
 #: How long a new stream has to send its first message.
-FIRST_MESSAGE_S = 10.0
+FIRST_MESSAGE_TIMEOUT_S = 10.0
 
 
 #: Seconds for a worker that has left to read the message that is being written.
-WRITE_S = 1.0
+FINAL_WRITE_TIMEOUT_S = 1.0
 
 #: These messages come with every step and hold only numbers, which the engine compares with its leases and the layout.
 _CHECKED_BY_ENGINE = {"push", "pushes", "push_rows", "pull_rows"}
@@ -74,11 +74,11 @@ class TrainingService:
     async def _join(self, context: Context, token: bytes) -> Session | None:
         meter = meter_of(context)
         try:
-            async with idle_timeout(FIRST_MESSAGE_S, meter):
+            async with idle_timeout(FIRST_MESSAGE_TIMEOUT_S, meter):
                 data = await context.read()
         except TimeoutError:
             # A worker that was only frozen will reconnect.
-            raise Unreachable(f"no message came within {FIRST_MESSAGE_S:g} s") from None
+            raise Unreachable(f"no message came within {FIRST_MESSAGE_TIMEOUT_S:g} s") from None
         if data is grpc.aio.EOF:
             return None
         message, _ = _decode(data)
@@ -103,9 +103,9 @@ class TrainingService:
     async def _serve(self, session: Session, context: Context, token: bytes) -> None:
         """Read until the worker leaves. A second task writes, so that neither direction waits for the other."""
         writer = asyncio.create_task(_write(session, context))
-        writer.add_done_callback(_retrieve)
+        writer.add_done_callback(_discard_exception)
         reason = "its connection broke"
-        session.presence = Presence(session.join, caller(context), session.key.name, session.totals)
+        session.presence = Presence(session.join, caller_address(context), session.key.name, session.totals)
         serving = asyncio.current_task()
         assert serving is not None
         session.cut = serving.cancel
@@ -121,7 +121,7 @@ class TrainingService:
                 if kind == "move":
                     leave_reason = await self._move(session, token, message.move.connection)
                     if leave_reason is not None:
-                        reason = await _until_gone(leave_reason, context) or reason
+                        reason = await _wait_for_leave(leave_reason, context) or reason
                         break
                     continue
                 self._jobs.on_message(session, message, payload)
@@ -129,14 +129,14 @@ class TrainingService:
                 del data, message, payload
             self._leave(session, reason)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(WRITE_S), session.writing:
+                async with asyncio.timeout(FINAL_WRITE_TIMEOUT_S), session.writing:
                     writer.cancel()
         except asyncio.CancelledError as cancelled:
             # If `Guard` has cancelled the call, the exception carries the reason.
             reason = str(cancelled) or reason
             raise
         except ProtocolError as error:
-            reason = str(error)[:TEXT]
+            reason = str(error)[:MAX_TEXT_CHARS]
             raise
         finally:
             self._leave(session, reason)
@@ -158,7 +158,7 @@ class TrainingService:
         is_local = False
         if session.accept_memory() and connection is not None:
             # Both processes are on this machine, but the connection may still pass through a proxy elsewhere.
-            is_local = identity != "" and identity == identity_of(connection.socket, is_server=True)
+            is_local = identity != "" and identity == connection_id(connection.socket, is_server=True)
             if is_local:
                 # Encryption would slow small steps down.
                 connection = Connection(connection.socket)
@@ -214,7 +214,7 @@ def _note_leave(session: Session, leave: pb.Leave) -> str:
     return f"it left: {reason}"
 
 
-async def _until_gone(leave_reason: asyncio.Future[str], context: Context) -> str | None:
+async def _wait_for_leave(leave_reason: asyncio.Future[str], context: Context) -> str | None:
     """Wait until the worker leaves, and return why; None if its stream ends first."""
     reading = asyncio.ensure_future(context.read())
     try:
@@ -246,7 +246,7 @@ async def _write_answer(session: Session, context: Context) -> bool:
     return True
 
 
-def _retrieve(writer: asyncio.Task[None]) -> None:
+def _discard_exception(writer: asyncio.Task[None]) -> None:
     """Retrieve the writer's error. If the stream broke or was aborted, the reader reports it."""
     if not writer.cancelled():
         writer.exception()

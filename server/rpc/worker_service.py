@@ -12,30 +12,30 @@ from paramserver.server.rpc.status import summarise
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import enum_name
 from paramserver.wire.security.ownership import KeyIdentity
 
 #: Seconds between two reports of a worker.
-PAUSE_S = 0.2
+REPORT_INTERVAL_S = 0.2
 
 #: With many workers, the pause grows by this much for each, so that reports take little of the server's time.
-_PAUSE_PER_WORKER_S = 0.02
-_MAX_PAUSE_S = 2.0
+_INTERVAL_PER_WORKER_S = 0.02
+_MAX_INTERVAL_S = 2.0
 
 #: A worker that has fallen silent during a job counts as unaware of its end for this long.
-SILENT_S = 60.0
+UNAWARE_TIMEOUT_S = 60.0
 
-# If a worker was silent for more than `_GAP_S`, a client on its machine gets `_RECONNECT_S` to reconnect.
-_GAP_S = 5.0
-_RECONNECT_S = 15.0
+# If a worker was silent for more than `_MAX_REPORT_GAP_S`, a client on its machine gets `_RECONNECT_GRACE_S` to reconnect.
+_MAX_REPORT_GAP_S = 5.0
+_RECONNECT_GRACE_S = 15.0
 
 #: Workers can add to the output of this many of the last jobs.
-LATE_JOBS = 3
+JOBS_ACCEPTING_OUTPUT = 3
 
 #: Seconds for which a silent worker is remembered.
-LATE_S = 600.0
+WORKER_EXPIRY_S = 600.0
 
-_ENDED = "done", "stopped", "failed"
+_FINAL_STATES = "done", "stopped", "failed"
 
 SERVICE = "paramserver.v1.WorkerService"
 
@@ -46,7 +46,7 @@ class WorkerService(rpc.WorkerServiceServicer):
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
         #: Until when each worker counts as unaware that its job has ended.
-        self._unaware: dict[str, float] = {}
+        self._unaware_until: dict[str, float] = {}
         self._heard_at: dict[str, float] = {}
         self._cleaned_at = time.monotonic()
 
@@ -72,10 +72,12 @@ class WorkerService(rpc.WorkerServiceServicer):
                 if controller is not None and controller.job_id == request.job_id
                 else output.was_shown,
             )
-        response = pb.ReportResponse(pause_s=min(max(PAUSE_S, _PAUSE_PER_WORKER_S * len(jobs.sessions)), _MAX_PAUSE_S))
+        response = pb.ReportResponse(
+            pause_s=min(max(REPORT_INTERVAL_S, _INTERVAL_PER_WORKER_S * len(jobs.sessions)), _MAX_INTERVAL_S)
+        )
         if (
             controller is not None
-            and controller.phase not in _ENDED
+            and controller.phase not in _FINAL_STATES
             and (record := jobs.job_list.get(controller.job_id)) is not None
         ):
             response.job_id = controller.job_id
@@ -88,7 +90,7 @@ class WorkerService(rpc.WorkerServiceServicer):
         record = jobs.job_list.get(request.job_id)
         if record is not None:
             summary = summarise(jobs, record)
-            if to_word(pb.JobState, summary.state) in _ENDED:
+            if enum_name(pb.JobState, summary.state) in _FINAL_STATES:
                 response.ended.CopyFrom(pb.JobEnded(job_id=record.job_id, status=summary.state, reason=summary.reason))
         self._note_awareness(request, response)
         return response
@@ -96,26 +98,26 @@ class WorkerService(rpc.WorkerServiceServicer):
     def _may_print(self, job_id: str, key: KeyIdentity) -> bool:
         jobs = self._jobs.job_list
         recent = sorted((record for record in jobs.records if record.started_at), key=lambda record: record.started_at)
-        records = *recent[-LATE_JOBS:], jobs.get(jobs.current_id)
+        records = *recent[-JOBS_ACCEPTING_OUTPUT:], jobs.get(jobs.current_id)
         return any(
             record is not None and record.job_id == job_id and key.computes_for(record.key) for record in records
         )
 
     def _note_awareness(self, request: pb.ReportRequest, response: pb.ReportResponse) -> None:
         now = time.monotonic()
-        if request.worker and now > self._heard_at.get(request.worker, now) + _GAP_S:
-            self._unaware[f"the client on {request.host}"] = now + _RECONNECT_S
+        if request.worker and now > self._heard_at.get(request.worker, now) + _MAX_REPORT_GAP_S:
+            self._unaware_until[f"the client on {request.host}"] = now + _RECONNECT_GRACE_S
         self._heard_at[request.worker] = now
-        if now > self._cleaned_at + SILENT_S:
-            self._heard_at = {name: at for name, at in self._heard_at.items() if at + LATE_S > now}
-            self._unaware = {name: at for name, at in self._unaware.items() if at > now}
+        if now > self._cleaned_at + UNAWARE_TIMEOUT_S:
+            self._heard_at = {name: at for name, at in self._heard_at.items() if at + WORKER_EXPIRY_S > now}
+            self._unaware_until = {name: at for name, at in self._unaware_until.items() if at > now}
             self._cleaned_at = now
         if not request.worker:
-            response.unaware.extend(name for name, until in self._unaware.items() if until > now)
+            response.unaware.extend(name for name, until in self._unaware_until.items() if until > now)
         elif response.job_id:
             # A worker whose processes have all ended may be leaving.
             all_exited = all(process.HasField("exit_status") for process in request.processes)
             has_ended = request.refusal != "" or (len(request.processes) > 0 and all_exited)
-            self._unaware[request.worker] = now + (_MAX_PAUSE_S if has_ended else SILENT_S)
+            self._unaware_until[request.worker] = now + (_MAX_INTERVAL_S if has_ended else UNAWARE_TIMEOUT_S)
         else:
-            self._unaware.pop(request.worker, None)
+            self._unaware_until.pop(request.worker, None)

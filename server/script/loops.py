@@ -9,7 +9,7 @@ from typing import NamedTuple
 from paramserver.server.script.processes import Processes
 from paramserver.server.script.rounds import RoundScheduler
 from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice
-from paramserver.wire.job.identity import SHARDS, differences
+from paramserver.wire.job.identity import SHARDS_KEY, differences
 
 #: How long the processes wait for each other at the start of a loop, and for the main process after a restart.
 ADMISSION_WAIT_S = 5.0
@@ -28,7 +28,7 @@ class Request(NamedTuple):
     @property
     def required_shards(self) -> int:
         """The number of shards that the user has set, or with which the process has trained; otherwise 0."""
-        return self.shards if SHARDS in self.run.origin or self.round is not None else 0
+        return self.shards if SHARDS_KEY in self.run.origin or self.round is not None else 0
 
 
 class Admit(NamedTuple):

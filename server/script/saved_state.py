@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from paramserver.wire.job.identity import FILE, differences
+from paramserver.wire.job.identity import FILE_PREFIX, differences
 
 
 class RunIdentity(BaseModel, frozen=True):
@@ -36,7 +36,7 @@ class RunIdentity(BaseModel, frozen=True):
             # Only the first loop is checked, because later ones depend on its result.
             if not self.loop and not phrases:
                 new_files = sorted(self.identity.keys() - {*before.identity, *before.origin})
-                phrases += [f"the script now reads {name.removeprefix(FILE)}" for name in new_files]
+                phrases += [f"the script now reads {name.removeprefix(FILE_PREFIX)}" for name in new_files]
         return phrases
 
     def shares_attempt(self, other: RunIdentity) -> bool:

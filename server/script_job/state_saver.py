@@ -13,7 +13,7 @@ from paramserver.server.script_job.watch import ScriptWatch
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.server.storage.loop_states import LoopStates
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.limits import FOREIGN_STATE_S, LAST_STATE_S
+from paramserver.wire.limits import ADMIN_STOP_TIMEOUT_S, FINAL_SAVE_TIMEOUT_S
 
 log = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class StateSaver:
         stopped_in_round = loop.round
         began_at = self._clock()
         idle_timeout_s = min(STOP_GRACE_S + 3 * self._watch.longest_round_s, 60.0)
-        deadline = began_at + (LAST_STATE_S if stopped_by in ("", self._record.key) else FOREIGN_STATE_S)
+        deadline = began_at + (FINAL_SAVE_TIMEOUT_S if stopped_by in ("", self._record.key) else ADMIN_STOP_TIMEOUT_S)
         has_notified = False
         # Wait for a state from after the stop request. The next upload may still belong to an earlier round.
         while (

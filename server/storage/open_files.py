@@ -17,7 +17,7 @@ from typing import BinaryIO
 from paramserver.system.disk import KEEPS_OPEN_FILES
 from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.wire.errors import StateError
-from paramserver.wire.security.backup_key import may_travel
+from paramserver.wire.security.backup_key import is_transferable
 from paramserver.wire.security.keys import key_file, old_key_file
 
 _PIECE_BYTES = 1 << 20
@@ -104,7 +104,7 @@ class OpenFiles:
 def _walk(folder: str, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
     """Yield the files below a folder, except unfinished ones, which are hidden or end in `.partial`."""
     for entry in [*os.scandir(folder)]:
-        if may_travel(entry.name) and not entry.name.endswith(".partial"):
+        if is_transferable(entry.name) and not entry.name.endswith(".partial"):
             with suppress(FileNotFoundError):
                 if entry.is_dir():
                     yield from _walk(entry.path, f"{prefix}{entry.name}/")

@@ -31,23 +31,23 @@ def check_header(data: bytes, partitions: int | None) -> None:
     Raises:
         StateError: if it is not. A malformed header can raise any error.
     """
-    _check_limit(int.from_bytes(data[:8], "little"), limits.SNAPSHOT_HEADER, "bytes in its header")
+    _check_limit(int.from_bytes(data[:8], "little"), limits.MAX_SNAPSHOT_HEADER_BYTES, "bytes in its header")
     record = _parse_bounded_json(_parse_bounded_json(header_of(data))["__metadata__"]["snapshot"])
-    _check_limit(len(json.dumps([record["job"], record["train"]])), limits.JOB_TEXT, "characters in its job")
+    _check_limit(len(json.dumps([record["job"], record["train"]])), limits.MAX_JOB_CHARS, "characters in its job")
     _check_limit(len(record["validations"]), limits.MAX_ENTRIES, "validations")
     engine = record["engine"]
     if engine:
         engine = engine | {"shards": []}
     # Every status repeats most of this summary, so it must be small.
     summary = [record["platforms"], engine]
-    _check_limit(len(json.dumps(summary)), limits.SNAPSHOT_SUMMARY, "characters in its summary")
+    _check_limit(len(json.dumps(summary)), limits.MAX_SUMMARY_BYTES, "characters in its summary")
     saved = record["job"].get("server", {}).get("partitions", 1)
     if partitions not in (None, saved):
         raise StateError(f"it is for {saved!r:.20} servers, not for {partitions}")
 
 
 def _parse_bounded_json(text: str) -> Any:
-    _check_limit(sum(map(text.count, ",[{")), limits.SNAPSHOT_VALUES, "values in its header")
+    _check_limit(sum(map(text.count, ",[{")), limits.MAX_SNAPSHOT_VALUES, "values in its header")
     return json.loads(text)
 
 
@@ -59,16 +59,16 @@ def check_values(snapshot: Snapshot) -> None:
     """
     _check(snapshot, ())
     if snapshot.stats is not None:
-        _check_limit(snapshot.stats.features, int(limits.VALUES["ShardStats.features"]), "features")
+        _check_limit(snapshot.stats.features, int(limits.VALUE_LIMITS["ShardStats.features"]), "features")
         check_statistics(snapshot.stats, 0 if snapshot.moments is None else 2 * snapshot.moments.mean.nbytes)
     for column in (snapshot.history or {}).values():
-        _check_limit(column.size, limits.HISTORY_POINTS, "points in its history")
+        _check_limit(column.size, limits.MAX_HISTORY_POINTS, "points in its history")
 
 
 def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
     """Check a value. `path` has the names of the fields that lead to it."""
     place = ".".join(path)
-    _check_limit(len(path), limits.SNAPSHOT_DEPTH, f"levels in {place}")
+    _check_limit(len(path), limits.MAX_SNAPSHOT_DEPTH, f"levels in {place}")
     # Only the total size of the data's statistics is limited, as in a worker's message.
     if "stats" not in path:
         _check_size(value, place)
@@ -99,11 +99,11 @@ def _check(value: Any, path: tuple[str, ...], is_count: bool = True) -> None:
 def _check_size(value: object, place: str) -> None:
     if isinstance(value, str):
         # Allow twice the usual length, because a name may have been appended to a reason.
-        _check_limit(len(value), 2 * limits.TEXT, f"characters in {place}")
+        _check_limit(len(value), 2 * limits.MAX_TEXT_CHARS, f"characters in {place}")
     elif isinstance(value, Sequence):
         _check_limit(len(value), limits.MAX_ENTRIES, f"entries in {place}")
     elif isinstance(value, Message):
-        _check_limit(value.ByteSize(), limits.SNAPSHOT_SUMMARY, f"bytes in {place}")
+        _check_limit(value.ByteSize(), limits.MAX_SUMMARY_BYTES, f"bytes in {place}")
 
 
 def _fields(value: object) -> Iterable[str]:

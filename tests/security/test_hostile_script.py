@@ -16,7 +16,7 @@ from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
 from paramserver.wire.transport.features import FEATURES, PROTOCOL
 from paramserver.wire.transport.framing import encode
 from paramserver.wire.transport.grpc_channels import open_channel
-from paramserver.wire.transport.tcp import TOKEN_BYTES, open_connection
+from paramserver.wire.transport.tcp import TOKEN_ID_BYTES, open_connection
 from paramserver.worker.all_reduce.network import machine_id
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control
 from tests.support.processes.raw_worker import RawWorker
@@ -65,7 +65,7 @@ def test_a_connection_between_processes_ends_with_their_streams(script: Script, 
     answer = script.hostile.until("peer").peer
     assert (answer.process, answer.is_local) == (script.honest, True)
     with socket.create_connection(("127.0.0.1", answer.invitation.port), DEADLINE_S) as connected, ExitStack() as stack:
-        connected.sendall(answer.invitation.token[:TOKEN_BYTES])
+        connected.sendall(answer.invitation.token[:TOKEN_ID_BYTES])
         connection = open_connection(connected, answer.invitation.token, is_server=False)
         greeting = encode(pb.TrainResponse(peer=pb.Peer(reads=False)))
         connection.write([len(greeting).to_bytes(4, "little") + greeting])

@@ -163,7 +163,7 @@ def saving(cluster: Cluster, server: Control, key: str, payloads: Iterator[bytes
 
 
 def test_a_state_that_never_ends_does_not_keep_an_admin_from_stopping_the_script(cluster: Cluster) -> None:
-    change = "from paramserver.server.script_job import state_saver; state_saver.FOREIGN_STATE_S = 0.5"
+    change = "from paramserver.server.script_job import state_saver; state_saver.ADMIN_STOP_TIMEOUT_S = 0.5"
     admin, ended = changed_server(cluster, change, "--state", "state"), threading.Event()
     endless = job(script__name="x", server__lease_s=10 * DEADLINE_S)
     connect(cluster, admin, key := add(admin, "alice", "member")).submit(endless, "script")
@@ -307,7 +307,7 @@ def test_a_snapshot_that_a_follower_rejects_does_not_block_the_queue(cluster: Cl
 
 
 def test_a_job_whose_snapshot_could_not_be_read_again_fails(cluster: Cluster) -> None:
-    change = "from paramserver.wire import limits; limits.READABLE_HEADER = 10_000"
+    change = "from paramserver.wire import limits; limits.MAX_READABLE_HEADER_BYTES = 10_000"
     (admin := changed_server(cluster, change, "--state", "state")).submit(job(data__shards=1))
     with closing(RawWorker(admin, "w")) as worker:
         tensors = [pb.Tensor(name=f"{number:200}", shape=[1]) for number in range(100)]

@@ -42,7 +42,7 @@ def test_calls_without_a_request_count_against_their_key_and_end_with_it(cluster
     (admin,) = start_servers(cluster, 1)
     greedy, other = (connect(cluster, admin, add(admin, name, "viewer")) for name in ("greedy", "other"))
     calls: list[Any] = [greedy.channel.stream_unary(STATUS).future(silence()) for _ in range(40)]
-    until(lambda: sum(not each.done() for each in calls) == limits.OPEN_CALLS["viewer"], "the refusals")
+    until(lambda: sum(not each.done() for each in calls) == limits.MAX_OPEN_CALLS["viewer"], "the refusals")
     assert "the key greedy has 32 calls open" in call(greedy.channel, STATUS)[1]
     assert other.status().state == "idle"
     held = [each for each in calls if not each.done()]
@@ -90,7 +90,7 @@ def test_a_member_who_takes_the_name_of_a_worker_neither_ends_it_nor_keeps_it_fr
 
 def test_stalled_uploads_hold_up_only_their_own_key(cluster: Cluster, silence: Any) -> None:
     alice, bob = members(cluster, *start_servers(cluster, 1))
-    stalled = [files(alice).WriteProject.future(silence()) for _ in range(limits.OPEN_LARGE_CALLS + 1)]
+    stalled = [files(alice).WriteProject.future(silence()) for _ in range(limits.MAX_OPEN_LARGE_CALLS + 1)]
     (refused,) = until(lambda: [each for each in stalled if each.done()], "the refusal")
     assert "has 4 WriteProject calls open" in refused.details()
     upload(bob, "b", 10)
@@ -115,7 +115,7 @@ def test_a_key_with_a_full_quota_or_queue_is_refused_and_others_are_not(cluster:
     alice.stub.Stop(pb.StopRequest(job_id="a"))
     upload(alice, "second", 600_000)
 
-    for _ in range(limits.WAITING_JOBS):
+    for _ in range(limits.MAX_WAITING_JOBS):
         alice.submit(job())
     with pytest.raises(grpc.RpcError, match="100 jobs of the key alice are waiting"):
         alice.submit(job())

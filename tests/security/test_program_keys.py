@@ -157,7 +157,7 @@ def wait_at_barrier(admin: Control, worker: Control, count: int) -> list[Any]:
 
 
 def test_many_ranks_with_one_key_can_wait_at_the_barrier(cluster: Cluster, admin: Control) -> None:
-    worker, count = connect(cluster, admin, add(admin, "lent", "worker")), 4 * limits.OPEN_LARGE_CALLS - 1
+    worker, count = connect(cluster, admin, add(admin, "lent", "worker")), 4 * limits.MAX_OPEN_LARGE_CALLS - 1
     pulls = wait_at_barrier(admin, worker, count)
     unary(worker).Push(api.PushRequest(name="line", rank=count, gradient=ONE))
     assert [(pull.result().step, pull.result().theta["w"].values[0]) for pull in pulls] == [(1, 0.0)] * count
@@ -175,9 +175,9 @@ def test_revoking_a_key_ends_its_pull_at_the_barrier(cluster: Cluster, admin: Co
 
 def test_stalled_calls_hold_up_only_their_own_key(cluster: Cluster, admin: Control) -> None:
     (alice, bob), ended, stalled = members(cluster, admin), threading.Event(), []
-    allowed = dict.fromkeys(("Create", "OpenProgram", "ReadProgram"), limits.OPEN_LARGE_CALLS)
+    allowed = dict.fromkeys(("Create", "OpenProgram", "ReadProgram"), limits.MAX_OPEN_LARGE_CALLS)
     try:
-        for name, most in (allowed | {"Pull": limits.OPEN_CALLS["member"]}).items():
+        for name, most in (allowed | {"Pull": limits.MAX_OPEN_CALLS["member"]}).items():
             method = alice.channel.stream_unary(METHODS[name])
             stalled.append([method.future(iter(ended.wait, True)) for _ in range(most + 1)])
             (refused,) = until(lambda: [each for each in stalled[-1] if each.done()], "the refusal")

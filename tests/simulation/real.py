@@ -40,8 +40,8 @@ from tests.simulation.loop import Clock, Process
 from tests.simulation.network import Network, Stream
 
 #: Long intervals, because the simulation does not test how quickly a watching client is updated.
-WATCH_EVERY_S = 2.0
-BEAT_EVERY_S = 3.0
+WATCH_INTERVAL_S = 2.0
+HEARTBEAT_INTERVAL_S = 3.0
 
 #: The simulated jobs are short.
 MAX_LAG_VERSIONS = 3
@@ -130,7 +130,7 @@ def surroundings(
         put(links, "open_async_channel", lambda address, _options: Channel(network, address))
         put(links, "PartitionServiceStub", PartitionServiceStub)
         put(following, "ThreadPoolExecutor", _Thread)
-        put(partition, "BEAT_EVERY_S", BEAT_EVERY_S)
+        put(partition, "HEARTBEAT_INTERVAL_S", HEARTBEAT_INTERVAL_S)
         put(jobs, "gc", SimpleNamespace(collect=lambda: 0))
         put(checkpointer, "ThreadPoolExecutor", _NoThread)
         put(disk, "fcntl", Flock())
@@ -147,7 +147,7 @@ def surroundings(
         put(controller, "Engine", engine_class)
         # Shared memory belongs to the kernel, which is not simulated.
         put(sharing, "AVAILABLE", False)
-        put(control, "WATCH_EVERY_S", WATCH_EVERY_S)
+        put(control, "WATCH_INTERVAL_S", WATCH_INTERVAL_S)
         put(log, "MAX_LAG_VERSIONS", MAX_LAG_VERSIONS)
         for module in (store, training):
             put(module, "CHUNK_BYTES", chunk_bytes)

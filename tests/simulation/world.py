@@ -25,7 +25,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, ModelError, ParamserverError
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job, TrainSection
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import enum_name
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.transport.framing import decode_server_message
 from paramserver.wire.transport.shared_memory import SharedVectorWriter
@@ -479,7 +479,7 @@ class World:
             async for reply in self.network.call(process, self._first.name, "PollProgram", request):
                 if reply.state in (pb.JOB_STATE_DONE, pb.JOB_STATE_STOPPED) and reply.clock:
                     self.tell(f"{process.name}: the result of {job_id} is saved")
-                    self.oracles[job_id].program_ended(to_word(pb.JobState, reply.state), tuple(reply.clock))
+                    self.oracles[job_id].program_ended(enum_name(pb.JobState, reply.state), tuple(reply.clock))
                     self._cut_pending_power()
         except grpc.aio.AioRpcError as error:
             self.tell(f"{process.name}: poll: {error.code().name}: {error.details()}")

@@ -18,7 +18,7 @@ from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import MAX_PIECE_BYTES, DataChannel
 from paramserver.wire.transport.framing import Data, decode_server_message, frame
 from paramserver.wire.transport.shared_memory import MemoryOffer, MemorySocket, SharedVector
-from paramserver.wire.transport.tcp import identity_of
+from paramserver.wire.transport.tcp import connection_id
 from paramserver.worker.all_reduce.vectors import Vector
 
 #: Maximum size of a message without its payload.
@@ -100,8 +100,8 @@ class PeerChannel:
         #: The vectors of the other process, by their numbers.
         self._mapped = _RecentVectors[SharedVector]()
         #: The scope of the other process's memory offer; None once its `Hello` has arrived.
-        self._scope: str | None = identity_of(connection.socket, is_server=False)
-        self._offer = MemoryOffer(identity_of(connection.socket, is_server=True)) if is_local else None
+        self._scope: str | None = connection_id(connection.socket, is_server=False)
+        self._offer = MemoryOffer(connection_id(connection.socket, is_server=True)) if is_local else None
         self.send(pb.Peer(hello=pb.Hello(memory_secret=self._offer.secret if self._offer else b"")), None, None)
 
     @property

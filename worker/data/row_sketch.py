@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.examples import Examples, tree_leaves
-from paramserver.wire.statistics.source_version import SUMS, TOLERANCE, sketch, sums_of
+from paramserver.wire.statistics.source_version import SUMS_PER_PART, TOLERANCE, sketch, sums_of
 
 #: Maximum number of rows sampled from data in memory.
 MAX_SAMPLE_ROWS = 1024
@@ -51,11 +51,11 @@ def sketch_of_examples(examples: Examples, is_seeded: bool = False) -> str:
         # Ignore an unreadable example here. Training reports it later, with its shard and step.
         return ""
     is_random = np.ptp(reads, axis=0).max(axis=1) > TOLERANCE / 1000
-    return sketch(len(examples), [*np.where(is_random[:, None], np.full(SUMS, np.nan), reads[0])])
+    return sketch(len(examples), [*np.where(is_random[:, None], np.full(SUMS_PER_PART, np.nan), reads[0])])
 
 
 def _sums(batches: Sequence[Any]) -> NDArray[np.float64]:
-    """Return the sums of each part of these batches, shape (PARTS_PER_EXAMPLE, SUMS)."""
+    """Return the sums of each part of these batches, shape (PARTS_PER_EXAMPLE, SUMS_PER_PART)."""
     leaves = [values_of(batch) for batch in batches]
     parts = ([leaf for each in leaves for leaf in each[part::PARTS_PER_EXAMPLE]] for part in range(PARTS_PER_EXAMPLE))
     return np.array([sums_of(np.concatenate([np.zeros(0), *part])) for part in parts])

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.tensors.embeddings import Keys, Table, ascending
+from paramserver.wire.tensors.embeddings import Keys, Table, is_ascending
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.partitions import partition_of
 from paramserver.worker.exchange.server import Server
@@ -36,7 +36,7 @@ class DistinctKeys:
     @classmethod
     def of(cls, model_keys: Keys) -> DistinctKeys:
         """Sort and deduplicate an array of keys of any shape."""
-        if model_keys.ndim == 1 and ascending(model_keys):
+        if model_keys.ndim == 1 and is_ascending(model_keys):
             return cls(model_keys.shape, model_keys, None)
         keys, inverse = np.unique(model_keys.ravel(), return_inverse=True)
         return cls(model_keys.shape, keys, inverse.ravel())

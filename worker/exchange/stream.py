@@ -33,9 +33,9 @@ from paramserver.wire.transport.framing import (
     frame,
     whole,
 )
-from paramserver.wire.transport.grpc_channels import PINGS, open_async_channel
+from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS, open_async_channel
 from paramserver.wire.transport.shared_memory import MemorySocket
-from paramserver.wire.transport.tcp import connect, explain_fallback, identity_of
+from paramserver.wire.transport.tcp import connect, connection_id, explain_fallback
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ _SERVICE = "paramserver.v1.TrainingService"
 METHOD = f"/{_SERVICE}/Train"
 
 OPTIONS = (
-    *PINGS,
+    *KEEPALIVE_OPTIONS,
     ("grpc.max_receive_message_length", MAX_BYTES),
     # Keep gRPC's backoff short, because it adds to the worker's own reconnect backoff.
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -216,7 +216,7 @@ class Stream:
         """Make the connection the data channel if the server agrees; otherwise close it."""
         with contextlib.ExitStack() as stack:
             stack.enter_context(connection)
-            moved = await self._ask_to_move(identity_of(connection.socket, is_server=False))
+            moved = await self._ask_to_move(connection_id(connection.socket, is_server=False))
             if not moved.done:
                 return
             stack.pop_all()

@@ -17,7 +17,7 @@ from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
 from paramserver.wire.errors import Busy, ParamserverError, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.transport.address import addresses_of
-from paramserver.wire.transport.grpc_channels import PINGS, open_channel
+from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS, open_channel
 
 log = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ class Reports:
             self.address = addresses_of(self._server)[0]
             if self._key:
                 use_key_for(self.address, self._key)
-            self._channel = open_channel(self.address, (*PINGS, ("grpc.use_local_subchannel_pool", 1)))
+            self._channel = open_channel(self.address, (*KEEPALIVE_OPTIONS, ("grpc.use_local_subchannel_pool", 1)))
         if self.unsent and self.unsent[0][0] != request.job_id:
             request = pb.ReportRequest(job_id=self.unsent[0][0])
             self._due_at = 0.0

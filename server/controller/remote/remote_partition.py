@@ -27,14 +27,14 @@ from paramserver.wire.transport.address import port_of
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data
-from paramserver.wire.transport.grpc_channels import PINGS, open_async_channel
+from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS, open_async_channel
 from paramserver.wire.transport.tcp import connect, explain_fallback
 
 log = logging.getLogger(__name__)
 
 
 OPTIONS = (
-    *PINGS,
+    *KEEPALIVE_OPTIONS,
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),
     ("grpc.initial_reconnect_backoff_ms", 100),

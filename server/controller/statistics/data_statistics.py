@@ -27,8 +27,8 @@ from paramserver.wire.statistics.labels import (
 )
 from paramserver.wire.statistics.message_size import check_statistics
 from paramserver.wire.statistics.moments import Moments, combine
-from paramserver.wire.statistics.notes import MAX_NOTES, MAX_WARNING, MAX_WARNINGS, warning_pattern
-from paramserver.wire.statistics.source_version import OTHER_ROWS, OWN_DATA, is_sketch, versions_differ
+from paramserver.wire.statistics.notes import MAX_NOTES, MAX_WARNING_CHARS, MAX_WARNINGS, warning_pattern
+from paramserver.wire.statistics.source_version import OWN_DATA_ADVICE, ROW_MISMATCH_ADVICE, is_sketch, versions_differ
 
 #: Maximum number of rows in a shard, so that sums over all shards fit in 64 bits.
 MAX_ROWS = 2**40
@@ -119,7 +119,7 @@ def with_warnings(
     """Return the statistics with warnings added; the same object if none has a new `key`, or there is no room."""
     notes = [*stats.notes]
     known = {key(note) for note in notes}
-    for warning in (each[:MAX_WARNING] for each in warnings[:MAX_WARNINGS]):
+    for warning in (each[:MAX_WARNING_CHARS] for each in warnings[:MAX_WARNINGS]):
         if key(warning) not in known and len(notes) < MAX_NOTES + MAX_WARNINGS:
             known.add(key(warning))
             notes.append(warning)
@@ -218,16 +218,16 @@ def _check_alike(one: _ShardReport, other: _ShardReport) -> None:
         raise DataError(
             f"the workers' data differ: {one} has {first.rows} of {first.source_rows} rows and {other} has "
             f"{second.rows} of {second.source_rows}, so some rows would be left out. Give all workers the same "
-            f"data. {OWN_DATA}"
+            f"data. {OWN_DATA_ADVICE}"
         )
     if versions_differ(first.source_version, second.source_version):
         if is_sketch(first.source_version):
             raise DataError(
-                f"the workers' data differ: {one} has other rows than {other}, or another order. {OTHER_ROWS}"
+                f"the workers' data differ: {one} has other rows than {other}, or another order. {ROW_MISMATCH_ADVICE}"
             )
         raise DataError(
             f"the workers' data differ: {one} has another version of the files than {other}. Give all workers the same "
-            f"data. {OWN_DATA}"
+            f"data. {OWN_DATA_ADVICE}"
         )
 
 

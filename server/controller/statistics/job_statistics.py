@@ -11,7 +11,7 @@ from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, failure_kind
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import STATISTICS_BYTES
+from paramserver.wire.limits import MAX_STATISTICS_BYTES
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.transport.framing import encode
 
@@ -32,9 +32,9 @@ class JobStatistics:
         is_expected = engine.phase == "statistics" and engine.check(worker, stats.shard, stats.term, 0) is None
         nbytes = stats.ByteSize() + payload.nbytes
         shards = job.data.shards
-        if is_expected and nbytes * shards > STATISTICS_BYTES:
+        if is_expected and nbytes * shards > MAX_STATISTICS_BYTES:
             reason = f"the statistics of a shard take {nbytes:,} bytes, which is too much for shards = {shards}"
-            return ev.Broken(f"{reason}: use at most shards={STATISTICS_BYTES // nbytes}", "job")
+            return ev.Broken(f"{reason}: use at most shards={MAX_STATISTICS_BYTES // nbytes}", "job")
         return self._collected.receive(worker, stats, payload, job.data.needs_moments, is_expected)
 
     def combine(self, job: Job, engine: Engine, sessions: Mapping[str, Session]) -> ev.Broken | None:

@@ -13,7 +13,7 @@ from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.programs.program_jobs import ProgramJobs
 from paramserver.server.jobs.results import outcome_of, read_parameters
-from paramserver.server.rpc.caller import AbortOnError, Context, caller, completed, identity_of
+from paramserver.server.rpc.caller import AbortOnError, Context, caller_address, identity_of, run_to_completion
 from paramserver.server.rpc.unary import messages
 from paramserver.server.rpc.unary.rank import UnaryRank
 from paramserver.v1 import paramserver_pb2 as pb
@@ -26,7 +26,7 @@ from paramserver.wire.tensors.layout import Array, Layout
 SERVICE = "paramserver.pullpush.v1.ParameterService"
 
 #: A waiting call looks at its job at least this often, which also shows that its rank is present.
-_POLL_S = 0.5
+_POLL_INTERVAL_S = 0.5
 
 
 class ParameterService(ParameterServiceServicer):
@@ -43,14 +43,14 @@ class ParameterService(ParameterServiceServicer):
         async with AbortOnError(context):
             self._check_single_server()
             job = messages.job_of(request)
-            requester = Caller("", identity_of(context), caller(context))
+            requester = Caller("", identity_of(context), caller_address(context))
             messages.check_supported(job, request.rank)
             layout = layout_of(job)
             messages.check_size(layout, as_bytes=True)
             theta = messages.to_vector("init", request.init, layout)
-            job_id, _ = await completed(self._programs.open(request.name, job, requester, request.finished_ok))
+            job_id, _ = await run_to_completion(self._programs.open(request.name, job, requester, request.finished_ok))
             while self._jobs.job_list.is_waiting(job_id):
-                await self._until_change()
+                await self._wait_for_change()
             controller = self._programs.running(job_id)
             if controller is not None and controller.store is None:
                 self._rank(controller, request.rank, context).initialise(layout, theta)
@@ -73,7 +73,7 @@ class ParameterService(ParameterServiceServicer):
                     response = self._next_step(controller, request, context)
                 if response is not None:
                     return response
-                await self._until_change()
+                await self._wait_for_change()
 
     async def Push(self, request: api.PushRequest, context: Context) -> api.PushResponse:
         """Accept a gradient, unless its step is not the rank's next one."""
@@ -110,7 +110,7 @@ class ParameterService(ParameterServiceServicer):
 
     async def _result(self, job_id: str, request: api.PullRequest) -> api.PullResponse | None:
         """Return the result of a job that is not running; None if it is in the queue, or not saved yet."""
-        progress = await completed(self._programs.progress(job_id))
+        progress = await run_to_completion(self._programs.progress(job_id))
         if progress.state == "failed":
             raise JobFailed(progress.reason)
         if progress.state not in ("done", "stopped"):
@@ -146,17 +146,17 @@ class ParameterService(ParameterServiceServicer):
         return self._programs.record_of(name, identity_of(context)).job_id
 
     def _rank(self, controller: Controller, rank: int, context: Context) -> UnaryRank:
-        return UnaryRank(self._jobs, controller, rank, identity_of(context), caller(context), self._on_grant)
+        return UnaryRank(self._jobs, controller, rank, identity_of(context), caller_address(context), self._on_grant)
 
     def _on_grant(self, _grant: Grant) -> bool:
         self._granted.set()
         self._granted = asyncio.Event()
         return True
 
-    async def _until_change(self) -> None:
+    async def _wait_for_change(self) -> None:
         waits = [asyncio.create_task(event.wait()) for event in (self._granted, self._jobs.changed)]
         try:
-            await asyncio.wait(waits, timeout=_POLL_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waits, timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for wait in waits:
                 wait.cancel()

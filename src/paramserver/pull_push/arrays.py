@@ -12,8 +12,8 @@ import numpy as np
 
 from paramserver.models.model import as_numpy, checked_loss
 from paramserver.wire.errors import ModelError, NotFinite, RequestError, did_you_mean
-from paramserver.wire.limits import PROGRAM_SAMPLES
-from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, ascending, tensor_names, versions_name
+from paramserver.wire.limits import MAX_PROGRAM_SAMPLES
+from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, is_ascending, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array, is_finite
 from paramserver.worker.compute import Gradient
 from paramserver.worker.exchange.embedding_rows import DistinctKeys
@@ -52,7 +52,7 @@ def first_parameters(
         values = _finite_copy(rows_name, rest.pop(rows_name, np.empty((0, table.dim))), dtype)
         # Drop the row versions that `read` also returns, because they are meaningless in another job.
         rest.pop(versions_name(name), None)
-        if keys.ndim != 1 or values.shape != (keys.size, table.dim) or not ascending(np.sort(keys)):
+        if keys.ndim != 1 or values.shape != (keys.size, table.dim) or not is_ascending(np.sort(keys)):
             raise RequestError(
                 f"in init, {keys_name!r} has the shape {keys.shape} and {rows_name!r} has {values.shape}, but the "
                 f"table needs n different keys, and rows of the shape (n, {table.dim})"
@@ -130,10 +130,10 @@ def write_gradient(
         gradient = {name: np.zeros_like(view) for name, view in out.items()}
         samples = 0
         loss = 0.0
-    elif not isinstance(samples, int | Integral) or not 1 <= int(samples) <= PROGRAM_SAMPLES:
+    elif not isinstance(samples, int | Integral) or not 1 <= int(samples) <= MAX_PROGRAM_SAMPLES:
         raise ModelError(
-            f"samples is {samples!r}, but must be a whole number from 1 to {PROGRAM_SAMPLES:,}. If this rank has no "
-            "data for the step, call push(None)"
+            f"samples is {samples!r}, but must be a whole number from 1 to {MAX_PROGRAM_SAMPLES:,}. If this rank has "
+            "no data for the step, call push(None)"
         )
     # Convert to a Python int, because a numpy integer would promote the products to float64.
     samples = int(samples)

@@ -19,7 +19,7 @@ from paramserver.v1.paramserver_pb2_grpc import ProgramServiceStub
 from paramserver.wire.errors import NotReady, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
-from paramserver.wire.limits import SELECTED_KEYS
+from paramserver.wire.limits import MAX_SELECTED_KEYS
 from paramserver.wire.security.keys import key_file, own_key
 from paramserver.wire.security.printable import make_printable
 from paramserver.wire.tensors.embeddings import tensor_names
@@ -147,8 +147,10 @@ class Calls:
 
     def read_rows(self, job: str, wanted: Mapping[str, DistinctKeys]) -> tuple[dict[str, Array], int]:
         """Return the rows of the distinct keys by table, shape (n, dim), and their version."""
-        if (count := sum(each.keys.size for each in wanted.values())) > SELECTED_KEYS:
-            raise RequestError(f"rows has {count:,} keys, but one read can have {SELECTED_KEYS:,}: read them in parts")
+        if (count := sum(each.keys.size for each in wanted.values())) > MAX_SELECTED_KEYS:
+            raise RequestError(
+                f"rows has {count:,} keys, but one read can have {MAX_SELECTED_KEYS:,}: read them in parts"
+            )
         keys = {name: each.keys.tobytes() for name, each in wanted.items()}
         theta, version = self.read(job, pb.Selection(keys=keys))
         return {name: theta[tensor_names(name)[1]] for name in wanted}, version

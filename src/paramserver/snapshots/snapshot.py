@@ -27,7 +27,7 @@ from paramserver.system.linux.malloc import release_free_memory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.schema import Job, TrainSection
-from paramserver.wire.limits import READABLE_HEADER
+from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Table, TableRows, concatenate_table_rows
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
@@ -123,10 +123,10 @@ class Snapshot:
         text = json.dumps(header).encode()
         # Spaces after the header align the data to 8 bytes.
         text += b" " * (-len(text) % 8)
-        if len(text) > READABLE_HEADER:
+        if len(text) > MAX_READABLE_HEADER_BYTES:
             raise JobError(
                 f"the job's statistics and scores take {len(text) / 1e6:,.0f} MB, but a snapshot has room for "
-                f"{READABLE_HEADER / 1e6:,.0f} MB: use fewer columns, categories or metrics"
+                f"{MAX_READABLE_HEADER_BYTES / 1e6:,.0f} MB: use fewer columns, categories or metrics"
             )
         yield memoryview(struct.pack("<Q", len(text)) + text)
         for array in arrays.values():

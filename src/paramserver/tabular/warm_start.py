@@ -36,7 +36,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError, RequestError, how_to_set
 from paramserver.wire.job.schema import Job, named_arrays
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.tensors.embeddings import Keys, Table, ascending, tensor_names, versions_name
+from paramserver.wire.tensors.embeddings import Keys, Table, is_ascending, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array
 
 #: The file that passes the arrays of `start` to local worker processes.
@@ -151,7 +151,7 @@ class WarmStart(NamedTuple):
         allowed = {table.dim, dim_without_memory}
         if self.job is not None:
             allowed = {table.dim if self.job.train.uses_local_steps else dim_without_memory}
-        if rows.shape not in [(keys.size, dim) for dim in allowed] or keys.dtype != np.int64 or not ascending(keys):
+        if rows.shape not in [(keys.size, dim) for dim in allowed] or keys.dtype != np.int64 or not is_ascending(keys):
             raise ModelError(
                 f"{self}: table {name!r} has keys of shape {keys.shape} and rows of shape {rows.shape}; "
                 f"ascending keys (n,) and rows (n, {' or '.join(map(str, sorted(allowed)))}) are expected"

@@ -28,7 +28,7 @@ from collections.abc import Iterable
 
 import grpc
 
-from paramserver.wire.limits import NAME
+from paramserver.wire.limits import MAX_NAME_CHARS
 from paramserver.wire.security.printable import printable
 
 
@@ -197,5 +197,5 @@ def how_to_set(key: str, value: bool) -> str:
 def did_you_mean(word: str, allowed: Iterable[str]) -> str:
     """Return ", did you mean 'x'?" for the nearest allowed spelling, or an empty string."""
     spellings = {spelling.lower(): spelling for spelling in allowed}
-    close = difflib.get_close_matches(word[:NAME].lower(), spellings, n=1, cutoff=0.6)
+    close = difflib.get_close_matches(word[:MAX_NAME_CHARS].lower(), spellings, n=1, cutoff=0.6)
     return f", did you mean {spellings[close[0]]!r}?" if close else ""

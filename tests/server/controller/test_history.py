@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from paramserver.server.controller.history import HISTORY_POINTS, MAX_VALIDATIONS, POINTS_PER_REPLY, History
+from paramserver.server.controller.history import MAX_HISTORY_POINTS, MAX_VALIDATIONS, POINTS_PER_REPLY, History
 from paramserver.server.engine.events import Progress, Scored, Validated
 
 
@@ -25,16 +25,16 @@ def test_history_columns_end_at_the_requested_point() -> None:
 
 @pytest.mark.long
 def test_a_long_history_keeps_its_start_its_recent_points_and_a_sample_of_the_rest() -> None:
-    steps = 5 * HISTORY_POINTS
-    found = history(*range(1, HISTORY_POINTS + 1))
-    assert found.columns()["step"].tolist() == list(range(1, HISTORY_POINTS + 1)), "a short one is complete"
-    for step in range(HISTORY_POINTS + 1, steps + 1):
+    steps = 5 * MAX_HISTORY_POINTS
+    found = history(*range(1, MAX_HISTORY_POINTS + 1))
+    assert found.columns()["step"].tolist() == list(range(1, MAX_HISTORY_POINTS + 1)), "a short one is complete"
+    for step in range(MAX_HISTORY_POINTS + 1, steps + 1):
         found.record(Progress(step, step, 1 / step, 10 * step, 0.1 * step))
     columns = found.columns()
     kept = columns["step"].tolist()
-    assert len(kept) <= HISTORY_POINTS
+    assert len(kept) <= MAX_HISTORY_POINTS
     assert kept[0] == 1
-    assert kept[-HISTORY_POINTS // 2 :] == list(range(steps - HISTORY_POINTS // 2 + 1, steps + 1))
+    assert kept[-MAX_HISTORY_POINTS // 2 :] == list(range(steps - MAX_HISTORY_POINTS // 2 + 1, steps + 1))
     assert max(after - before for before, after in pairwise(kept)) <= 100
     assert columns["samples"].tolist() == [10 * step for step in kept], "each point stays whole"
     assert [point.step for point in found.after(steps - 3)] == [steps - 2, steps - 1, steps]

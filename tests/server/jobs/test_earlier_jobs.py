@@ -15,7 +15,7 @@ from paramserver.server.storage.job_records import JobOutcome
 from paramserver.server.storage.state_directory import FINISHED_FOLDER
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import enum_name
 from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import decode_server_message, whole
 from tests.support.server.serving import ended, job, serving, until
@@ -40,7 +40,7 @@ async def told(jobs: JobManager, job_id: str) -> tuple[str, str]:
     jobs.join(session)
     message, _ = decode_server_message(whole((await session.next_answer())[0]))
     assert message.ended.job_id == job_id
-    return to_word(pb.JobState, message.ended.status), message.ended.reason
+    return enum_name(pb.JobState, message.ended.status), message.ended.reason
 
 
 def test_each_job_keeps_its_end_and_its_parameters(tmp_path: Path) -> None:

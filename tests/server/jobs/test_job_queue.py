@@ -21,7 +21,7 @@ from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import limits
 from paramserver.wire.errors import Busy, JobError, JobFailed, JobLost, NotAllowed, RequestError, StateError
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import enum_name
 from paramserver.wire.security.ownership import KeyIdentity
 from tests.support.jobs import make_job
 from tests.support.server.serving import ended, job, serving, until
@@ -32,7 +32,7 @@ ENDLESS = job(steps=10**9)
 
 def states(jobs: JobManager) -> dict[str, str]:
     """Return the state of each job by its id, with "running" for all phases of the current one."""
-    words = {each.job_id: to_word(pb.JobState, each.state) for each in list_jobs(jobs).jobs}
+    words = {each.job_id: enum_name(pb.JobState, each.state) for each in list_jobs(jobs).jobs}
     return {
         job_id: "running" if word in ("statistics", "initialise", "train") else word for job_id, word in words.items()
     }
@@ -101,7 +101,7 @@ def test_names_are_unique_and_never_the_id_of_another_job() -> None:
 
 
 def test_a_job_that_could_never_start_is_refused_before_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "OWN_WAITING_JOBS", 1)
+    monkeypatch.setattr(limits, "MAX_ROOT_WAITING_JOBS", 1)
 
     async def scenario() -> None:
         async with serving(None) as jobs:

@@ -26,7 +26,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import load_nothing
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import enum_name
 from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.session import WorkerSession
@@ -170,7 +170,7 @@ def test_a_client_gets_updates_while_the_last_snapshot_is_written(tmp_path: Path
             await jobs.queue.stop("enough")
             heard = []
             async for reply in ControlService(jobs).Watch(pb.WatchRequest(), Context()):  # type: ignore[arg-type]
-                heard.append(to_word(pb.JobState, reply.status.state))
+                heard.append(enum_name(pb.JobState, reply.status.state))
                 if len(heard) == 3:
                     assert heard == ["train"] * 3
                     disk.may_write.set()

@@ -14,7 +14,7 @@ import pytest
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.transport import shared_memory as sharing
 from paramserver.wire.transport.features import PROTOCOL
-from paramserver.wire.transport.tcp import TOKEN_BYTES, identity_of, open_connection
+from paramserver.wire.transport.tcp import TOKEN_ID_BYTES, connection_id, open_connection
 from tests.support.processes.cluster import Cluster, Control, until
 from tests.support.processes.raw_worker import RawWorker
 
@@ -36,7 +36,7 @@ class DataChannelWorker(RawWorker):
         self.send(join=pb.Join(protocol=PROTOCOL, worker="raw"))
         self.welcome = self.expect("welcome").welcome
         connected = socket.create_connection(("127.0.0.1", self.welcome.port), timeout=10)
-        connected.sendall(self.welcome.token[:TOKEN_BYTES])
+        connected.sendall(self.welcome.token[:TOKEN_ID_BYTES])
         self.connection = open_connection(connected, self.welcome.token, is_server=False)
         self.send(move=pb.Move())
         assert self.until("moved").moved.done
@@ -157,8 +157,8 @@ def test_only_a_local_connection_is_unencrypted(control: Control, is_near: bool,
     memory = sharing.MemorySocket.connect(welcome.memory_secret) if is_near else None
     assert (memory is not None) == is_near
     with socket.create_connection(("127.0.0.1", welcome.port), timeout=10) as connected:
-        connected.sendall(welcome.token[:TOKEN_BYTES])
-        identity = identity_of(connected, is_server=False)
+        connected.sendall(welcome.token[:TOKEN_ID_BYTES])
+        identity = connection_id(connected, is_server=False)
         worker.send(move=pb.Move(connection=identity if is_honest else identity.replace("127.0.0.1", "127.0.0.2")))
         moved = worker.until("moved").moved
         assert (moved.done, moved.plain) == (True, is_near and is_honest)
@@ -169,7 +169,7 @@ def test_only_a_local_connection_is_unencrypted(control: Control, is_near: bool,
 @pytest.mark.long
 def test_a_connection_without_a_valid_ticket_is_refused(control: Control) -> None:
     worker = DataChannelWorker(control)
-    for token in (b"x" * 16, worker.welcome.token[:TOKEN_BYTES], b"short"):
+    for token in (b"x" * 16, worker.welcome.token[:TOKEN_ID_BYTES], b"short"):
         with socket.create_connection(("127.0.0.1", worker.welcome.port), timeout=10) as stranger:
             stranger.sendall(token)
             assert stranger.recv(1) == b""

@@ -32,7 +32,7 @@ class Silent:
 
 
 def test_a_worker_that_was_frozen_while_it_connected_may_try_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(training_service, "FIRST_MESSAGE_S", 0.001)
+    monkeypatch.setattr(training_service, "FIRST_MESSAGE_TIMEOUT_S", 0.001)
 
     async def serve() -> Silent:
         stream = Silent()
@@ -44,7 +44,7 @@ def test_a_worker_that_was_frozen_while_it_connected_may_try_again(monkeypatch: 
 
 def test_a_stream_that_the_server_has_ended_is_not_aborted_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """What arrives while the server stops can be wrong, such as the memory of a worker that was killed."""
-    monkeypatch.setattr(training_service, "FIRST_MESSAGE_S", 0.001)
+    monkeypatch.setattr(training_service, "FIRST_MESSAGE_TIMEOUT_S", 0.001)
 
     class Ended(Silent):
         async def abort(self, _code: grpc.StatusCode, _details: str) -> None:

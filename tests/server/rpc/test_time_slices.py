@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from paramserver.server.rpc.time_slices import TimeSlice
-from paramserver.wire.limits import SLICE_S
+from paramserver.wire.limits import TIME_SLICE_S
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import DataChannel
 
 
 class Steps(list[Any]):
     def slow(self, name: Any) -> None:
-        time.sleep(1.1 * SLICE_S)
+        time.sleep(1.1 * TIME_SLICE_S)
         self.append(name)
         asyncio.get_running_loop().call_soon(self.append, "other")
 

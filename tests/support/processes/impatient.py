@@ -16,6 +16,6 @@ DESCRIPTORS = 256
 
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
-    pings.PING_S = 0.5
+    pings.PING_INTERVAL_S = 0.5
     del sys.argv[0]
     runpy.run_module(f"paramserver.{sys.argv[0]}", run_name="__main__", alter_sys=True)

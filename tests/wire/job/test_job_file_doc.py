@@ -6,7 +6,7 @@ import re
 
 from docs.generate import COMMAND, PAGE, generated_files
 from paramserver.tabular.solvers import LINEAR_RATES, NETWORK_RATES
-from paramserver.wire.job.optimizer_section import OPTIMIZER_OPTIONS, RATES
+from paramserver.wire.job.optimizer_section import DEFAULT_LEARNING_RATES, OPTIMIZER_OPTIONS
 
 DOCUMENT = PAGE.read_text(encoding="utf-8")
 
@@ -30,4 +30,6 @@ def test_every_optimizer_is_listed_with_its_learning_rates() -> None:
         for names, rates in re.findall(r"^\| (`.*?`) \| ([\d. |]+) \|$", table, re.MULTILINE)
         for name in re.findall(r"`(\w+)`", names)
     }
-    assert found == {name: [LINEAR_RATES[name], NETWORK_RATES[name], RATES[name]] for name in RATES}
+    assert found == {
+        name: [LINEAR_RATES[name], NETWORK_RATES[name], DEFAULT_LEARNING_RATES[name]] for name in DEFAULT_LEARNING_RATES
+    }

@@ -16,9 +16,9 @@ from paramserver.wire.job import states
 @pytest.mark.parametrize("name", ["JobState", "Cause", "FailureKind", "WorkerState", "WorkerActivity"])
 def test_every_enum_value_has_a_string(name: str) -> None:
     enum, words = getattr(pb, name), {"", *get_args(getattr(states, name))}
-    assert {states.to_word(enum, value) for value in enum.values()} == words
-    assert {states.to_word(enum, states.to_enum(enum, word)) for word in words} == words
-    assert states.to_word(enum, 99) == ""
+    assert {states.enum_name(enum, value) for value in enum.values()} == words
+    assert {states.enum_name(enum, states.to_enum(enum, word)) for word in words} == words
+    assert states.enum_name(enum, 99) == ""
 
 
 def test_a_status_keeps_its_strings_after_pickling() -> None:

@@ -16,11 +16,11 @@ import pytest
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, Unreachable
 from paramserver.wire.transport.connection import Connection
-from paramserver.wire.transport.data_channel import GRACE_S, MAX_BYTES, DataChannel
+from paramserver.wire.transport.data_channel import FAILURE_GRACE_S, MAX_BYTES, DataChannel
 from paramserver.wire.transport.encrypted import RECORD_BYTES
 from paramserver.wire.transport.framing import Message, SplitMessage, decode_worker_message, frame
 from paramserver.wire.transport.pings import MAX_UNANSWERED
-from paramserver.wire.transport.tcp import TOKEN_BYTES, open_connection
+from paramserver.wire.transport.tcp import TOKEN_ID_BYTES, open_connection
 
 
 class End:
@@ -67,7 +67,7 @@ def by_socket() -> tuple[End, End]:
     return End(Connection(worker)), End(Connection(server))
 
 
-def by_tcp(token: bytes = bytes(TOKEN_BYTES)) -> tuple[End, End]:
+def by_tcp(token: bytes = bytes(TOKEN_ID_BYTES)) -> tuple[End, End]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         worker = socket.create_connection(listener.getsockname())
         server, _ = listener.accept()
@@ -78,7 +78,7 @@ def by_tcp(token: bytes = bytes(TOKEN_BYTES)) -> tuple[End, End]:
 
 
 def encrypted() -> tuple[End, End]:
-    return by_tcp(bytes(TOKEN_BYTES + 32))
+    return by_tcp(bytes(TOKEN_ID_BYTES + 32))
 
 
 ways = pytest.mark.parametrize("ends", [by_socket, by_tcp, encrypted])
@@ -176,7 +176,7 @@ def test_a_closed_peer_is_reported_after_the_grace_period() -> None:
         worker.line.close()
         started = asyncio.get_running_loop().time()
         await server.until(1)
-        assert asyncio.get_running_loop().time() - started >= GRACE_S - 0.1
+        assert asyncio.get_running_loop().time() - started >= FAILURE_GRACE_S - 0.1
         assert isinstance(server.errors[0], Unreachable)
         server.line.close()
 
@@ -306,7 +306,7 @@ def test_the_event_loop_of_a_server_leaves_large_messages_to_threads(monkeypatch
 
 @pytest.mark.parametrize("fault", ["changed", "closed"])
 def test_a_thread_that_reads_reports_a_broken_connection(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.wire.transport.data_channel.GRACE_S", 0.0)
+    monkeypatch.setattr("paramserver.wire.transport.data_channel.FAILURE_GRACE_S", 0.0)
 
     async def talk() -> None:
         worker, server = encrypted()
@@ -336,7 +336,7 @@ def test_messages_in_one_record_arrive_though_the_turn_ends_between_them(monkeyp
 
 
 def test_a_peer_hears_pings_while_its_first_record_is_still_on_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.wire.transport.pings.PING_S", 3600.0)
+    monkeypatch.setattr("paramserver.wire.transport.pings.PING_INTERVAL_S", 3600.0)
 
     async def talk() -> None:
         worker, server = encrypted()

@@ -12,7 +12,7 @@ import pytest
 from paramserver.system.sockets import disable_pacing
 from paramserver.wire.transport.address import join_address
 from paramserver.wire.transport.data_port import MAX_UNAUTHENTICATED, DataPort
-from paramserver.wire.transport.tcp import connect, identity_of
+from paramserver.wire.transport.tcp import connect, connection_id
 
 paced = pytest.mark.skipif(not hasattr(socket, "TCP_CONGESTION"), reason="not on this system")
 
@@ -78,10 +78,10 @@ def test_only_the_two_ends_of_one_connection_have_the_same_identity(listens_on: 
         listener.accept()[0] as server,
         socket.create_connection(("127.0.0.1", listener.getsockname()[1])) as another,
     ):
-        name = identity_of(worker, is_server=False)
-        assert name == identity_of(server, is_server=True)
+        name = connection_id(worker, is_server=False)
+        assert name == connection_id(server, is_server=True)
         assert name.startswith("net:[")
-        assert name not in (identity_of(another, is_server=False), identity_of(server, is_server=False), "")
+        assert name not in (connection_id(another, is_server=False), connection_id(server, is_server=False), "")
 
 
 def test_idle_connections_do_not_block_workers_from_the_data_port() -> None:

@@ -26,7 +26,7 @@ from paramserver.models.loading import path_rules
 from paramserver.models.loading.import_path import find_beside, is_installed
 from paramserver.models.loading.imported_files import defined_names
 from paramserver.wire.errors import DataError, RequestError, did_you_mean
-from paramserver.wire.limits import MODULE_DEPTH
+from paramserver.wire.limits import MAX_MODULE_DEPTH
 
 log = logging.getLogger(__name__)
 
@@ -229,7 +229,7 @@ class Access:
             return self._is_user_code(getattr(loaded, "__file__", None))
         # Looking for a submodule would import its parents.
         package, *inner = module.split(".")
-        if len(inner) > MODULE_DEPTH or not all(re.fullmatch(r"[\w-]+", part) for part in inner):
+        if len(inner) > MAX_MODULE_DEPTH or not all(re.fullmatch(r"[\w-]+", part) for part in inner):
             return False
         try:
             spec = importlib.util.find_spec(package) if is_on_path else find_beside(package, self.base.resolve())

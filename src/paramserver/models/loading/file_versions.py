@@ -20,7 +20,7 @@ from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
-from paramserver.wire.statistics.source_version import OTHER_ROWS, OWN_DATA, is_sketch, versions_differ
+from paramserver.wire.statistics.source_version import OWN_DATA_ADVICE, ROW_MISMATCH_ADVICE, is_sketch, versions_differ
 
 #: Files up to this size are compared in full. Larger files are compared by `_SAMPLED_BLOCKS` blocks, including the first and
 #: the last.
@@ -103,11 +103,11 @@ def check_same_version(job: Job, version: str, known: str, hint: str = "") -> No
     if is_sketch(version):
         raise DataError(
             f"{job.data.source} gives this worker other rows than the training began with, or another order. "
-            f"{OTHER_ROWS}"
+            f"{ROW_MISMATCH_ADVICE}"
         )
     raise DataError(
         f"{job.data.source} differs from the data of the other workers, or it was changed during the training. "
-        f"Copy the same data to all machines{hint}. {OWN_DATA}"
+        f"Copy the same data to all machines{hint}. {OWN_DATA_ADVICE}"
     )
 
 

@@ -26,7 +26,7 @@ from paramserver.torch.loop.state import identity
 from paramserver.torch.loop.state.objects import Objects
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.identity import SHARDS
+from paramserver.wire.job.identity import SHARDS_KEY
 from paramserver.wire.logs import warn_once
 from paramserver.wire.transport.address import Server
 
@@ -136,7 +136,9 @@ def _open_loop(
     if server:
         request = pb.Loop(number=number, shards=next(iter(_chosen_shards), 0), blocks=broadcasts)
         request.MergeFrom(settings)
-        request.origin.update(identity.origin_of(objects) | ({SHARDS: str(settings.shards)} if settings.shards else {}))
+        request.origin.update(
+            identity.origin_of(objects) | ({SHARDS_KEY: str(settings.shards)} if settings.shards else {})
+        )
         request.identity.update(identity.of_objects(objects) | ({"the name": name} if name else identity.of_script()))
         request.identity["local_steps"] = str(outer.settings if outer else 1)
         request.identity["wire"] = "bfloat16" if wire.uses_bfloat16 else "None"

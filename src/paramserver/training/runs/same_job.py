@@ -21,7 +21,7 @@ from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.settings.arguments import Arguments
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.identity import DIGEST, differences, identity_of
+from paramserver.wire.job.identity import DIGEST_PREFIX, differences, identity_of
 from paramserver.wire.job.schema import LENGTH_KEYS, Job
 
 log = logging.getLogger(__name__)
@@ -129,8 +129,8 @@ def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:
     """Describe each difference that keeps a call from continuing a run."""
     jobs = [Job.from_dict(dict(each.job), "the job of the run") for each in (before, now)]
     old, new = (identity_of(job) | {"the name": repr(each.name)} for job, each in zip(jobs, (before, now), strict=True))
-    old |= {key: DIGEST + digests[0] for key, digests in before.objects.items()}
-    new |= {key: DIGEST + digests[0] for key, digests in now.objects.items()}
+    old |= {key: DIGEST_PREFIX + digests[0] for key, digests in before.objects.items()}
+    new |= {key: DIGEST_PREFIX + digests[0] for key, digests in now.objects.items()}
     ignored_keys = {
         "server.partitions",
         *(key for key in now.objects if now.objects[key][0] in before.objects.get(key, ())),

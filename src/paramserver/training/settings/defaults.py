@@ -25,7 +25,13 @@ from paramserver.tabular import solvers
 from paramserver.tabular.recipes import Sections
 from paramserver.tabular.solvers import count_lines, positive_or_zero
 from paramserver.wire.errors import JobError
-from paramserver.wire.job.optimizer_section import ADAMW_DECAY, ALL_OPTIONS, OPTIMIZER_OPTIONS, RATES, OptimizerSection
+from paramserver.wire.job.optimizer_section import (
+    ADAMW_DECAY,
+    ALL_OPTIONS,
+    DEFAULT_LEARNING_RATES,
+    OPTIMIZER_OPTIONS,
+    OptimizerSection,
+)
 from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.job.section import is_custom
 
@@ -145,8 +151,8 @@ def _choose_optimizer(sections: Sections, use: str, custom: Any) -> None:
     name = optimizer["name"]
     if use in BUILT_IN:
         solvers.choose_rate(sections, use)
-    elif name in RATES:
-        optimizer.setdefault("learning_rate", RATES[name])
+    elif name in DEFAULT_LEARNING_RATES:
+        optimizer.setdefault("learning_rate", DEFAULT_LEARNING_RATES[name])
     if name == "adamw":
         # Without weight decay, AdamW would be Adam.
         optimizer.setdefault("weight_decay", ADAMW_DECAY)

@@ -13,16 +13,16 @@ from typing import Any
 from paramserver.wire.job.schema import Job
 
 #: Starts a value that is a digest, which messages do not show.
-DIGEST = "sha256:"
+DIGEST_PREFIX = "sha256:"
 
 #: Starts the name of a file. A file counts only if both sides have it: if imports differ, so does the importing file.
-FILE = "file "
+FILE_PREFIX = "file "
 
 #: The name in `Loop.origin` for the number of parts of a batch. A process sets it only if the user has.
-SHARDS = "shards"
+SHARDS_KEY = "shards"
 
 #: The value of a name that an identity does not have.
-NONE = "none"
+MISSING_VALUE = "none"
 
 
 def identity_of(job: Job) -> dict[str, str]:
@@ -30,11 +30,11 @@ def identity_of(job: Job) -> dict[str, str]:
 
     A script has only its file or module, its arguments and its files. Arguments may hold secrets, so they are a digest.
     """
-    files = {FILE + name: DIGEST + version for name, version in job.versions.items()}
+    files = {FILE_PREFIX + name: DIGEST_PREFIX + version for name, version in job.versions.items()}
     if job.script is not None:
         script = f"-m {job.script.module}" if job.script.module else job.task.use
         return {"the script": script, "the command line": _digest(job.script.arguments), **files}
-    settings = dict(_flat("", job.model_dump(mode="json", include=_SETTINGS, exclude={"task": {"start"}})))
+    settings = dict(_flatten("", job.model_dump(mode="json", include=_SETTINGS, exclude={"task": {"start"}})))
     start = job.task.start
     return settings | {"task.start": _text(start) if isinstance(start, str) else _digest(start)} | files
 
@@ -48,22 +48,22 @@ def differences(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
     """
     phrases = []
     for name in sorted(before.keys() | now.keys()):
-        old = before.get(name, NONE)
-        new = now.get(name, NONE)
-        if old == new or (name.startswith(FILE) and not (name in before and name in now)):
+        old = before.get(name, MISSING_VALUE)
+        new = now.get(name, MISSING_VALUE)
+        if old == new or (name.startswith(FILE_PREFIX) and not (name in before and name in now)):
             continue
-        is_digest = old.startswith(DIGEST) or new.startswith(DIGEST)
-        phrases.append(name.removeprefix(FILE) + (" has changed" if is_digest else f" is {new}, not {old}"))
+        is_digest = old.startswith(DIGEST_PREFIX) or new.startswith(DIGEST_PREFIX)
+        phrases.append(name.removeprefix(FILE_PREFIX) + (" has changed" if is_digest else f" is {new}, not {old}"))
     return phrases
 
 
 _SETTINGS = {"task", "data", "train", "optimizer", "stop", "server", "wire", "privacy", "program"}
 
 
-def _flat(prefix: str, table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _flatten(prefix: str, table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for key, value in table.items():
         if isinstance(value, dict):
-            yield from _flat(f"{prefix}{key}.", value)
+            yield from _flatten(f"{prefix}{key}.", value)
         elif value is not None:
             yield prefix + key, _text(value)
 
@@ -73,4 +73,4 @@ def _text(value: Any) -> str:
 
 
 def _digest(value: Any) -> str:
-    return DIGEST + hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
+    return DIGEST_PREFIX + hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()

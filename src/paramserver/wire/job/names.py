@@ -10,7 +10,7 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 
 #: Maximum number of characters in the name that a user gives a job.
-LONGEST_NAME = 100
+MAX_JOB_NAME_CHARS = 100
 
 
 def check_job_name(name: str) -> None:
@@ -19,17 +19,17 @@ def check_job_name(name: str) -> None:
     Raises:
         RequestError: if it could not be typed as an argument of a command.
     """
-    if len(name) > LONGEST_NAME or not name.isprintable() or name != name.strip() or name.startswith("-"):
+    if len(name) > MAX_JOB_NAME_CHARS or not name.isprintable() or name != name.strip() or name.startswith("-"):
         raise RequestError(
-            f"{name[: LONGEST_NAME + 1]!r} cannot be the name of a job: use up to {LONGEST_NAME} printable characters, "
-            "with no '-' at the beginning and no space at either end"
+            f"{name[: MAX_JOB_NAME_CHARS + 1]!r} cannot be the name of a job: use up to "
+            f"{MAX_JOB_NAME_CHARS} printable characters, with no '-' at the beginning and no space at either end"
         )
 
 
 def default_name(job: Job) -> str:
     """Return the name of a job's model, or of its script."""
     name = "".join(filter(str.isprintable, job.task.use.rpartition(":")[2]))
-    return name[:LONGEST_NAME].strip(" -") or "job"
+    return name[:MAX_JOB_NAME_CHARS].strip(" -") or "job"
 
 
 def unique_name(name: str, used_names: Container[str]) -> str:

@@ -11,7 +11,7 @@ from pydantic import Field, model_validator
 
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.section import OR_CUSTOM, Section, is_custom
-from paramserver.wire.limits import PATTERN_TEXT, PATTERN_WORK
+from paramserver.wire.limits import MAX_PATTERN_CHARS, MAX_PATTERN_COST
 
 #: The options of each optimizer besides the learning rate, its schedule and clipping.
 OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
@@ -27,7 +27,7 @@ OPTIMIZER_OPTIONS: dict[str, tuple[str, ...]] = {
 ALL_OPTIONS = frozenset(option for options in OPTIMIZER_OPTIONS.values() for option in options)
 
 #: The learning rate of each optimizer for the user's own model or program.
-RATES = {"sgd": 0.1, "adam": 0.001, "adamw": 0.001, "adagrad": 0.01, "rmsprop": 0.001, "ftrl": 0.1}
+DEFAULT_LEARNING_RATES = {"sgd": 0.1, "adam": 0.001, "adamw": 0.001, "adagrad": 0.01, "rmsprop": 0.001, "ftrl": 0.1}
 
 #: The weight decay of AdamW, as in PyTorch.
 ADAMW_DECAY = 0.01
@@ -148,7 +148,7 @@ class OptimizerSection(Section):
         # Beginning a match costs about as much as 50 characters.
         names_cost = sum(len(name) + 50 for name in tensors)
         patterns_length = sum(map(len, patterns))
-        if patterns_length > PATTERN_TEXT or patterns_length * names_cost > PATTERN_WORK:
+        if patterns_length > MAX_PATTERN_CHARS or patterns_length * names_cost > MAX_PATTERN_COST:
             raise JobError(
                 f"optimizer.groups has {len(patterns):,} patterns with wildcards, which are too many or too long for "
                 f"{len(tensors):,} tensors: use fewer, or list the exact names"

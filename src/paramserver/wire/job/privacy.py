@@ -49,7 +49,7 @@ _ONE_SUM = "each step must add noise to the plain sum over all shards"
 _READS_LOSS = "the end of training would depend on the data"
 
 #: For each key, the only value that a private job allows, and the reason.
-REQUIRED: dict[str, tuple[Any, str]] = {
+REQUIRED_SETTINGS: dict[str, tuple[Any, str]] = {
     "task.start": ("", "the earlier model is not covered by ε"),
     "data.standardize": (False, "it reveals exact means; scale the columns yourself, with public numbers"),
     "data.missing": ("error", "it reveals exact means or counts; fill empty cells yourself, with a public value"),

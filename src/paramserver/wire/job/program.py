@@ -7,8 +7,8 @@ from typing import Any
 
 from paramserver.wire.errors import JobError, TensorError, did_you_mean
 from paramserver.wire.job.identity import differences
-from paramserver.wire.job.optimizer_section import ADAMW_DECAY, RATES
-from paramserver.wire.job.program_section import FIXED, why_refused
+from paramserver.wire.job.optimizer_section import ADAMW_DECAY, DEFAULT_LEARNING_RATES
+from paramserver.wire.job.program_section import FIXED_SETTINGS, why_refused
 from paramserver.wire.job.schema import MAX_STEPS, SECTIONS, Job
 from paramserver.wire.tensors.embeddings import Table, check_job, check_tables
 from paramserver.wire.tensors.layout import Layout
@@ -22,8 +22,8 @@ def _keywords() -> dict[str, tuple[str, str]]:
 
 
 #: The section and the key of each keyword, including those that a program cannot use.
-_PLACES = _keywords()
-_ALLOWED = [keyword for keyword, place in _PLACES.items() if not why_refused(*place)]
+_JOB_KEYS = _keywords()
+_ALLOWED_KEYWORDS = [keyword for keyword, place in _JOB_KEYS.items() if not why_refused(*place)]
 
 #: What other libraries call our keywords.
 _SYNONYMS = {"lr": "learning_rate", "world_size": "workers", "shards": "workers", "compression": "push"}
@@ -45,12 +45,12 @@ def program_job(
     Raises:
         RequestError: if a setting is unknown, invalid or needs a model, or a name or shape is not allowed.
     """
-    sections: dict[str, Any] = {name: dict(FIXED.get(name, {})) for name in SECTIONS}
+    sections: dict[str, Any] = {name: dict(FIXED_SETTINGS.get(name, {})) for name in SECTIONS}
     sections["data"]["shards"] = workers
     sections["train"]["steps"] = MAX_STEPS
     sections["server"]["absent_s"] = 0.0
     for keyword, value in settings.items():
-        section, key = _place_of(keyword)
+        section, key = _resolve_keyword(keyword)
         sections[section][key] = value
     _add_optimizer_defaults(sections["optimizer"])
     sections["program"] = {
@@ -63,21 +63,21 @@ def program_job(
     return job
 
 
-def _place_of(keyword: str) -> tuple[str, str]:
+def _resolve_keyword(keyword: str) -> tuple[str, str]:
     if keyword in _SYNONYMS:
         raise JobError(f"unknown setting {keyword!r}, did you mean {_SYNONYMS[keyword]!r}?")
-    if keyword not in _PLACES:
-        hint = did_you_mean(keyword, _ALLOWED) or "."
+    if keyword not in _JOB_KEYS:
+        hint = did_you_mean(keyword, _ALLOWED_KEYWORDS) or "."
         raise JobError(f"unknown setting {keyword!r:.80}{hint} See docs/pull-push.md#settings")
-    if reason := why_refused(*_PLACES[keyword]):
+    if reason := why_refused(*_JOB_KEYS[keyword]):
         raise JobError(f"{keyword} {reason}")
-    return _PLACES[keyword]
+    return _JOB_KEYS[keyword]
 
 
 def _add_optimizer_defaults(optimizer: dict[str, Any]) -> None:
     name = str(optimizer.get("name"))
-    if name in RATES:
-        optimizer.setdefault("learning_rate", RATES[name])
+    if name in DEFAULT_LEARNING_RATES:
+        optimizer.setdefault("learning_rate", DEFAULT_LEARNING_RATES[name])
     if name == "adamw":
         optimizer.setdefault("weight_decay", ADAMW_DECAY)
 
@@ -115,7 +115,7 @@ def tables_of(job: Job) -> dict[str, Table]:
 def settings_of(job: Job) -> dict[str, Any]:
     """Return the settings with which `program_job` makes this job."""
     sections = job.model_dump()
-    places = {keyword: _PLACES[keyword] for keyword in _ALLOWED}
+    places = {keyword: _JOB_KEYS[keyword] for keyword in _ALLOWED_KEYWORDS}
     return {keyword: sections[section][key] for keyword, (section, key) in places.items()}
 
 

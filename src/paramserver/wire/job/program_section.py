@@ -21,7 +21,7 @@ _HAS_NO_DEADLINE = "does not apply, because a step of a program may take any tim
 _HAS_NO_EPOCHS = "needs the size of the data, which only your program knows: give steps instead"
 
 #: Why a program cannot use a key, or any key of a section.
-_REFUSED = {
+_REFUSAL_REASONS = {
     "task": _NEEDS_MODEL,
     "data": _NEEDS_MODEL,
     "privacy": _NEEDS_MODEL,
@@ -39,7 +39,7 @@ _REFUSED = {
 }
 
 #: The values that every program's job has.
-FIXED: Mapping[str, Mapping[str, Any]] = {
+FIXED_SETTINGS: Mapping[str, Mapping[str, Any]] = {
     "task": {"use": PROGRAM},
     "data": {"source": PROGRAM, "batch_size": 0},
     "server": {"balance": "processes"},
@@ -65,4 +65,4 @@ class ProgramSection(Section):
 
 def why_refused(section: str, key: str) -> str:
     """Return why a program cannot set a key, as the rest of a sentence that begins with it; empty if it can."""
-    return _REFUSED.get(section) or _REFUSED.get(f"{section}.{key}", "")
+    return _REFUSAL_REASONS.get(section) or _REFUSAL_REASONS.get(f"{section}.{key}", "")

@@ -30,12 +30,12 @@ from pydantic_core import PydanticSerializationError, to_json
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.optimizer_section import OptimizerSection
-from paramserver.wire.job.privacy import REQUIRED, SCORES_PRIVATE_ROWS, PrivacySection
-from paramserver.wire.job.program_section import FIXED, ProgramSection, why_refused
+from paramserver.wire.job.privacy import REQUIRED_SETTINGS, SCORES_PRIVATE_ROWS, PrivacySection
+from paramserver.wire.job.program_section import FIXED_SETTINGS, ProgramSection, why_refused
 from paramserver.wire.job.schema_errors import explain_faults
 from paramserver.wire.job.section import OR_CUSTOM, FileName, FileOrShare, Section, is_custom
 from paramserver.wire.job.watched import Watched
-from paramserver.wire.limits import START_TENSORS
+from paramserver.wire.limits import MAX_START_TENSORS
 from paramserver.wire.statistics.labels import FEW_CATEGORIES, MAX_CATEGORIES, label_text
 
 #: The dtypes of all tensors of a job.
@@ -75,8 +75,10 @@ class TaskSection(Section):
     @classmethod
     def _name_or_values(cls, start: Any) -> Any:
         if isinstance(start, dict):
-            if len(start) > START_TENSORS:
-                raise ValueError(f"it has {len(start)} tensors, but the limit is {START_TENSORS}: name a file instead")
+            if len(start) > MAX_START_TENSORS:
+                raise ValueError(
+                    f"it has {len(start)} tensors, but the limit is {MAX_START_TENSORS}: name a file instead"
+                )
             return {name: values.tolist() for name, values in named_arrays(start).items()}
         if not isinstance(start, str):
             raise ValueError("the name of a folder or a file is expected, or values by name, such as { w = [0.0] }")
@@ -647,7 +649,7 @@ class Job(Section):
         """Read a job file. Relative paths in it start in its folder."""
         path = Path(path)
         try:
-            sections = tomllib.loads(_text(path.read_bytes()))
+            sections = tomllib.loads(_decode_text(path.read_bytes()))
         except FileNotFoundError:
             raise JobError(f"{path}: no such job file") from None
         except (OSError, UnicodeDecodeError) as error:
@@ -733,7 +735,7 @@ def named_arrays(values: Mapping[Any, Any]) -> dict[str, NDArray[Any]]:
     return arrays
 
 
-def _text(content: bytes) -> str:
+def _decode_text(content: bytes) -> str:
     """Decode UTF-8. Also accept UTF-16 and byte order marks, which Windows editors write."""
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and b"\0" in content
     return content.decode("utf-16" if is_utf16 else "utf-8-sig")
@@ -749,7 +751,7 @@ def _check_program(job: Job) -> None:
         raise ValueError("the job of a program needs train.steps, and cannot have the sections privacy and script")
     for name, section in SECTIONS.items():
         for key, value in getattr(job, name):
-            expected = FIXED.get(name, {}).get(key, section.default_of(key))
+            expected = FIXED_SETTINGS.get(name, {}).get(key, section.default_of(key))
             if key != "shards" and (reason := why_refused(name, key)) and value != expected:
                 raise ValueError(f"{name}.{key} {reason}")
     if is_custom(job.wire.push):
@@ -773,7 +775,7 @@ def _check_private(job: Job) -> None:
     # The client fills in `batch_of` if the user has left it out.
     counts_shards = data.batch_of == "shard" and "batch_of" in data.model_fields_set
     for key, is_wrong, reason in (
-        *((key, attrgetter(key)(job) != value, reason) for key, (value, reason) in REQUIRED.items()),
+        *((key, attrgetter(key)(job) != value, reason) for key, (value, reason) in REQUIRED_SETTINGS.items()),
         ("data.batch_of", counts_shards, "all rows must have the same chance to be in a batch"),
         ("optimizer.name", job.optimizer.uses_line_search, "it needs the exact loss"),
     ):

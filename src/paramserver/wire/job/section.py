@@ -17,7 +17,7 @@ from pydantic import (
 from pydantic_core import PydanticKnownError
 
 from paramserver.wire.job.file_names import with_slashes, without_drive
-from paramserver.wire.limits import JOB_VALUE, MAX_COUNT
+from paramserver.wire.limits import MAX_COUNT, MAX_SETTING_CHARS
 
 
 def is_custom(name: str) -> bool:
@@ -61,8 +61,8 @@ class Section(BaseModel):
     def _fits_in_messages(cls, value: Any) -> Any:
         if isinstance(value, int) and abs(value) > MAX_COUNT:
             raise ValueError(f"the number is too large; the limit is {MAX_COUNT:,}")
-        if isinstance(value, str) and len(value) > JOB_VALUE:
-            raise ValueError(f"the text has {len(value):,} characters; the limit is {JOB_VALUE:,}")
+        if isinstance(value, str) and len(value) > MAX_SETTING_CHARS:
+            raise ValueError(f"the text has {len(value):,} characters; the limit is {MAX_SETTING_CHARS:,}")
         return value
 
     def __eq__(self, other: object) -> bool:

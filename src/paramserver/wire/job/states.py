@@ -31,7 +31,7 @@ def to_enum(enum: Any, word: str) -> Any:
     return enum.Value(_prefix(enum.DESCRIPTOR) + word.upper()) if word else 0
 
 
-def to_word(enum: Any, value: int) -> Any:
+def enum_name(enum: Any, value: int) -> Any:
     """Return the word for the value of an enum; empty if the value is unspecified or from a newer release."""
     descriptor = getattr(enum, "DESCRIPTOR", enum)
     entry = descriptor.values_by_number.get(value) if value else None

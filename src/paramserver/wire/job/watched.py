@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple, Self
 
 #: The scores that paramserver computes, and whether higher is better.
-KNOWN = {
+BUILT_IN_SCORES = {
     "loss": False,
     "accuracy": True,
     "balanced_accuracy": True,
@@ -25,7 +25,7 @@ class Watched(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Return the score for a name of `KNOWN`, or for `max NAME` or `min NAME`.
+        """Return the score for a name of `BUILT_IN_SCORES`, or for `max NAME` or `min NAME`.
 
         Raises:
             ValueError: if the text does not tell whether higher or lower is better.
@@ -33,12 +33,12 @@ class Watched(NamedTuple):
         direction, _, name = text.partition(" ")
         if direction in ("max", "min") and name.strip():
             return cls(name.strip(), direction == "max")
-        if text not in KNOWN:
+        if text not in BUILT_IN_SCORES:
             raise ValueError(
-                f"{text!r} is no built-in score. Allowed: {', '.join(KNOWN)}; for a score of your own model, say "
-                f"which values are better: 'max {text}' or 'min {text}'"
+                f"{text!r} is no built-in score. Allowed: {', '.join(BUILT_IN_SCORES)}; for a score of your own model, "
+                f"say which values are better: 'max {text}' or 'min {text}'"
             )
-        return cls(text, KNOWN[text])
+        return cls(text, BUILT_IN_SCORES[text])
 
     def value(self, loss: float, metrics: dict[str, float]) -> float | None:
         """Return the watched score of a validation, negated if higher is better; None if it has no such score."""

@@ -14,20 +14,20 @@ from paramserver.wire.security import keys
 log = logging.getLogger(__name__)
 
 # The files of the key and of the earlier keys, in the state directory of a backup.
-KEY = "server.key"
-OLD_KEYS = "server.key.old"
+KEY_FILE = "server.key"
+OLD_KEYS_FILE = "server.key.old"
 
 
-def may_travel(name: str) -> bool:
+def is_transferable(name: str) -> bool:
     """Return whether a server may send a file or folder: its name must be plain, not hidden, and not a key file's."""
-    return bool(re.fullmatch(r"[\w-]+(\.[\w-]+)*", name, re.ASCII)) and name.lower() not in (KEY, OLD_KEYS)
+    return bool(re.fullmatch(r"[\w-]+(\.[\w-]+)*", name, re.ASCII)) and name.lower() not in (KEY_FILE, OLD_KEYS_FILE)
 
 
 def add_key(state: Path) -> None:
     """Copy the user's key into a state directory, with the earlier keys that named keys may still depend on."""
-    keys.write_key(state / KEY, keys.encoded_key())
+    keys.write_key(state / KEY_FILE, keys.encoded_key())
     if not os.environ.get(keys.KEY_VARIABLE):
-        _copy(keys.old_key_file(), state / OLD_KEYS)
+        _copy(keys.old_key_file(), state / OLD_KEYS_FILE)
 
 
 def restore_key(state: Path) -> None:
@@ -36,7 +36,7 @@ def restore_key(state: Path) -> None:
     Raises:
         RequestError: if the user has a different key, or the key cannot be moved.
     """
-    saved = state / KEY
+    saved = state / KEY_FILE
     key_file = keys.key_file()
     env_key = os.environ.get(keys.KEY_VARIABLE)
     is_backup = os.path.exists(saved) and os.path.exists(state / "server.json")
@@ -50,7 +50,7 @@ def restore_key(state: Path) -> None:
     try:
         key = keys.read_key(saved)
         if not env_key and not key_file.exists():
-            _copy(state / OLD_KEYS, keys.old_key_file())
+            _copy(state / OLD_KEYS_FILE, keys.old_key_file())
             keys.write_key(key_file, key)
             sync_folder(key_file.parent)
             log.info("the key of the backup is now in %s", key_file)
@@ -62,7 +62,7 @@ def restore_key(state: Path) -> None:
                 f"To use the key of the backup, {advice}. To keep yours, delete {saved}"
             )
         # Otherwise the server would refuse to start after the next change of its key.
-        (state / OLD_KEYS).unlink(missing_ok=True)
+        (state / OLD_KEYS_FILE).unlink(missing_ok=True)
         saved.unlink()
     except OSError as error:
         raise StateError(f"the key {saved} cannot be moved to {key_file}: {error.strerror}") from None

@@ -32,7 +32,7 @@ FILE_VARIABLE = "PARAMSERVER_KEY_FILE"
 INSECURE = "insecure"
 
 #: How long an old key can still be used after `paramserver key --new`.
-CHANGE = timedelta(days=7)
+KEY_ROTATION_GRACE = timedelta(days=7)
 
 #: The keys of `use_key_for`, by address.
 _keys_by_server: dict[str, bytes] = {}
@@ -294,7 +294,7 @@ def change_key() -> datetime | None:
             "with --replace"
         )
     if old:
-        until = datetime.now(UTC).replace(microsecond=0) + CHANGE
+        until = datetime.now(UTC).replace(microsecond=0) + KEY_ROTATION_GRACE
         write_text(old_key_file(), f"{old} {until.isoformat()}\n{older_lines}", PRIVATE_MODE)
     write_key(path, new_key(), replace=True)
     return until

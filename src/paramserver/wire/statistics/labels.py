@@ -27,14 +27,14 @@ FEW_CATEGORIES = 1000
 MAX_CATEGORIES = 100_000
 
 #: The largest whole number that float64 represents exactly.
-_LARGEST = 2**53
+_MAX_EXACT_INTEGER = 2**53
 
 
 def distinct_labels(y: NDArray[Any]) -> list[int]:
     """Return the distinct labels of `y` in ascending order; empty if they are not classes."""
     if y.ndim != 1:
         return []
-    if y.dtype.kind == "f" and not ((np.abs(y) <= _LARGEST) & (y == np.floor(y))).all():
+    if y.dtype.kind == "f" and not ((np.abs(y) <= _MAX_EXACT_INTEGER) & (y == np.floor(y))).all():
         return []
     labels = np.unique(y)
     return [int(label) for label in labels] if labels.size <= MAX_CLASSES else []

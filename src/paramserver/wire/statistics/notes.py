@@ -9,7 +9,7 @@ MAX_NOTES = 20
 #: Maximum number of warnings from a worker.
 MAX_WARNINGS = 10
 #: Maximum number of characters in a warning.
-MAX_WARNING = 500
+MAX_WARNING_CHARS = 500
 
 _SITE_PREFIX = "site {}, "
 

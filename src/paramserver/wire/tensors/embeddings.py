@@ -73,7 +73,7 @@ class TableRows(NamedTuple):
 
     def in_order(self) -> TableRows:
         """Return the rows sorted by key; the same arrays if they are sorted already."""
-        return self if ascending(self.keys) else self.select(np.argsort(self.keys))
+        return self if is_ascending(self.keys) else self.select(np.argsort(self.keys))
 
     def tensors(self, table: str) -> dict[str, Array]:
         """Return the rows as tensors of θ."""
@@ -250,12 +250,12 @@ def read_keys(payload: memoryview, count: int) -> Keys:
     if not 0 < 8 * count <= payload.nbytes:
         raise TensorError(f"{payload.nbytes} bytes cannot hold {count} keys; 1 key or more of 8 bytes is expected")
     keys = np.frombuffer(payload, "<i8", count).astype(np.int64)
-    if not ascending(keys):
+    if not is_ascending(keys):
         place = int(np.flatnonzero(keys[1:] <= keys[:-1])[0])
         raise TensorError(f"key {keys[place + 1]} follows {keys[place]}; keys must be strictly ascending")
     return keys
 
 
-def ascending(keys: Keys) -> bool:
+def is_ascending(keys: Keys) -> bool:
     """Return whether keys, shape (n,), are sorted and unique."""
     return bool((keys[1:] > keys[:-1]).all())

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
-from paramserver.wire.limits import TENSOR_NAMES
+from paramserver.wire.limits import MAX_TOTAL_NAME_CHARS
 
 Array = NDArray[Any]
 
@@ -86,8 +86,8 @@ class Layout:
                 raise TensorError(
                     f"{len(names)} tensors with {offset} elements; allowed are {MAX_TENSORS} and {MAX_ELEMENTS}"
                 )
-        if whole is None and (length := len(json.dumps([*names]))) > TENSOR_NAMES:
-            raise TensorError(f"the names of the tensors take {length:,} bytes; the limit is {TENSOR_NAMES:,}")
+        if whole is None and (length := len(json.dumps([*names]))) > MAX_TOTAL_NAME_CHARS:
+            raise TensorError(f"the names of the tensors take {length:,} bytes; the limit is {MAX_TOTAL_NAME_CHARS:,}")
         #: Elements of the flat vector.
         self.size = offset
         #: The whole layout (`self` unless this is a part), and the index at which this part starts in it.

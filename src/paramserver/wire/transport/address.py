@@ -24,7 +24,7 @@ _HOST_PORT = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+(%[\w.\-]+)?\]|[A-Za-z0-9_.\-
 Server = str | Callable[[], str]
 
 #: How long `likely_cause` waits for an answer.
-_PROBE_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 
 
 def address_fault(address: str, lowest_port: int = 1) -> str:
@@ -116,7 +116,7 @@ def likely_cause(address: str) -> str:
         return "" if _is_listening(address.removeprefix("unix:")) else "there is no such socket on this machine"
     host, port = split_address(address)
     try:
-        socket.create_connection((host, port), _PROBE_S).close()
+        socket.create_connection((host, port), _PROBE_TIMEOUT_S).close()
     except socket.gaierror as error:
         return _describe_unknown_host(host, error)
     except ConnectionRefusedError:

@@ -42,10 +42,10 @@ def bounds_of(field: FieldDescriptor) -> Bounds:
         return table.get(name, table.get(field.name, default))
 
     is_counter = field.type in (field.TYPE_UINT32, field.TYPE_UINT64)
-    entries = find(limits.ENTRIES, limits.MAX_ENTRIES)
-    length = find(limits.LENGTHS, limits.NAME)
-    largest = find(limits.VALUES, limits.MAX_COUNT if is_counter else None)
-    return Bounds(name, entries, length, largest, field.name in limits.SHORTENED)
+    entries = find(limits.ENTRY_LIMITS, limits.MAX_ENTRIES)
+    length = find(limits.LENGTH_LIMITS, limits.MAX_NAME_CHARS)
+    largest = find(limits.VALUE_LIMITS, limits.MAX_COUNT if is_counter else None)
+    return Bounds(name, entries, length, largest, field.name in limits.TRUNCATED_FIELDS)
 
 
 def check_fields(message: Message) -> None:
@@ -69,7 +69,7 @@ def _check_message(message: Message) -> None:
             raise RequestError(f"{bounds.name} has {len(value):,} entries, but the limit is {bounds.entries:,}")
         elif bounds.is_shortened and isinstance(value, MutableSequence):
             value[:] = [text[: bounds.length] for text in value]
-        elif bounds.entries < limits.ANY:
+        elif bounds.entries < limits.UNLIMITED:
             entries = (*value, *value.values()) if isinstance(value, Mapping) else value
             for entry in entries:
                 _check_value(entry, bounds)
@@ -126,7 +126,7 @@ def _inner_types(descriptor: Any) -> dict[int, Any]:
 
 @cache
 def _has_long_lists(descriptor: Any) -> bool:
-    return any(bounds_of(field).entries == limits.ANY for field in descriptor.fields)
+    return any(bounds_of(field).entries == limits.UNLIMITED for field in descriptor.fields)
 
 
 def read_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:

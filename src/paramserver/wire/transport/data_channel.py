@@ -63,7 +63,7 @@ _send_threads = ThreadPoolExecutor(min(4, usable_cores()), "data-channel")
 _read_threads = ThreadPoolExecutor(min(4, usable_cores()), "decryption")
 
 #: After a data channel breaks, how long to wait for the gRPC stream to report the reason.
-GRACE_S = 2.0
+FAILURE_GRACE_S = 2.0
 
 
 class DataChannel:
@@ -73,7 +73,7 @@ class DataChannel:
         connection: the plain or encrypted socket.
         on_message: called with every message that arrives.
         on_drained: called whenever everything in `outbox` has been sent.
-        on_failure: called once if the peer sends an invalid message, or if it is gone for `GRACE_S` seconds.
+        on_failure: called once if the peer sends an invalid message, or if it is gone for `FAILURE_GRACE_S` seconds.
             No message arrives after that.
         reads_in_threads: decrypt large messages in threads, because the event loop serves other channels too.
     """
@@ -396,11 +396,11 @@ class DataChannel:
         target[: self._filled] = beginning
 
     def _on_peer_gone(self) -> None:
-        """Stop reading, and fail after `GRACE_S` unless the owner, who may learn the reason by gRPC, closes first."""
+        """Stop reading, and fail after `FAILURE_GRACE_S` unless the owner, who may learn the reason by gRPC, closes first."""
         self._stop_reading()
         if self._failure_timer is None:
             error = Unreachable("the data channel's connection broke")
-            self._failure_timer = self._loop.call_later(GRACE_S, self._on_failure, error)
+            self._failure_timer = self._loop.call_later(FAILURE_GRACE_S, self._on_failure, error)
 
     def _stop_reading(self) -> None:
         self._stopped_reading = True

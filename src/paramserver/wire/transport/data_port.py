@@ -19,10 +19,10 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.security.keys import own_key
 from paramserver.wire.transport.address import join_address
 from paramserver.wire.transport.connection import Connection
-from paramserver.wire.transport.tcp import TOKEN_BYTES, open_connection, prepare
+from paramserver.wire.transport.tcp import TOKEN_ID_BYTES, configure_socket, open_connection
 
 #: Seconds to wait for a new connection to send its token, and for a worker's connection to arrive.
-WAIT_S = 2.0
+TOKEN_TIMEOUT_S = 2.0
 
 #: Maximum number of connections that have not sent a token yet. A further connection closes the oldest one, which is
 #: probably not a worker: workers send their token at once.
@@ -33,13 +33,13 @@ _SECRET_BYTES = 32
 
 
 def _token_of(secret: bytes) -> bytes:
-    return hashlib.sha256(b"token" + secret).digest()[:TOKEN_BYTES] + secret
+    return hashlib.sha256(b"token" + secret).digest()[:TOKEN_ID_BYTES] + secret
 
 
 def is_safe_token(token: bytes, server: str) -> bool:
     """Return whether a peer's token encrypts the connection, and keeps the peer from choosing the bytes to send."""
     if own_key(server) is None:
-        return len(token) == TOKEN_BYTES
+        return len(token) == TOKEN_ID_BYTES
     return token == _token_of(token[-_SECRET_BYTES:])
 
 
@@ -70,22 +70,22 @@ class DataPort:
 
     def issue(self, server: str = "") -> bytes:
         """Return a new token, which also encrypts the connection unless the server runs without a key."""
-        token = os.urandom(TOKEN_BYTES) if own_key(server) is None else _token_of(os.urandom(_SECRET_BYTES))
-        self._expected[token[:TOKEN_BYTES]] = asyncio.get_running_loop().create_future()
+        token = os.urandom(TOKEN_ID_BYTES) if own_key(server) is None else _token_of(os.urandom(_SECRET_BYTES))
+        self._expected[token[:TOKEN_ID_BYTES]] = asyncio.get_running_loop().create_future()
         return token
 
     async def admit(self, token: bytes, wait_s: float | None = None) -> Connection | None:
-        """Return the connection that presents this token; None if none does in time, by default `WAIT_S`."""
+        """Return the connection that presents this token; None if none does in time, by default `TOKEN_TIMEOUT_S`."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s or WAIT_S):
-                connected = await self._expected[token[:TOKEN_BYTES]]
-            del self._expected[token[:TOKEN_BYTES]]
+            async with asyncio.timeout(wait_s or TOKEN_TIMEOUT_S):
+                connected = await self._expected[token[:TOKEN_ID_BYTES]]
+            del self._expected[token[:TOKEN_ID_BYTES]]
             return open_connection(connected, token, is_server=True)
         return None
 
     def revoke(self, token: bytes) -> None:
         """Invalidate a token, and close its connection if it was not handed over."""
-        arrival = self._expected.pop(token[:TOKEN_BYTES], None)
+        arrival = self._expected.pop(token[:TOKEN_ID_BYTES], None)
         if arrival is not None and arrival.done() and not arrival.cancelled():
             arrival.result().close()
 
@@ -126,12 +126,12 @@ class DataPort:
     async def _authenticate(self, connection: socket.socket) -> None:
         """Hand a connection over if it presents a valid token in time."""
         try:
-            prepare(connection)
+            configure_socket(connection)
             disable_pacing(connection)
             token = b""
-            async with asyncio.timeout(WAIT_S):
-                while len(token) < TOKEN_BYTES:
-                    data = await asyncio.get_running_loop().sock_recv(connection, TOKEN_BYTES - len(token))
+            async with asyncio.timeout(TOKEN_TIMEOUT_S):
+                while len(token) < TOKEN_ID_BYTES:
+                    data = await asyncio.get_running_loop().sock_recv(connection, TOKEN_ID_BYTES - len(token))
                     if not data:
                         raise ConnectionError
                     token += data

@@ -13,7 +13,7 @@ from paramserver.system.linux.progress import limit_unsent
 from paramserver.system.memory import never_free
 from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.wire.errors import RequestError
-from paramserver.wire.limits import CONNECTIONS
+from paramserver.wire.limits import MAX_GRPC_CONNECTIONS
 from paramserver.wire.security.certificates import TLS_NAME, Certificate
 from paramserver.wire.security.keys import own_certificate
 
@@ -23,7 +23,7 @@ Options = Sequence[tuple[str, Any]]
 _NO_PROXY = (("grpc.enable_http_proxy", 0),)
 
 #: Pings reveal a peer that has vanished without closing its connection. They are sent only while nothing arrives.
-PINGS = (
+KEEPALIVE_OPTIONS = (
     ("grpc.keepalive_time_ms", 5_000),
     # Applies if TCP gets no answer either, as when a cable is pulled or the power fails.
     ("grpc.keepalive_timeout_ms", 10_000),
@@ -42,7 +42,7 @@ PINGS = (
 def max_connections() -> int:
     """Raise this process's limit of open files, and return how many connections a gRPC port may accept."""
     # The other half is for files and for the data port.
-    return min(raise_descriptor_limit() // 2, CONNECTIONS)
+    return min(raise_descriptor_limit() // 2, MAX_GRPC_CONNECTIONS)
 
 
 def port_options() -> Options:

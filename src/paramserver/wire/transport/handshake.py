@@ -13,7 +13,7 @@ from paramserver.wire.security.keys import KEY_VARIABLE, named_key, own_certific
 from paramserver.wire.transport.address import split_address
 
 #: Longest wait for each answer of the server.
-_ANSWER_S = 1.0
+_RESPONSE_TIMEOUT_S = 1.0
 
 
 def check_key(address: str) -> None:
@@ -69,11 +69,11 @@ def _user_key_name(certificate: Certificate | None) -> str | None:
 def _connect(address: str) -> socket.socket:
     if address.startswith("unix:"):
         connection = unix_socket()
-        connection.settimeout(_ANSWER_S)
+        connection.settimeout(_RESPONSE_TIMEOUT_S)
         try:
             connection.connect(address.removeprefix("unix:"))
         except OSError:
             connection.close()
             raise
         return connection
-    return socket.create_connection(split_address(address), _ANSWER_S)
+    return socket.create_connection(split_address(address), _RESPONSE_TIMEOUT_S)

@@ -12,7 +12,7 @@ from typing import Protocol
 from paramserver.wire.errors import Unreachable
 
 #: Time between two pings.
-PING_S = 5.0
+PING_INTERVAL_S = 5.0
 
 #: Number of pings without an answer after which the connection counts as broken. Several answers may be late if they
 #: wait behind a large message or if the server is busy.
@@ -34,7 +34,7 @@ class Channel(Protocol):
 
 
 class Pings:
-    """Sends a ping on a channel every `PING_S` seconds.
+    """Sends a ping on a channel every `PING_INTERVAL_S` seconds.
 
     With `expects_answers`, the channel fails after `MAX_UNANSWERED` unanswered pings in a row. Otherwise this is the
     end that answers: it only sends a ping if something has arrived since its last one. It never fails because pings are
@@ -47,7 +47,7 @@ class Pings:
         #: `channel.received` at the last ping.
         self._received = channel.received
         self._unanswered = 0
-        self._timer = asyncio.get_running_loop().call_later(PING_S, self._ping)
+        self._timer = asyncio.get_running_loop().call_later(PING_INTERVAL_S, self._ping)
 
     def stop(self) -> None:
         """Send no more pings."""
@@ -63,9 +63,9 @@ class Pings:
         self._received = channel.received
         self._unanswered = 0 if has_received else self._unanswered + 1
         if self._expects_answers and self._unanswered == MAX_UNANSWERED:
-            silence_s = PING_S * MAX_UNANSWERED
+            silence_s = PING_INTERVAL_S * MAX_UNANSWERED
             channel.fail(Unreachable(f"nothing has arrived on the data channel for {silence_s:g} s"))
             return
         if channel.is_drained and (has_received or self._expects_answers):
             channel.send(b"")
-        self._timer = asyncio.get_running_loop().call_later(PING_S, self._ping)
+        self._timer = asyncio.get_running_loop().call_later(PING_INTERVAL_S, self._ping)

@@ -34,7 +34,7 @@ HEADER_BYTES = PAGE_BYTES
 _MAX_SKIPPED = 1024
 
 #: Changing a vector takes up to a second. If a change is unfinished after this time, the owner must have died.
-STUCK_S = 2.0
+WRITER_TIMEOUT_S = 2.0
 
 #: Whether this system supports anonymous memory files.
 AVAILABLE = memory_files.AVAILABLE
@@ -52,12 +52,12 @@ class Location(NamedTuple):
 
 
 _serials = itertools.count()
-_mapped: WeakValueDictionary[int, SharedVector] = WeakValueDictionary()
+_mapped_vectors: WeakValueDictionary[int, SharedVector] = WeakValueDictionary()
 
 
 def mapped_vectors() -> list[SharedVector]:
     """Return all shared vectors of this process, its own and those that it has opened."""
-    return [vector for reference in _mapped.valuerefs() if (vector := reference()) is not None]
+    return [vector for reference in _mapped_vectors.valuerefs() if (vector := reference()) is not None]
 
 
 class SharedVector:
@@ -75,7 +75,7 @@ class SharedVector:
         self.values: Array = np.frombuffer(memory, dtype=dtype, count=size, offset=HEADER_BYTES)
         #: Odd while the vector is changing; see `copy_whole`.
         self.sequence = np.frombuffer(memory, dtype=np.uint64, count=1)
-        _mapped[self.location.serial] = self
+        _mapped_vectors[self.location.serial] = self
 
     @classmethod
     def create(cls, size: int, dtype: np.dtype[Any]) -> SharedVector:
@@ -130,7 +130,7 @@ class SharedVector:
             elif before != odd_sequence:
                 odd_sequence = before
                 odd_since = time.monotonic()
-            elif time.monotonic() - odd_since > STUCK_S:
+            elif time.monotonic() - odd_since > WRITER_TIMEOUT_S:
                 raise PeerGone(f"the owner of shared memory stopped during its change {before // 2 + 1}")
             yield_core()
 

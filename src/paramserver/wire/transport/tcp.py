@@ -16,25 +16,25 @@ from paramserver.wire.transport.address import split_address
 from paramserver.wire.transport.connection import Connection
 
 #: The first bytes of a token tell the server whose connection it is. The rest, if any, encrypts what follows.
-TOKEN_BYTES = 16
+TOKEN_ID_BYTES = 16
 
 #: The connection breaks if the peer does not answer for this long, as on the gRPC stream.
-DEAD_MS = 15_000
+PEER_TIMEOUT_MS = 15_000
 
 #: How long a worker tries to connect. A firewall may drop everything; then messages use gRPC.
-CONNECT_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 
 
-def identity_of(connected: socket.socket, is_server: bool) -> str:
+def connection_id(sock: socket.socket, is_server: bool) -> str:
     """Return an identifier of a TCP connection that is the same at both ends if they are on this machine.
 
     It consists of the network namespace and the addresses of worker and server. No other connection has the same ones.
     If a proxy forwards the connection, the identifiers differ. The identifier is empty if the addresses are unknown.
     """
-    if connected.family not in (socket.AF_INET, socket.AF_INET6) or not (network := namespace("net")):
+    if sock.family not in (socket.AF_INET, socket.AF_INET6) or not (network := namespace("net")):
         return ""
     try:
-        ends = [connected.getsockname(), connected.getpeername()]
+        ends = [sock.getsockname(), sock.getpeername()]
     except OSError:
         return ""
     return " ".join((network, *map(_address, reversed(ends) if is_server else ends)))
@@ -44,14 +44,14 @@ def _address(end: tuple[str, int]) -> str:
     return f"{normalise_ip(end[0])}:{end[1]}"
 
 
-def open_connection(connected: socket.socket, token: bytes, is_server: bool) -> Connection:
+def open_connection(sock: socket.socket, token: bytes, is_server: bool) -> Connection:
     """Return a connection for a token. It is encrypted if the token includes a secret."""
-    if len(token) == TOKEN_BYTES:
-        return Connection(connected)
+    if len(token) == TOKEN_ID_BYTES:
+        return Connection(sock)
     # Needs cryptography, which takes a while to import.
     from paramserver.wire.transport.encrypted import EncryptedConnection
 
-    return EncryptedConnection(connected, token[TOKEN_BYTES:], is_server)
+    return EncryptedConnection(sock, token[TOKEN_ID_BYTES:], is_server)
 
 
 async def connect(server: str, port: int, token: bytes) -> Connection:
@@ -59,7 +59,7 @@ async def connect(server: str, port: int, token: bytes) -> Connection:
 
     Raises:
         OSError: if it fails.
-        TimeoutError: after `CONNECT_S` seconds.
+        TimeoutError: after `CONNECT_TIMEOUT_S` seconds.
     """
     loop = asyncio.get_running_loop()
     host, grpc_port = split_address(server)
@@ -67,20 +67,20 @@ async def connect(server: str, port: int, token: bytes) -> Connection:
     # The name may have an address for each interface of the server. The one that gRPC has reached comes first.
     reached = {end.host for end in sockets((grpc_port,))}
     entries = sorted(entries, key=lambda entry: normalise_ip(str(entry[4][0])) not in reached)
-    async with asyncio.timeout(CONNECT_S):
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
         for family, kind, protocol, _, address in entries:
-            connection = socket.socket(family, kind, protocol)
+            sock = socket.socket(family, kind, protocol)
             try:
-                prepare(connection)
-                await loop.sock_connect(connection, address)
-                disable_pacing(connection)
-                await loop.sock_sendall(connection, token[:TOKEN_BYTES])
-                return open_connection(connection, token, is_server=False)
+                configure_socket(sock)
+                await loop.sock_connect(sock, address)
+                disable_pacing(sock)
+                await loop.sock_sendall(sock, token[:TOKEN_ID_BYTES])
+                return open_connection(sock, token, is_server=False)
             except OSError as error:
-                connection.close()
+                sock.close()
                 failure = error
             except BaseException:
-                connection.close()
+                sock.close()
                 raise
     raise failure
 
@@ -100,8 +100,8 @@ def explain_fallback(peer_name: str, server: str, port: int, error: OSError | No
     )
 
 
-def prepare(connection: socket.socket) -> None:
+def configure_socket(sock: socket.socket) -> None:
     """Set a connection to be non-blocking, to send small messages at once and to notice a dead peer."""
-    connection.setblocking(False)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    keep_alive(connection, DEAD_MS)
+    sock.setblocking(False)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    keep_alive(sock, PEER_TIMEOUT_MS)

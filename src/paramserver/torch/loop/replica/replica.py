@@ -24,7 +24,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ScriptServiceStub
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import enum_name
 from paramserver.wire.transport.address import Server, addresses_of
 from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
 from paramserver.worker.all_reduce.participant import RoundAssigned, RoundClosed
@@ -160,7 +160,7 @@ class Replica:
             if self._submitted_job is None:
                 process.end()
             error = FellBehind if event.status == pb.JOB_STATE_DONE else JobFailed
-            raise error(f"the job was {to_word(pb.JobState, event.status)}: {event.reason}")
+            raise error(f"the job was {enum_name(pb.JobState, event.status)}: {event.reason}")
         if isinstance(event, pb.Admission) and event.is_behind:
             raise FellBehind("the others have continued without this process")
         self.is_main = event.message.is_main if isinstance(event, RoundClosed) else event.is_main

@@ -17,7 +17,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import WorkerServiceStub
 from paramserver.wire.errors import JobFailed, ParamserverError, Unreachable
 from paramserver.wire.job.schema import Job
-from paramserver.wire.job.states import to_word
+from paramserver.wire.job.states import enum_name
 from paramserver.wire.transport.address import Server
 
 _RPC_TIMEOUT_S = 5.0
@@ -76,7 +76,7 @@ class SelfSubmittedJob:
             self._report.job_id = self.job_id
             self._report.attempt = answer.attempt
         elif answer.HasField("ended") and answer.ended.status != pb.JOB_STATE_DONE:
-            raise JobFailed(f"the job was {to_word(pb.JobState, answer.ended.status)}: {answer.ended.reason}")
+            raise JobFailed(f"the job was {enum_name(pb.JobState, answer.ended.status)}: {answer.ended.reason}")
         elif not self._is_closed.wait(10 * _REPORT_INTERVAL_S):
             # Resubmit: the server has lost the job, or the job ended without this process. A queued job keeps its
             # position.

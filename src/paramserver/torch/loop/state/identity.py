@@ -16,7 +16,7 @@ from paramserver.torch.loop.replica import process
 from paramserver.torch.loop.seeds import is_seeded
 from paramserver.torch.loop.state.digest import digest
 from paramserver.torch.loop.state.objects import Objects
-from paramserver.wire.job.identity import DIGEST, FILE
+from paramserver.wire.job.identity import DIGEST_PREFIX, FILE_PREFIX
 from paramserver.worker.supervision.startup.sitecustomize import version_of
 
 #: Names in `Loop.origin` that are known only inside the loop.
@@ -28,7 +28,7 @@ _PLAIN_TYPES = bool | int | float | str
 
 def hashed(value: object) -> str:
     """Return a hash for use in an identity. Its prefix keeps it out of messages."""
-    return DIGEST + digest(value).hex()[:16]
+    return DIGEST_PREFIX + digest(value).hex()[:16]
 
 
 def of_script() -> dict[str, str]:
@@ -43,7 +43,7 @@ def of_script() -> dict[str, str]:
     identity = {"the command line": hashed(process.arguments())}
     for file, name in _in_project(files).items():
         with suppress(OSError):
-            identity[name] = DIGEST + (process.opened.get(str(file)) or version_of(file))
+            identity[name] = DIGEST_PREFIX + (process.opened.get(str(file)) or version_of(file))
     return identity
 
 
@@ -63,7 +63,7 @@ def _in_project(files: Iterable[Path]) -> dict[Path, str]:
         if folder is not None and not is_installed(file):
             name = file.relative_to(folder).as_posix()
             if file == script or not re.search(r"(^|/)\.", name):
-                names[file] = FILE + name
+                names[file] = FILE_PREFIX + name
     return names
 
 

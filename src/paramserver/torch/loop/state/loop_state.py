@@ -13,7 +13,7 @@ from paramserver.torch.loop.state.objects import Objects, comparable
 from paramserver.torch.loop.state.state_file import read, write
 from paramserver.torch.loop.state.variables import copied
 from paramserver.wire.errors import ParamserverError, RequestError, StateError
-from paramserver.wire.job.identity import SHARDS
+from paramserver.wire.job.identity import SHARDS_KEY
 
 
 @dataclass(slots=True)
@@ -135,7 +135,7 @@ class LoopState:
     @property
     def origin(self) -> dict[str, str]:
         """The facts that a later start must share with this one, and that are known only inside the loop."""
-        entries = {DATA: self.position.first_data or "unknown", EPOCHS: str(self.epochs), SHARDS: str(self.shards)}
+        entries = {DATA: self.position.first_data or "unknown", EPOCHS: str(self.epochs), SHARDS_KEY: str(self.shards)}
         return entries | written_files()
 
     def save(self) -> tuple[int, Iterator[bytes]]:

@@ -10,7 +10,7 @@ from paramserver.wire.tensors.codecs.codec import Origin
 from paramserver.wire.tensors.layout import Array, Layout, is_finite
 
 #: The square of a larger value overflows in float32.
-_HUGE = 1e19
+_OVERFLOW_THRESHOLD = 1e19
 
 
 class CustomCompressor:
@@ -49,7 +49,7 @@ class CustomCompressor:
 
 def _check_overflow(argument: Array, result: Array, method_name: str) -> None:
     """Report an overflow as a divergence of the training, which is not a fault of the method."""
-    if not is_finite(result) and (largest := np.abs(argument).max()) > _HUGE:
+    if not is_finite(result) and (largest := np.abs(argument).max()) > _OVERFLOW_THRESHOLD:
         raise NotFinite(f"{method_name} overflowed on a value of {largest:.3g}")
 
 

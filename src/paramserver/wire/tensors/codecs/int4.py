@@ -15,13 +15,13 @@ import math
 import numpy as np
 
 from paramserver.wire.tensors.codecs.codec import Origin
-from paramserver.wire.tensors.codecs.int8 import quantize, restore
+from paramserver.wire.tensors.codecs.int8 import dequantize, quantize
 from paramserver.wire.tensors.layout import Array
 
 #: Number of values that share a scale; a divisor of `layout.GRID`.
 BUCKET = 256
 
-LEVELS = 7
+MAX_LEVEL = 7
 
 
 class Int4:
@@ -37,7 +37,7 @@ class Int4:
         """Write scales and levels; return whether all scales are finite."""
         scales, pairs = np.split(out, [_scale_bytes(values.size)])
         levels = np.zeros(2 * pairs.size, np.uint8)
-        is_finite = quantize(values, scales.view("<f4"), levels.view(np.int8)[: values.size], origin, BUCKET, LEVELS)
+        is_finite = quantize(values, scales.view("<f4"), levels.view(np.int8)[: values.size], origin, BUCKET, MAX_LEVEL)
         np.bitwise_or(levels[::2] & 0xF, levels[1::2] << 4, out=pairs)
         return is_finite
 
@@ -49,7 +49,7 @@ class Int4:
         # Shifting a signed number to the right extends its sign.
         levels[::2] = (pairs << 4) >> 4
         levels[1::2] = pairs >> 4
-        return restore(scales, levels[: out.size], out, BUCKET, LEVELS)
+        return dequantize(scales, levels[: out.size], out, BUCKET, MAX_LEVEL)
 
 
 def _scale_bytes(count: int) -> int:

@@ -27,7 +27,7 @@ from paramserver.wire.tensors.layout import Array
 #: Number of values that share a scale; a divisor of `layout.GRID`.
 BUCKET = 1024
 
-LEVELS = 127
+MAX_LEVEL = 127
 
 #: Number of values that are encoded together, so that they stay in the cache; a multiple of `BUCKET`.
 _BLOCK = 32 * BUCKET
@@ -49,14 +49,14 @@ class Int8:
         """Write scales and levels; return whether all scales are finite."""
         buckets = math.ceil(values.size / BUCKET)
         return quantize(
-            values, out[: 4 * buckets].view("<f4"), out[4 * buckets :].view(np.int8), origin, BUCKET, LEVELS
+            values, out[: 4 * buckets].view("<f4"), out[4 * buckets :].view(np.int8), origin, BUCKET, MAX_LEVEL
         )
 
     def decode(self, payload: memoryview, out: Array) -> bool:
         """Write level · scale / 127; return whether all values are finite."""
         buckets = math.ceil(out.size / BUCKET)
         scales = np.frombuffer(payload[: 4 * buckets], "<f4")
-        return restore(scales, np.frombuffer(payload[4 * buckets :], np.int8), out, BUCKET, LEVELS)
+        return dequantize(scales, np.frombuffer(payload[4 * buckets :], np.int8), out, BUCKET, MAX_LEVEL)
 
 
 def quantize(values: Array, scales: Array, levels: Array, origin: Origin, bucket: int, max_level: int) -> bool:
@@ -78,7 +78,7 @@ def quantize(values: Array, scales: Array, levels: Array, origin: Origin, bucket
     return bool(np.isfinite(scales).all())
 
 
-def restore(scales: Array, levels: Array, out: Array, bucket: int, max_level: int) -> bool:
+def dequantize(scales: Array, levels: Array, out: Array, bucket: int, max_level: int) -> bool:
     """Write the values that `quantize` has rounded to; return whether all are finite.
 
     Raises:
