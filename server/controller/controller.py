@@ -1,4 +1,4 @@
-"""The server's side of training. `Controller.serve` is its main loop: receive, decide, apply, answer."""
+"""The server's side of training. `Controller.serve` handles each event: receive, decide, apply, answer."""
 
 from __future__ import annotations
 
@@ -71,8 +71,8 @@ class Controller:
         remotes: the other partitions in order, which must begin from the same version.
 
     Raises:
-        JobError: if a class of the user cannot be loaded.
-        StateError: if the snapshot is that of another server.
+        JobError: if a user-defined class cannot be loaded.
+        StateError: if the snapshot belongs to a different server.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class Controller:
         self._gradients: dict[tuple[int, int], Received] = {}
 
     def serve(self) -> None:
-        """Handle the events in the inbox, which calls this method whenever one arrives."""
+        """Drain the inbox, then return. The inbox calls this method again when the next event arrives."""
         # Receive a push, a pull or another event.
         while (event := self.inbox.receive()) is not None:
             try:
@@ -139,7 +139,7 @@ class Controller:
                 while self._effects and not self.inbox.is_paused:
                     match effect := self._effects.popleft():
                         case ev.Accept():
-                            self._hold(self._gradients.pop(effect))
+                            self._hold(self._gradients.pop((effect.shard, effect.step)))
                         case ev.Apply():
                             # Apply the gradients: in sync once the round is complete, otherwise at once.
                             self._apply(effect)
@@ -186,7 +186,7 @@ class Controller:
         if self.replayed is not None:
             update = update._replace(global_squared_norm=self.replayed.squares)
         elif self.remotes and update.global_squared_norm is None and needs_norm(self.job):
-            # A single partition would find the norm itself, while it applies the update.
+            # The norm spans all partitions, so collect their partial sums first, then retry the update.
             query = NormQuery(self.partition, self.remotes, update)
             self._when_answered(query.answers, lambda: self._apply(update._replace(global_squared_norm=query.result())))
             return
@@ -219,7 +219,8 @@ class Controller:
         if store is None:
             session.send(encode(delivery.work_message(grant, may_prefetch=False)))
             return
-        # With tables, a pull also tells the other servers that earlier rows belong to no push.
+        # In lockstep rounds, let the worker request the next θ from the other servers along with its push. Jobs with
+        # tables need a separate pull, which tells those servers to discard leftover rows.
         may_prefetch = bool(self.remotes) and not store.is_volatile and store.tables is None
         delivery.send_parameters(session, store, delivery.work_message(grant, may_prefetch))
 
@@ -313,7 +314,8 @@ class Controller:
             # The engine repeats the check, and counts the refusal.
             self.inbox.follow_up = ev.Pushed((header,))
         else:
-            # The engine would accept the gradient by now, but its values are gone.
+            # The engine would accept the gradient now, but its values were discarded, so ask the worker to recompute
+            # it.
             reason = f"step {header.step} of shard {header.shard} came before it was expected: compute it again"
             self._carry_out_other(ev.Refuse(header.worker, header.shard, header.step, ev.Code.STALE, reason))
 
@@ -362,7 +364,7 @@ class Controller:
                 for session in self.sessions.values():
                     discard_push(session, self.engine)
                 if self.wal is not None:
-                    # A segment of the log has one policy. The snapshot that follows the switch begins the next.
+                    # Pause logging until the next snapshot starts a new segment: a segment cannot mix policies.
                     self.wal.pause()
             case ev.End():
                 self._check_and_end(effect)
@@ -405,7 +407,7 @@ class Controller:
             self._abort(ev.Broken(reason, failure_kind(error)))
 
     def _abort(self, failure: ev.Broken | ev.Unusable) -> None:
-        # The remaining effects may depend on the one that has failed. For example, θ may be only partly updated.
+        # Drop the remaining effects, which may depend on the failed one. For example, θ may be only partly updated.
         self._effects.clear()
         self.inbox.follow_up = failure
 
@@ -435,7 +437,7 @@ class Controller:
         return bottleneck({name: worker.recent for name, worker in self.engine.workers.items() if worker.shards})
 
     def begin(self, totals: Totals) -> None:
-        """Count in a server's totals from now on, and check the result if the job was restored as done."""
+        """Start adding to the server's totals, and check the result if the job was restored as done."""
         self._totals = totals
         self.engine.seconds = totals.seconds
         if self.engine.phase == "done":

@@ -141,7 +141,7 @@ def downsample(values: Sequence[T], limit: int) -> list[T]:
 
 
 def _stride(count: int, limit: int) -> int:
-    """Return the size of at most `limit` groups. It is a power of two, so that the groups stay as a history grows."""
+    """Return the size of at most `limit` groups. It is a power of two, so groups stay stable as the history grows."""
     return 1 << (max(0, count - 1) // limit).bit_length()
 
 

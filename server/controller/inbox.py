@@ -19,7 +19,7 @@ class Inbox(Generic[Event]):
     """The queue in front of a controller. It is usually empty: an event is handled within the call that brings it.
 
     An event has to wait in two cases. It may arise while another is being handled. Or the inbox is paused, because the
-    current event needs answers from other servers. So with one server, a push passes no task and no `await`.
+    current event needs answers from other servers. With one server, a push is handled synchronously.
 
     Args:
         serve: handles events until `receive` returns None. It is never called while it is running.

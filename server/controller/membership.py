@@ -82,7 +82,7 @@ def recording_deaths(job: RunningJob, event: object, now: float) -> Iterator[Non
             yield
             job.timeline.record_death(event.worker, now)
         case ev.Tick():
-            # A worker that was refused sends no heartbeats, and has not died.
+            # Skip refused workers: they send no heartbeats, but are not dead.
             were_alive = {name: worker for name, worker in workers.items() if worker.alive and not worker.failure}
             yield
             for name, worker in were_alive.items():

@@ -1,4 +1,4 @@
-"""The platforms on which a job was computed. If their arithmetic differs, nobody can repeat the bits of θ."""
+"""The platforms on which a job was computed. If their arithmetic differs, θ is not bitwise reproducible."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def with_platform(known: Sequence[Platform], new: Platform) -> Sequence[Platform
 
 
 def why_unrepeatable(platforms: Sequence[Platform], job: Job) -> str:
-    """Explain that workers compute differently; empty if they do not, or if the bits depend on timing anyway."""
+    """Explain that workers compute differently; empty if they do not, or if results depend on timing anyway."""
     if len(platforms) < 2 or job.train.mode != "sync" or job.train.backup_workers:
         return ""
     first, second = platforms[:2]

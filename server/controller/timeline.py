@@ -24,7 +24,7 @@ class Timeline:
         self._busy: dict[str, tuple[float, list[tuple[int, int]]]] = {}
         #: Deaths of workers that have returned.
         self._deaths: deque[Death] = deque(maxlen=MAX_DEATHS_KEPT)
-        #: When each worker died that has not returned, oldest first.
+        #: Time of death of each worker that has not returned, oldest first.
         self._dead: dict[str, float] = {}
 
     def record_grant(self, grant: ev.Grant, now: float) -> None:

@@ -22,7 +22,7 @@ def check_step(engine: TrainingView, worker: str, shard: int, term: int, step: i
     if applied - state.missed <= step < applied:
         reason = f"the round of step {step} closed without shard {shard}; step {clock} is expected"
         return Refuse(worker, shard, step, Code.SUPERSEDED, reason)
-    # A repeated push ends here, because its first copy has advanced the shard's clock.
+    # Refuse a repeated push. The original has already advanced the shard's clock past this step.
     if step < clock:
         reason = f"step {step} of shard {shard} was already counted; step {clock} is expected"
         return Refuse(worker, shard, step, Code.DUPLICATE, reason)
@@ -68,7 +68,7 @@ def _why_invalid(engine: TrainingView, header: GradientHeader) -> str:
         return f"the job is in its {engine.phase} phase, not training"
     samples, loss = header.samples, header.loss
     if engine.job.program is not None:
-        # A program may leave out the loss, which is NaN then, and may have no examples for a round.
+        # A program may omit the loss (in which case it is NaN), and may have no examples for a round.
         min_samples = 0 if engine.policy.has_rounds else 1
         if not min_samples <= samples <= MAX_PROGRAM_SAMPLES or math.isinf(loss):
             return (
@@ -91,7 +91,7 @@ def check_sum(engine: TrainingView, header: GradientHeader, verdicts: Sequence[R
     if refusals:
         first = refusals[0]
         duplicates = [refusal for refusal in refusals if refusal.code is Code.DUPLICATE]
-        # A worker ignores DUPLICATE, but it has to compute the rest of this sum again.
+        # Report a partly counted sum as STALE, so that the worker recomputes the rest. It would ignore DUPLICATE.
         is_partly_counted = first.code is Code.DUPLICATE and len(duplicates) < len(verdicts)
         code = Code.STALE if is_partly_counted else first.code
         reason = f"the sum of {name_of(header.node)}: {first.reason}"

@@ -39,7 +39,8 @@ def _next_steps(engine: TrainingView, worker: WorkerState) -> list[Assignment]:
             ready.append(shard)
     ready.sort(key=lambda shard: (clocks[shard], shard))
     if engine.policy.has_rounds:
-        # Loading can take long. Shards that are not loaded yet can still move to a worker that joins meanwhile.
+        # Assign at most one unloaded shard per process. Loading is slow, and the remaining shards can still move to a
+        # worker that joins in the meantime.
         to_load = [shard for shard in ready if not shards[shard].is_loaded][: worker.processes]
         ready = [shard for shard in ready if shards[shard].is_loaded or shard in to_load]
     else:

@@ -64,7 +64,7 @@ class Barrier:
             if self._clocks[shard] == step:
                 self._clocks[shard] += 1
                 state.record_missed_round()
-        # In shard order, so that the bits do not depend on the order of arrival.
+        # Sort by shard, so that the floating-point sum does not depend on the order of arrival.
         pushes = tuple(sorted(self.pushes, key=attrgetter("shard")))
         self.arrived.clear()
         self.pushes.clear()

@@ -8,7 +8,7 @@ A worker loses its shards to other workers when
 4. it failed, or broke the protocol `server.max_bad_pushes` times.
 
 A job fails if a shard has had no worker for `server.absent_s`, or if its worker has been late for that long and no
-other worker could replace it. A worker whose tensors are travelling is neither silent nor late, however slow its link.
+other worker could replace it. A worker whose tensors are in transit is neither silent nor late, however slow its link.
 Rules 2 and 3 do not apply to a program, whose steps may take any time.
 
 This module imports no grpc, no threading, no time and no random. A worker's step time is measured from the answer to a
@@ -96,10 +96,10 @@ class Deadlines:
 
     def heartbeat_interval_s(self, worker: WorkerState) -> float:
         """Return the heartbeat interval for a worker's new assignments."""
-        # A worker without a measured step may still be loading data. A validation can take much longer than a step.
+        # Use the longest interval if the worker may still be loading data, or is validating: both can be slow.
         if not worker.step_s or worker.validates:
             return self.longest_heartbeat_s
-        # `measure` may not have seen this worker's last step yet.
+        # Stretch the interval to cover this worker's last step, which `measure` may not have seen yet.
         return self.heartbeat_s if worker.step_s <= self.heartbeat_s else self._interval_s(worker.step_s)
 
     def silence_timeout_s(self, worker: WorkerState) -> float:

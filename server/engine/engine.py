@@ -160,6 +160,7 @@ class Engine:
             self._finish_step(effects, now)
 
     def _emit_apply(self, gradients: tuple[GradientHeader, ...], effects: list[Effect]) -> None:
+        """Advance the version and emit `Apply`. θ itself changes when the controller carries out that effect."""
         self.version += 1
         # Reset here, not on arrival: if the round is rolled back, the shard has still missed the earlier steps.
         for shard_header in ev.shard_headers(gradients):
@@ -180,10 +181,12 @@ class Engine:
         worker = self.workers.get(name)
         if worker is None or not worker.is_waiting or not worker.usable:
             return
+        # The barrier is consulted here: `next_work` calls `policy.may_start` for each of the worker's shards.
+        # In sync that function is `Barrier.may_start`; in ssp it checks the staleness bound.
         work = assignments.next_work(self, worker)
         self._scorer.add_assignment(self, worker, work)
         if not work:
-            # This is where the barrier and the staleness bound block: the pull stays open until a later event.
+            # Block the worker by leaving its pull unanswered. `_give_work` retries after later events.
             return
         effects.append(assignments.grant(self, name, work, now))
 
@@ -191,7 +194,7 @@ class Engine:
         """Lease out free shards, and answer the pulls that an event has unblocked."""
         previous_slowest = self.slowest_clock
         self.slowest_clock = min(self.clocks)
-        # Workers often join together, so they do not trade shards at every join.
+        # Skip trading on a join: workers often join in bursts, and shards would move again after each one.
         may_trade = self.policy.allows_sums and self.phase != "initialise" and not isinstance(event, ev.Joined)
         leases_changed = self._balance.redistribute(may_trade, effects, now)
         affects_all = leases_changed or self.slowest_clock != previous_slowest or self.policy.compares_all
@@ -280,7 +283,7 @@ class Engine:
             case ev.Left(worker, reason):
                 self.leases.leave(worker, reason, [], self.ended_at)
             case ev.Measured(norm):
-                # The last update counts if the job is made longer.
+                # Record the final norm anyway: the stop rule needs it if the job is extended later.
                 self._stop_rule.after_update(norm)
             case ev.Unusable(reason, kind) if self.phase != "failed":
                 if kind == "not_finite":
@@ -457,7 +460,7 @@ class Engine:
         """
         if self.phase not in ("train", "done", "stopped"):
             return None
-        # Gradients of the open round are not in θ. Their shards repeat the step.
+        # Exclude the open round: its gradients are not in θ yet, so they are recomputed after a restart.
         open_round = self.barrier.arrived.values()
         staleness = self.staleness - Counter(self.version - header.version for header in open_round)
         return EngineState(

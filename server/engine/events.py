@@ -61,7 +61,7 @@ class GradientHeader(NamedTuple):
     loss: float
     #: What the summed loss was divided by (`Push.denominator`); None if the loss is a mean over the samples.
     denominator: float | None = None
-    #: The gradients of the following shards, if the worker has added them to this one.
+    #: Headers of the subsequent shards whose gradients the worker summed with this one; empty for a single gradient.
     summed_with: tuple[GradientHeader, ...] = ()
 
     @property
@@ -71,7 +71,7 @@ class GradientHeader(NamedTuple):
 
     @property
     def node(self) -> Node:
-        """The place of this gradient or sum in the sum tree."""
+        """This push's node in the sum tree, as (first shard, number of shards)."""
         return self.shard, 1 + len(self.summed_with)
 
     @property
@@ -205,7 +205,7 @@ class Misbehaved(NamedTuple):
     shard: int
     step: int
     reason: str
-    #: One word under which the offence is counted.
+    #: The category under which this protocol violation is counted.
     fault: str = "malformed"
 
 
@@ -245,7 +245,7 @@ class StopRequested(NamedTuple):
 
 
 class Broken(NamedTuple):
-    """The job cannot continue: the server itself failed, or the shards do not fit together."""
+    """The job cannot continue: the server itself failed, or the shards' data is inconsistent."""
 
     reason: str
     #: A `states.FailureKind`.
@@ -308,7 +308,7 @@ class Apply(NamedTuple):
     version: int
     step: int
     gradients: tuple[GradientHeader, ...]
-    #: Sum of squares of the whole gradient, if several servers share θ and the update needs its norm.
+    #: Squared L2 norm of the gradient across all servers; None with one server, or if the update needs no norm.
     global_squared_norm: float | None = None
 
 
@@ -352,7 +352,7 @@ class Revoke(NamedTuple):
 
 
 class Rebalanced(NamedTuple):
-    """Shards move to other workers, because that is faster."""
+    """Shards are being reassigned to shorten the rounds."""
 
     reason: str
 

@@ -45,7 +45,7 @@ class ShardState:
     is_reserved: bool = False
     #: Step of the last assignment. No other step may be pushed.
     assigned_step: int = -1
-    #: 0 until its statistics have arrived.
+    #: Number of data rows; 0 until the shard's statistics have arrived.
     rows: int = 0
     #: Loss and samples of the last gradient; NaN and 0 before the first, and after a round without the shard.
     loss: float = math.nan
@@ -56,7 +56,7 @@ class ShardState:
     recalled: bool = False
     #: Number of rounds that have closed without the shard since its last gradient.
     missed: int = 0
-    #: When its clock last moved or its lease last changed hands.
+    #: When the shard's clock last advanced or its lease last changed hands.
     since: float = 0.0
     #: Number of consecutive workers that died while computing its current step.
     deaths: int = 0
@@ -97,7 +97,7 @@ class ShardState:
 class WorkerState:
     """State of one worker."""
 
-    #: Shards that it can read; None: all.
+    #: The shards that the worker can read; None means all.
     allowed_shards: frozenset[int] | None
     #: Position in the order of joining; breaks ties.
     order: int
@@ -110,7 +110,7 @@ class WorkerState:
     processes: int = 1
     #: The worker gets shards in proportion to its weight.
     weight: float = 1.0
-    #: The speed of its link, as it has reported it; 0 if it is unknown.
+    #: Link bandwidth as reported by the worker; 0 if unknown.
     bytes_per_s: float = 0.0
     #: When its tensors were last in transit. Time before this does not count as computing.
     transferred_at: float = -math.inf
@@ -124,7 +124,7 @@ class WorkerState:
     is_waiting: bool = False
     #: When the worker last asked for work.
     waiting_since: float = 0.0
-    #: Number of assignments that it was last given, for each process; 0 before the first.
+    #: Assignments per process in the worker's latest turn; 0 before its first turn.
     assignment_count: int = 0
     #: Number of pushes in its current turn; a sum counts once.
     pushes_in_turn: int = 0
@@ -132,13 +132,13 @@ class WorkerState:
     waited_s: float = 0.0
     #: Length of its last turn.
     turn_s: float = 0.0
-    #: Its times in training: the totals, and a sum in which earlier turns weigh less.
+    #: The worker's time breakdown in training: plain totals, and exponentially decayed totals.
     seconds: Seconds = field(default_factory=Seconds)
     recent: Seconds = field(default_factory=Seconds)
     #: Seconds per transfer and per computed shard in the last turns, from which `balance` estimates the speed.
     transfers: deque[float] = field(default_factory=lambda: deque(maxlen=TIMING_WINDOW))
     computations: deque[float] = field(default_factory=lambda: deque(maxlen=TIMING_WINDOW))
-    #: Number of consecutive turns in which faster workers took its shards, and how long the last one had run.
+    #: Number of consecutive turns in which the worker was preempted as a straggler, and the length of the last one.
     preemption_count: int = 0
     preempted_after_s: float = 0.0
     #: When the worker gets shards again, if it `is_excluded`.
@@ -149,7 +149,7 @@ class WorkerState:
     validates: bool = False
     #: Seconds per assignment, measured until the next pull; 0 before the first measurement in a phase.
     step_s: float = 0.0
-    #: Disjoint from the shards of every other worker.
+    #: The shards leased to this worker. No other worker holds any of them.
     shards: set[int] = field(default_factory=set)
     #: Number of accepted gradients.
     pushes: int = 0
@@ -157,7 +157,7 @@ class WorkerState:
     rejected: Counter[str] = field(default_factory=Counter)
     #: Number of its messages that have broken the protocol since it joined.
     faults: int = 0
-    #: What it was computing when its process died or its connection broke; empty if that has not happened.
+    #: The work in progress when the worker crashed or lost its connection; otherwise empty.
     lost_at: str = ""
     #: The worker left without sending `Leave`: its process died or its connection broke.
     died: bool = False
@@ -171,7 +171,7 @@ class WorkerState:
 
     @property
     def is_excluded(self) -> bool:
-        """Whether rounds are shorter without the worker."""
+        """Whether load balancing has excluded the worker, because rounds are faster without it."""
         return self.weight == EXCLUDED_WEIGHT
 
     def begin_turn(self, assignment_count: int, now: float) -> None:
@@ -218,7 +218,7 @@ class Leases:
         # `Sites` gives the worker of a site its shards, once it is known which data it has.
         allowed_shards = frozenset() if event.site else event.allowed_shards
         state = WorkerState(allowed_shards, self._joined, now, heartbeat_s, assigned_at=now, failure=event.failure)
-        # Further processes would have nothing to compute.
+        # Cap at one process per shard; any more would sit idle.
         state.processes = max(1, min(event.processes, len(self.shards)))
         state.weight = state.processes
         # The comparison also rules out NaN.
@@ -339,7 +339,7 @@ class Leases:
         total_loss = 0.0
         # Avoid `sum`: the last bits of its result depend on the Python version.
         for shard in self.shards:
-            # A program need not report its loss.
+            # Skip NaN losses, since a program does not have to report one.
             if shard.samples and not math.isnan(shard.loss):
                 weight = shard.samples if shard.denominator is None else shard.denominator
                 total_weight += weight
@@ -376,7 +376,7 @@ class Leases:
         readers = None
         while True:
             loads = {name: len(worker.shards) / worker.weight / _LOAD_TOLERANCE for name, worker in usable.items()}
-            # Loads are usually about equal, and sorting takes ten times as long as this check.
+            # Return early if the loads are balanced, as they usually are. Sorting costs ten times as much.
             if min((len(worker.shards) + 1) / worker.weight for worker in usable.values()) >= max(loads.values()):
                 return
             readers = readers or _readers(usable)

@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from paramserver.server.engine.events import Timing
 from paramserver.wire.job.timing import Seconds
 
-#: Each turn reduces the weight of the earlier ones in `WorkerState.recent` to this share.
+#: Per-turn decay factor of `WorkerState.recent`.
 TURN_DECAY = 0.9
 
-#: A worker holds the others up if their share of waiting time exceeds its own by at least this much.
+#: A worker is a straggler if every other worker's idle fraction exceeds its own by at least this much.
 STRAGGLER_WAIT_GAP = 0.25
 
 
@@ -32,7 +32,7 @@ def split_turn(waited_s: float, assigned_at: float, timing: Timing | None, now: 
     if timing is not None and timing.began_at >= assigned_at:
         receiving = min(transfer, timing.began_at - assigned_at)
     else:
-        # Small messages take the same time in both directions.
+        # The worker did not report when θ arrived, so assume that both directions took equally long.
         receiving = transfer / 2
     return Seconds(computing, transfer - receiving, receiving, waited_s)
 

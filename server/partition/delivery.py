@@ -34,7 +34,10 @@ def send_end(session: Session, job_id: str, status: str, reason: str, durable: b
 
 
 def work_message(grant: ev.Grant, may_prefetch: bool) -> pb.TrainResponse:
-    """Return the message with a worker's assignments. `may_prefetch` sets the field of that name in `pb.Work`."""
+    """Return the message with a worker's assignments.
+
+    With `may_prefetch`, the worker may request the next version of θ from the other servers when it pushes.
+    """
     message = pb.TrainResponse()
     work = message.work
     work.version = grant.version
@@ -62,7 +65,7 @@ def send_parameters(session: Session, store: Store, message: pb.TrainResponse) -
         session.send(encode(pb.TrainResponse(layout=layout)))
     is_shared = session.memory is not None
     if is_shared:
-        # The worker reads θ and writes at least one gradient.
+        # Estimate the shared-memory traffic as one read of θ plus one gradient write.
         nbytes = 2 * store.layout.whole.size * store.theta.itemsize
         session.shared += nbytes
         session.totals.bytes_shared += nbytes

@@ -164,7 +164,7 @@ def _receive_values(
     # Use the header of the first chunk, because that is the one that was checked.
     header = in_progress.header
     if push.shared:
-        # The worker could change shared memory before the write-ahead log has it on disk.
+        # Copy the gradient when logging: the worker could overwrite its slot before the log reaches the disk.
         in_progress.chunks = [_read_shared(session, push.slot, store, copies=job.server.durability == "log")]
     elif store.layout.size:
         store.release_messages()
@@ -256,7 +256,7 @@ def receive_rows(
     session.received += payload.nbytes
     session.totals.bytes_received += payload.nbytes
     if engine.check(session.name, push.shard, push.term, push.step) is not None:
-        # The push that follows is refused with the reason.
+        # Drop the rows silently. The worker learns the reason when the push that follows is refused.
         return None
     if store is None or store.tables is None:
         reason = f"rows of worker {session.name}, shard {push.shard}, step {push.step}: the job has no tables"

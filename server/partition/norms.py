@@ -1,4 +1,4 @@
-"""The norm of the whole gradient, with the same bits for any number of servers.
+"""The norm of the whole gradient, bit-identical for any number of servers.
 
 Squares are summed in blocks of `GRID` elements, counted from the start of each tensor, and then the block sums are
 added in order. Each server sums its own blocks, so any server that has all the sums can compute the norm. If θ is too

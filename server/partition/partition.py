@@ -32,7 +32,7 @@ class Partition:
         - A partition decides nothing. No message of a worker changes θ, apart from the first parameters.
         - A gradient is held only if this part of it is complete and finite.
         - All partitions of a job get the same updates in the same order, and add their gradients in the order of
-          the sum tree. So the bits of θ do not depend on how it is divided.
+          the sum tree. As a result, θ is bit-identical however it is partitioned.
         - No method waits, and all run in the server's event loop, so no lock is needed.
 
     Args:
@@ -130,7 +130,7 @@ class Partition:
         was_volatile = self.store.is_volatile
         self.store.switch_policy(self.job, keeps_gradients)
         for session in self._sessions.values():
-            # The layout tells a worker how to read θ in shared memory.
+            # Force the layout to be resent, since it tells the worker how to read θ from shared memory.
             if session.memory is not None and self.store.is_volatile != was_volatile:
                 session.knows_layout = False
                 session.held = None
@@ -142,7 +142,7 @@ class Partition:
 
 
 def discard_push(session: Session, engine: Admission, shard: int | None = None) -> None:
-    """Discard the push that a worker has begun, and the rest of it when it arrives; with `shard`, only one for it."""
+    """Discard a worker's partial push, including chunks yet to arrive. If `shard` is given, the push must match."""
     if session.push is None or shard not in (None, session.push.header.shard):
         return
     header = session.push.header

@@ -64,7 +64,7 @@ class PendingGradients:
     def release(self, headers: Sequence[GradientHeader]) -> None:
         """Forget the gradients of an update."""
         if len(headers) > 1 or headers[0].summed_with:
-            # No gradient outlives its round.
+            # A round has closed, so also drop any gradients that it did not use.
             self.held.clear()
         else:
             del self.held[headers[0].node]

@@ -1,6 +1,6 @@
 """One update of θ: sum the gradients, clip the result and run the optimizer, block by block in cache.
 
-Every operation is elementwise or sums in a fixed order, so the bits depend on neither block size nor threads.
+Every operation is elementwise or sums in a fixed order, so results depend on neither block size nor threads.
 """
 
 from __future__ import annotations
@@ -218,7 +218,7 @@ class Updater:
         try:
             first = work(0)
         finally:
-            # No thread may still write when the caller continues.
+            # Wait even after an error, so that no thread is still writing when the caller continues.
             wait(others)
         return [first, *(other.result() for other in others)]
 

@@ -35,13 +35,13 @@ class WorkerHost(ABC):
         self.totals = Totals()
         #: The key to which the current job belongs.
         self.owner = ROOT
-        #: The limit of `check_state`. A follower gets it from its coordinator.
+        #: The size limit enforced by `check_state`. Followers receive it from the coordinator.
         self.max_state_bytes = 0
         #: Why the last workers of another protocol version were refused, by name.
         self.refusals: dict[str, str] = {}
 
     def check_protocol(self, join: pb.Join) -> None:
-        """Refuse a worker of another protocol version, which would compute other gradients for the same job.
+        """Refuse a worker of another protocol version, which would compute different gradients for the same job.
 
         Raises:
             ProtocolError: with the name of the worker and both versions.
@@ -92,7 +92,7 @@ class WorkerHost(ABC):
             session.fallback = message.heartbeat.fallback
             return
         if self.sessions.get(session.name) is not session:
-            # A newer stream has the worker's name.
+            # Ignore the message: a newer stream has replaced this one.
             return
         if session.presence is not None and session.presence.is_silent:
             session.presence.joined()

@@ -151,7 +151,7 @@ class Session:
     presence: Presence | None = None
     #: Answers of one or more messages each. Sessions share the bytes of equal messages.
     _outbox: deque[Sequence[Message]] = field(default_factory=deque)
-    #: Bytes that were queued behind others since `_outbox` was last empty.
+    #: Bytes queued behind the first answer since `_outbox` was last empty.
     _backlog: int = 0
     #: Added to `MAX_BACKLOG_BYTES` if the server passes on whole vectors.
     extra_backlog: int = 0

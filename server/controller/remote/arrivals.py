@@ -20,7 +20,7 @@ class GradientId(NamedTuple):
     term: int
     step: int
     version: int
-    #: The number of further shards in its sum.
+    #: The number of other shards summed into this gradient.
     extra_shards: int = 0
 
     @classmethod

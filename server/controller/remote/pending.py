@@ -135,7 +135,7 @@ class PendingTensors:
         terms = [held.term, *held.rest_terms]
         shards = engine.shards[held.shard : held.shard + len(terms)]
         if any(term > shard.term for term, shard in zip(terms, shards, strict=False)):
-            # From now on, that server would refuse the true holder of the shard.
+            # Fail the job: having seen this term, the follower would fence off the shard's real holder.
             reason = f"{remote.name}: a worker used a lease that it was never granted. Remove it and resume"
             self._feed(ev.Broken(reason))
         if not shards or held.term != shards[0].term:
@@ -144,7 +144,7 @@ class PendingTensors:
         is_stale = 0 < engine.policy.max_delay < engine.version - held.version
         is_late = is_stale or held.step < engine.clocks[held.shard]
         if is_late and not self._arrivals.is_here(gradient_id):
-            # This server refuses the gradient, for example because its round has closed without it.
+            # Ignore the report: this server refuses the gradient anyway, for example because its round has closed.
             return
         if (gradient := self._arrivals.reported(gradient_id, remote.partition)) is not None:
             self._pass_on(CompletePush([gradient], pulls=False))
@@ -178,7 +178,7 @@ class PendingTensors:
 
     def _release_pulls(self, *workers: str) -> None:
         """Pass on the held pulls of `workers`, and of all workers whose pushes have just become complete."""
-        # With many workers, checking every held pull would take longer than the rest of the round.
+        # Check only the affected workers. In a large job, scanning every held pull would dominate the round.
         for worker in sorted(self._held_pulls & {*workers, *self._arrivals.pop_released()}):
             if worker in self._held_pulls and not self._has_pending(worker):
                 self._held_pulls.discard(worker)

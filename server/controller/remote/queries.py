@@ -13,7 +13,7 @@ from paramserver.server.partition.partition import Partition
 
 
 class NormQuery:
-    """Asks for the squared norm of an update's gradient, with the bits that a single server would compute."""
+    """Asks for the squared norm of an update's gradient, bit-identical to what a single server would compute."""
 
     def __init__(self, partition: Partition, remotes: Sequence[RemotePartition], update: ev.Apply) -> None:
         assert partition.store is not None

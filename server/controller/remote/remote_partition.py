@@ -129,27 +129,27 @@ class RemotePartition:
         warn_once(log, self.fallback)
 
     def measure(self, update: ev.Apply) -> Answer:
-        """Ask for `sums`, see `Partition.measure`."""
+        """Request the follower's share of the squared gradient norm; see `Partition.measure`."""
         return self.ask("sums", pb.FollowRequest(sum_up=pb.SumUp(apply=_apply_message(update))))
 
     def apply(self, update: ev.Apply) -> None:
-        """Let the follower update its part of θ."""
+        """Tell the follower to update its part of θ."""
         self.send(pb.FollowRequest(apply=_apply_message(update)))
 
     def keep_best(self, keep: ev.Keep) -> None:
-        """Let the follower keep a copy of its part of the best θ."""
+        """Tell the follower to keep a copy of its part of the best θ."""
         self.send(pb.FollowRequest(keep=pb.Keep(version=keep.version, is_extra=keep.is_extra)))
 
     def switch_policy(self, train: TrainSection) -> None:
-        """Let the follower continue under another policy."""
+        """Tell the follower to switch to a new policy."""
         self.send(pb.FollowRequest(restage=pb.Restage(train_json=train.to_json())))
 
     def why_unusable(self) -> Answer:
-        """Ask for `checked`, see `Partition.why_unusable`."""
+        """Ask the follower to check its part of the final θ; see `Partition.why_unusable`."""
         return self.ask("checked", pb.FollowRequest(check=pb.Check()))
 
     def prepare(self, total_steps: int) -> Answer:
-        """Let the follower expect the first parameters, and ask for `prepared`."""
+        """Tell the follower to expect the first parameters, and ask for `prepared`."""
         return self.ask("prepared", pb.FollowRequest(prepare=pb.Prepare(total_steps=total_steps)))
 
     def end(self, reason: str) -> None:
@@ -157,7 +157,7 @@ class RemotePartition:
         self.send(pb.FollowRequest(over=pb.Over(reason=reason)))
 
     def save(self, common: int | None) -> Answer:
-        """Let the follower write a snapshot, and ask for `saved`; for `common` see `StateDirectory.save`."""
+        """Tell the follower to write a snapshot, and ask for `saved`; for `common` see `StateDirectory.save`."""
         return self.ask("saved", pb.FollowRequest(save=pb.Save(common=common)))
 
     async def send_snapshot(self, snapshot: Snapshot) -> None:
@@ -258,7 +258,7 @@ class RemotePartition:
         return error if isinstance(error, Unreachable) else type(error)(f"{self.name}: {error}")
 
     def disconnect(self, error: ParamserverError) -> None:
-        """Give the connection up, and fail every command that waits for an answer."""
+        """Mark the connection as broken, and fail all outstanding commands."""
         for future in itertools.chain(*self._pending_answers.values()):
             fail(future, error)
         self._pending_answers.clear()

@@ -84,14 +84,14 @@ class CollectedStats:
             DataError: if the shards are not parts of the same data, if moments are missing, or if the result is too
                 large for a message.
         """
-        # The bits of the moments depend on the order of the shards.
+        # Combine in shard order, so that the moments are bitwise reproducible.
         reports = [self._reports[shard] for shard in sorted(self._reports)]
         self._reports.clear()
         if sites:
             reports = [report._replace(site=sites[i * len(sites) // len(reports)]) for i, report in enumerate(reports)]
-        reports = [reports[0], *(_reordered(report, reports[0].stats.columns) for report in reports[1:])]
+        reports = [reports[0], *(_reorder_columns(report, reports[0].stats.columns) for report in reports[1:])]
         for other in reports[1:]:
-            _check_alike(reports[0], other)
+            _check_same_dataset(reports[0], other)
         stats = _dataset_stats([report.stats for report in reports], max_categories)
         moments = _moments(reports, stats) if needs_moments else None
         if sites:
@@ -178,7 +178,7 @@ def _moment_columns(stats: pb.ShardStats | pb.DatasetStats) -> int:
     return stats.features or len(stats.columns)
 
 
-def _check_alike(one: _ShardReport, other: _ShardReport) -> None:
+def _check_same_dataset(one: _ShardReport, other: _ShardReport) -> None:
     """Refuse shards that come from different datasets, which can happen if every worker has its own file."""
     first = one.stats
     second = other.stats
@@ -199,10 +199,10 @@ def _check_alike(one: _ShardReport, other: _ShardReport) -> None:
             f"{differ_in} their label {first.label!r}: it is text in {text}, but not in {numbers}. Write it in the "
             "same way in all files"
         )
-    if differ := {*_kinds(first).items()} ^ {*_kinds(second).items()}:
+    if differ := {*_column_kinds(first).items()} ^ {*_column_kinds(second).items()}:
         column = min(differ)[0]
         name = repr(first.columns[column]) if column < len(first.columns) else str(column)
-        kinds = [_kinds(stats).get(column) or _numbers_or_nothing(stats, column) for stats in (first, second)]
+        kinds = [_column_kinds(stats).get(column) or _numbers_or_nothing(stats, column) for stats in (first, second)]
         advice = f"set categories = [{name}]" if "dates" not in kinds else f"leave it out with ignore = [{name}]"
         raise DataError(
             f"{differ_in} column {name}: it holds {kinds[0]} in {one} and {kinds[1]} in {other}. Write it in the same "
@@ -231,7 +231,7 @@ def _check_alike(one: _ShardReport, other: _ShardReport) -> None:
         )
 
 
-def _reordered(report: _ShardReport, names: Sequence[str]) -> _ShardReport:
+def _reorder_columns(report: _ShardReport, names: Sequence[str]) -> _ShardReport:
     """Return the statistics with their columns in the order of `names`, because sites may order columns differently."""
     stats = report.stats
     moments = report.moments
@@ -255,7 +255,7 @@ def _reordered(report: _ShardReport, names: Sequence[str]) -> _ShardReport:
     return report._replace(stats=new, moments=moments)
 
 
-def _kinds(stats: pb.ShardStats) -> dict[int, str]:
+def _column_kinds(stats: pb.ShardStats) -> dict[int, str]:
     """Return the kind of each column that does not hold numbers."""
     return {each.column: "text" for each in stats.categories} | dict.fromkeys(stats.dates, "dates")
 
@@ -300,7 +300,7 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
         labels=labels_field(labels),
         sparse=any(shard.sparse for shard in shards),
         names=names,
-        categories=[_categories(each, not shards[0].features, max_categories) for each in by_column.values()],
+        categories=[_merge_categories(each, not shards[0].features, max_categories) for each in by_column.values()],
         weight=sum(shard.weight for shard in shards),
         dates=shards[0].dates,
         label_type=common_type([shard.label_type for shard in shards]),
@@ -337,7 +337,7 @@ def _class_sizes(shards: list[pb.ShardStats]) -> list[pb.ClassSize]:
     return [pb.ClassSize(label=label, weight=sizes[label]) for label in sorted(sizes)]
 
 
-def _categories(of_column: list[pb.Categories], is_hashed: bool, max_categories: int) -> pb.Categories:
+def _merge_categories(of_column: list[pb.Categories], is_hashed: bool, max_categories: int) -> pb.Categories:
     """Merge a column's categories across all shards. If there are many, only the frequent ones get a feature."""
     column = of_column[0].column
     if is_hashed:

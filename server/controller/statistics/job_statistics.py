@@ -45,7 +45,7 @@ class JobStatistics:
         except DataError as error:
             return ev.Broken(str(error), failure_kind(error))
         self.stats = with_warnings(stats, self._early_notes.notes, key=str)
-        # The statistics go out before any work, so that all workers encode their shards at the same time.
+        # Send the statistics before any work, so that all workers encode their shards in parallel.
         for name, session in sessions.items():
             if name in engine.workers and not engine.workers[name].failure:
                 self.send_once(session)
@@ -64,7 +64,7 @@ class JobStatistics:
             self.stats = with_warnings(self.stats, warnings)
 
     def add_note(self, text: str) -> None:
-        """Add a note from the engine. Its digits count, because the names of sites often differ only in them."""
+        """Add a note from the engine. Deduplicate by exact text, since site names often differ only in digits."""
         if self.stats is None:
             self._early_notes = with_warnings(self._early_notes, [text], key=str)
         else:

@@ -48,7 +48,7 @@ def record_death(engine: SupervisionView, name: str, reason: str) -> ev.Broken |
     worker = engine.leases.workers.get(name)
     if worker is None:
         return None
-    # A program is restarted by its user, who sees why it has died.
+    # Never fail a program's job over crashes: the user restarts its workers and can see why they died.
     may_fail = engine.job.program is None and not engine.ended
     broken = None
     for shard in sorted(worker.shards):
@@ -101,7 +101,7 @@ def bar_worker(engine: TrainingView, failed: ev.Failed, effects: list[Effect], n
         return None
     unreadable = leases.unreadable()
     needed = len(leases.shards)
-    # Backup workers do not help before training.
+    # A quorum is enough only during training; the earlier phases need every shard.
     if engine.phase == "train" and engine.policy.quorum:
         needed = engine.policy.quorum
     has_workers = any(other.usable for other in leases.workers.values())
@@ -109,7 +109,7 @@ def bar_worker(engine: TrainingView, failed: ev.Failed, effects: list[Effect], n
         return None
     reason = f"worker {failed.worker}: {failed.reason}" if engine.names_workers else failed.reason
     if failed.kind == "not_finite":
-        # If all workers find values that are not finite, the shard is not the cause.
+        # Report non-finite values as divergence rather than blaming a shard.
         reason = explain_divergence(engine.job, engine.version, reason)
     elif engine.sites.chosen and worker.allowed_shards:
         reason = f"site {engine.sites.name_of(min(worker.allowed_shards))}, {reason}"

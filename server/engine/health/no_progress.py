@@ -27,7 +27,7 @@ def explain_waits(engine: TrainingView, now: float) -> list[Wait]:
     shards = waiting.longest_waits(leases, sites, engine.late_shards())
     if engine.job.program is not None:
         waits = [ranks.explain_wait(engine.job, leases, shard, work, now) for shard in shards]
-        # Without ranks, several shards can wait for the same worker.
+        # Deduplicate by reason: without ranks, several shards can be waiting for the same worker.
         return list({wait.reason: wait for wait in waits}.values())
     outlook = _outlook(engine, now, is_running=True)
     return [waiting.explain_wait(leases, sites, engine.deadlines, shard, work, outlook, now) for shard in shards]
@@ -73,7 +73,7 @@ def _outlook(engine: TrainingView, now: float, is_running: bool) -> waiting.Outl
     shards = range(len(engine.clocks))
     # Without sites, the last validation has only one shard, which cannot be left out.
     backups_help = engine.phase == "train" and (not engine.is_finishing or engine.job.data.sites > 0)
-    # After a switch to sync, shards that are ahead cannot stand in for the others.
+    # Count only shards in the current round. After a switch to sync, those that are ahead cannot fill the quorum.
     slowest = min(engine.clocks)
     in_round = [shard for shard in shards if engine.barrier.applied_steps(shard) == slowest]
     stalled_s = math.inf

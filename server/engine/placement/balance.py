@@ -1,11 +1,11 @@
 """Allocates shards so that rounds are short. In plain `sync`, moving a shard cannot change the result.
 
-`Leases` shares out the shards in proportion to the workers' weights, which at first are their numbers of processes.
+`Leases` distributes the shards in proportion to the workers' weights, which at first are their numbers of processes.
 This module adds four rules:
 
 1. Workers trade shards if that lets them send fewer sums.
 2. If another allocation would clearly be faster, the weights change to match it. A worker may then get no shard.
-3. If the other workers could have computed a worker's shards several times over, they take them within the round.
+3. Idle workers take over a straggler's shards mid-round, once they could have computed them several times over.
 4. A worker without shards is tried again from time to time, because its machine or its link may have recovered.
 
 A change costs time too, since the new holder has to load the shard. So rules 2 and 3 wait until the present allocation
@@ -36,7 +36,7 @@ PLAN_INTERVAL_S = 0.25
 MIN_GAIN = 0.2
 MIN_GAIN_S = 0.01
 
-#: The assumed cost of any change, besides loading.
+#: The assumed fixed cost of a rebalance, on top of loading the moved shards.
 REBALANCE_COST_S = 1.0
 
 #: Rule 3 applies when a worker has taken this many times as long as the others would need.
@@ -68,7 +68,7 @@ class Balance:
         self._lost_s = 0.0
         #: The shortest time in which a worker has loaded a shard; None before the first.
         self._load_s: float | None = None
-        #: The last version whose round had shards taken over. If the step is slow everywhere, once is enough.
+        #: Limits preemption to once per round, because the step may be slow on every worker.
         self._last_preempted_version = -1
 
     def measure(self, worker: WorkerState, turn: Seconds, is_training: bool, now: float) -> None:
@@ -83,7 +83,7 @@ class Balance:
             worker.computations.append(per_shard_s)
         if not worker.stuck:
             worker.preemption_count = 0
-        # A first step may be slow because the model is compiled. That does not explain a slow transfer.
+        # Exclude the straggler, but forgive one slow step (it may be compilation) unless the transfer was slow.
         elif worker.preemption_count > 1 or (worker.preemption_count and turn.transfer > worker.preempted_after_s):
             worker.weight = EXCLUDED_WEIGHT
             worker.retry_at = now + RETRY_FACTOR * worker.preempted_after_s
@@ -143,7 +143,7 @@ class Balance:
         allocation = {name: worker.shards for name, worker in workers.items() if worker.shards}
         if not is_known or not allocation or math.isnan(passed_s):
             return
-        # The times of a worker that was overtaken are unknown or out of date, so it has to wait for rule 4.
+        # Skip workers excluded after preemption until rule 4 retries them: their timings are missing or stale.
         eligible = {
             name: worker
             for name, worker in workers.items()
@@ -170,7 +170,7 @@ class Balance:
 
     def _adopt(self, counts: dict[str, int], now: float) -> None:
         workers = self._leases.workers
-        # A worker that joins later has the weight of its processes, so the mean weight of a process must stay 1.
+        # Normalise to a mean weight of 1 per process, which is what new workers get.
         scale = sum(workers[name].processes for name, count in counts.items() if count) / sum(counts.values())
         for name, count in counts.items():
             if not (count or workers[name].is_excluded):
@@ -207,7 +207,7 @@ class Balance:
             if (took_s := now - worker.assigned_at) > limit_s:
                 reason = f"worker {name} has taken {took_s:.1f} s for what the others can do in {others_s:.2g} s"
                 self._leases.mark_stuck(name, reason, effects, now)
-                # A slow start, before its first work, says nothing about its steps.
+                # Do not count a slow startup against the worker: it says nothing about step times.
                 if worker.assignment_count:
                     worker.preemption_count += 1
                 worker.preempted_after_s = took_s

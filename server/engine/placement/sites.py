@@ -1,7 +1,7 @@
 """Sites: decides which workers have which data, if each site has its own. See docs/privacy.md.
 
 A site is known by a digest of its rows, not by its worker. So a restarted worker is recognised, two workers with the
-same rows share one site, and the order of the sites, which decides the bits of θ, does not depend on who came first.
+same rows share one site, and the order of the sites, which affects rounding in θ, does not depend on who came first.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -50,7 +50,7 @@ class Sites:
         return self.chosen[shard // self._shards_per_site].name if self.chosen else ""
 
     def has_name_of(self, worker: str, shard: int) -> bool:
-        """Return whether a worker has the name of a shard's site. It may still have other rows."""
+        """Return whether a worker has the name of a shard's site. Its rows may still differ."""
         return worker in self._site_of and self._site_of[worker].name == self.name_of(shard)
 
     def join(self, event: ev.Joined) -> None:
@@ -88,7 +88,7 @@ class Sites:
         """Choose the sites if all are present. Return why the job fails, if waiting would not help."""
         present = self._present()
         if "" in present:
-            # A worker is still reading its data. The outcome must not depend on who reads faster.
+            # Wait until every worker has read its data, so that the outcome does not depend on who reads faster.
             return None
         if len(present) > self._wanted:
             return ev.Broken(

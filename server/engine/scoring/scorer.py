@@ -100,7 +100,7 @@ class Scorer:
         is_current = scored.version == engine.version
         has_settled = line_search.has_settled(engine)
         if has_settled and not is_current:
-            # The search ended after these scores were asked for. A job that continues at this step never has them.
+            # Drop scores requested before the search ended: a job resumed at this step would not have them.
             return None
         if reason := validation.why_incomplete(scored):
             return ev.Broken(reason, "job")
@@ -114,6 +114,6 @@ class Scorer:
         if not engine.is_finishing:
             return validation.why_stop()
         if validation.is_unscored(engine.version):
-            # These were the scores of an earlier θ.
+            # These scores are for an earlier θ; keep waiting for the final one.
             return None
         return Ending(engine.cause, engine.reason)

@@ -55,7 +55,7 @@ class SiteScoring:
         return min(worker.shards & self._pending, default=None)
 
     def add(self, scored: ev.Scored) -> None:
-        """Hold the sums of a site, unless they are of another θ or a duplicate."""
+        """Hold the sums of a site, unless they are duplicates or refer to a different version of θ."""
         if scored.version == self._version and scored.shard in self._pending:
             self._pending.remove(scored.shard)
             self._received[scored.shard] = scored

@@ -33,10 +33,10 @@ class GrowingColumn:
         self._map()
 
     def reserve(self, rows: int) -> None:
-        """Make room for at least this many rows, and half as many again."""
+        """Make room for at least this many rows, plus 50% headroom."""
         if rows <= len(self.values):
             return
-        # The memory cannot be resized while views refer to it.
+        # Drop the views first: the memory cannot be resized while they refer to it.
         self.values = self._cells = np.empty(0, self._dtype)
         capacity = math.ceil(rows * 1.5)
         pages = math.ceil(capacity * self._row_bytes / mmap.PAGESIZE)
@@ -46,7 +46,7 @@ class GrowingColumn:
         self._map()
 
     def gather(self, places: Array) -> Array:
-        """Return a copy of the rows at these places; an arbitrary row for a negative place."""
+        """Return a copy of the rows at these places; an arbitrary row for a negative index."""
         return self.values.take(places, axis=0, mode="clip")
 
     def put(self, places: Array, rows: Array) -> None:
@@ -59,7 +59,7 @@ class GrowingColumn:
         block = max(1, HUGE_BYTES // self._row_bytes)
         for start in range(0, places.size, block):
             chosen = places[start : start + block]
-            # RowIndices increase, so this never overwrites a row that is still to be moved.
+            # The indices are ascending, so this never overwrites a row that has yet to be moved.
             self.values[start : start + chosen.size] = self.values[chosen]
 
     def _map(self) -> None:

@@ -88,9 +88,9 @@ class EmbeddingTable:
 
     def read(self, keys: Keys) -> Array:
         """Return the current rows of these keys, shape (n, dim)."""
-        places = self._index.find(self._keys.values, keys)
-        rows = self._rows.gather(places)
-        absent = np.flatnonzero(places < 0)
+        indices = self._index.find(self._keys.values, keys)
+        rows = self._rows.gather(indices)
+        absent = np.flatnonzero(indices < 0)
         if absent.size:
             rows[absent] = self._initial(keys[absent])
         return rows
@@ -100,10 +100,10 @@ class EmbeddingTable:
 
         `versions`, shape (n,), are those of their last updates in an earlier job, whose last version counts as 0.
         """
-        places = self._places(keys)
-        self._rows.put(places, rows)
+        indices = self._places(keys)
+        self._rows.put(indices, rows)
         if self._touched is not None:
-            self._touched.values[places] = 0 if versions is None else np.minimum(versions, 0)
+            self._touched.values[indices] = 0 if versions is None else np.minimum(versions, 0)
             self._evict(0)
 
     def update(self, keys: Keys, gradient: Array, info: StepInfo) -> None:
@@ -111,10 +111,10 @@ class EmbeddingTable:
 
         `gradient`, shape (n, dim), is overwritten. `info.number` is the version that the update creates.
         """
-        places = self._places(keys)
+        indices = self._places(keys)
         dim = self.table.dim
         for start in range(0, keys.size, self._block):
-            chosen = places[start : start + self._block]
+            chosen = indices[start : start + self._block]
             block = self._rows.gather(chosen)
             state = [column.gather(chosen) for column in self._state]
             theta = block.reshape(-1)
@@ -125,7 +125,7 @@ class EmbeddingTable:
             for column, values in zip(self._state, state, strict=True):
                 column.put(chosen, values)
         if self._touched is not None:
-            self._touched.values[places] = info.number
+            self._touched.values[indices] = info.number
             self._evict(info.number)
 
     def contents(self) -> Contents:
@@ -157,24 +157,24 @@ class EmbeddingTable:
         return initial_rows(self._seed, self.name, self.table, keys, self.dtype)
 
     def _places(self, keys: Keys) -> Array:
-        """Return the places of these keys, and add rows for new keys."""
-        places = self._index.find(self._keys.values, keys)
-        absent = np.flatnonzero(places < 0)
+        """Return the indices of these keys, and add rows for new keys."""
+        indices = self._index.find(self._keys.values, keys)
+        absent = np.flatnonzero(indices < 0)
         if not absent.size:
-            return places
+            return indices
         start = self.count
         stop = self.count + absent.size
         new = keys[absent]
         self._reserve(stop)
         self._keys.values[start:stop] = new
         self._rows.values[start:stop] = self._initial(new)
-        fresh = self._optimizer.init(absent.size * self.table.dim, self.dtype)
-        for column, values in zip(self._state, fresh, strict=True):
+        initial_state = self._optimizer.init(absent.size * self.table.dim, self.dtype)
+        for column, values in zip(self._state, initial_state, strict=True):
             column.values[start:stop] = values.reshape(-1, self.table.dim)
         self._index.add(self._keys.values, start, stop)
         self.count = stop
-        places[absent] = np.arange(start, stop)
-        return places
+        indices[absent] = np.arange(start, stop)
+        return indices
 
     def _reserve(self, rows: int) -> None:
         for column in self._columns:
@@ -214,11 +214,11 @@ class EmbeddingTable:
         self.count = int(survivors.size)
         self._index.rebuild(self._keys.values, self.count)
 
-    def _changes(self, places: Array) -> Array:
+    def _changes(self, indices: Array) -> Array:
         """Return the L1 distance of each row from its initial value. Removing a row resets it to that value."""
-        changes = np.empty(places.size)
-        for start in range(0, places.size, self._block):
-            chosen = places[start : start + self._block]
+        changes = np.empty(indices.size)
+        for start in range(0, indices.size, self._block):
+            chosen = indices[start : start + self._block]
             difference = self._rows.gather(chosen).astype(np.float64) - self._initial(self._keys.values[chosen])
             changes[start : start + chosen.size] = np.abs(difference).sum(axis=1)
         return changes

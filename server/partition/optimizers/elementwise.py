@@ -161,7 +161,7 @@ def ftrl(l1: float, l2: float, beta: float) -> Optimizer:
         n ← n + g²
         θ ← 0  if |z| ≤ l1,  else  −(z − sign(z)·l1) / ((beta + √n)/η + l2)
 
-    The initial θ may come from an earlier training. Each coordinate keeps its value until its first gradient. z is then
+    The initial θ may come from an earlier run. Each coordinate keeps its value until its first gradient. z is then
     initialised so that the last formula gives that value:
 
         z = −θ·(beta/η + l2) − sign(θ)·l1

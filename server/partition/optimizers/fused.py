@@ -25,13 +25,13 @@ from paramserver.wire.tensors.layout import is_finite
 
 def fused_momentum(momentum: float, nesterov: bool, weight_decay: float) -> Optimizer:
     """Return `sgd` with momentum above 0, in one pass; `init` compiles the kernel."""
-    plain = sgd(momentum, nesterov, weight_decay)
+    unfused = sgd(momentum, nesterov, weight_decay)
     kernel = partial(_momentum_kernel, nesterov, weight_decay != 0)
 
     def init(size: int, dtype: npt.DTypeLike) -> State:
         for adds in (False, True):
             kernel(adds, np.dtype(dtype))
-        return plain.init(size, dtype)
+        return unfused.init(size, dtype)
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
         update_by_terms(theta, [gradient], 1.0, state, step)
@@ -54,12 +54,12 @@ def fused_momentum(momentum: float, nesterov: bool, weight_decay: float) -> Opti
 
 def fused_adam(beta1: float, beta2: float, epsilon: float, weight_decay: float, decoupled: bool) -> Optimizer:
     """Return `adam`, in one pass; `init` compiles the kernel."""
-    plain = adam(beta1, beta2, epsilon, weight_decay, decoupled)
+    unfused = adam(beta1, beta2, epsilon, weight_decay, decoupled)
     kernel = partial(_adam_kernel, weight_decay != 0 and not decoupled, weight_decay != 0 and decoupled)
 
     def init(size: int, dtype: npt.DTypeLike) -> State:
         kernel(np.dtype(dtype))
-        return plain.init(size, dtype)
+        return unfused.init(size, dtype)
 
     def update(theta: Array, gradient: Array, state: State, step: StepInfo, _scratch: Array) -> None:
         scalar = theta.dtype.type

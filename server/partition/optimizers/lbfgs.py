@@ -17,7 +17,7 @@ from paramserver.server.partition.optimizers.optimizer import Array, Optimizer, 
 from paramserver.wire.job.states import Ending
 
 #: Number of stored pairs (change of θ, change of the gradient). Together they take 320 bytes per element of θ.
-MEMORY = 20
+HISTORY_SIZE = 20
 
 #: A search has converged after this many consecutive flat steps.
 PATIENCE = 3
@@ -58,7 +58,7 @@ class SearchProgress(NamedTuple):
     failed: float = 0.0
     #: 1 if the last step had the same direction.
     continues: float = 0.0
-    #: Number of pairs written to the memory; beyond `MEMORY`, the oldest are overwritten.
+    #: Number of pairs written to the memory; beyond `HISTORY_SIZE`, the oldest are overwritten.
     pairs: float = 0.0
     #: Steps in a row that hardly lowered the loss.
     flat: float = 0.0
@@ -87,7 +87,7 @@ class LbfgsState(NamedTuple):
 def lbfgs(has_curvature: bool) -> Optimizer:
     """Return L-BFGS with a line search on the loss, for smooth losses over all rows.
 
-        d = −H·g                            H: the inverse curvature, from the last `MEMORY` changes
+        d = −H·g                            H: the inverse curvature, from the last `HISTORY_SIZE` changes
         θ ← θ + t·d                         t = 1, and less if the loss does not fall
 
     With `has_curvature`, the first round supplies the Hessian's diagonal instead of a gradient, to initialise H.
@@ -103,7 +103,9 @@ def lbfgs(has_curvature: bool) -> Optimizer:
 
 
 def _init(size: int, _dtype: npt.DTypeLike) -> LbfgsState:
-    zeros = map(np.zeros, (size, size, size, size, MEMORY * size, MEMORY * size, len(SearchProgress._fields)))
+    zeros = map(
+        np.zeros, (size, size, size, size, HISTORY_SIZE * size, HISTORY_SIZE * size, len(SearchProgress._fields))
+    )
     state = LbfgsState(*zeros)
     state.scale[:] = 1
     return state
@@ -195,7 +197,7 @@ def _backtrack(
     """Shorten a step that overshot, or abandon its direction."""
     search = search._replace(failed=search.failed + 1)
     if search.failed == MAX_TRIALS or -search.length * search.slope <= _rounding_error(search, search.loss, precision):
-        # The memory may be wrong. If the gradient itself leads nowhere, the search is over.
+        # Discard the stored pairs, which may be misleading, and retry. If there are none, end the search.
         return _choose_direction(state, search._replace(pairs=0.0)) if search.pairs else search._replace(length=0.0)
     factor = 0.5
     if not math.isfinite(loss):
@@ -246,7 +248,7 @@ def _store_pair(state: LbfgsState, search: SearchProgress, step: Array, change: 
     """Store a change of θ and of the gradient, and return the new number of pairs."""
     curvature = _dot(step, change)
     if curvature <= 1e-14 * _norm(step) * _norm(change):
-        # The loss is not convex here.
+        # Skip this pair: the loss is not convex here.
         return search.pairs
     # A second step in the same direction is more informative than the first, and replaces it.
     number = search.pairs - search.continues
@@ -260,7 +262,7 @@ def _choose_direction(state: LbfgsState, search: SearchProgress) -> SearchProgre
     """Choose the next direction, and the length of the first trial."""
     direction = state.direction
     pairs = int(search.pairs)
-    places = [_pair_range(state, number) for number in range(max(0, pairs - MEMORY), pairs)]
+    places = [_pair_range(state, number) for number in range(max(0, pairs - HISTORY_SIZE), pairs)]
     factors = []
     np.negative(state.gradient, out=direction)
     for place in reversed(places):
@@ -281,7 +283,7 @@ def _choose_direction(state: LbfgsState, search: SearchProgress) -> SearchProgre
 
 def _pair_range(state: LbfgsState, number: float) -> slice:
     size = state.point.size
-    start = int(number) % MEMORY * size
+    start = int(number) % HISTORY_SIZE * size
     return slice(start, start + size)
 
 
