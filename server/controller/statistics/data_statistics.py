@@ -93,7 +93,7 @@ class CollectedStats:
         for other in reports[1:]:
             _check_same_dataset(reports[0], other)
         stats = _dataset_stats([report.stats for report in reports], max_categories)
-        moments = _moments(reports, stats) if needs_moments else None
+        moments = _combine_moments(reports, stats) if needs_moments else None
         if sites:
             _add_sites(stats, reports)
         # The combined statistics may be too large to send, even if each shard's were not.
@@ -192,7 +192,7 @@ def _check_same_dataset(one: _ShardReport, other: _ShardReport) -> None:
         advice = "List the columns that all have in data.features"
         if first.sparse and first.features:
             advice = "In svmlight files, all must count the features from 0, or all from 1"
-        raise DataError(f"{differ_in} their columns: {_difference(one, other)}. {advice}")
+        raise DataError(f"{differ_in} their columns: {_describe_column_difference(one, other)}. {advice}")
     if bool(first.names) != bool(second.names):
         text, numbers = (one, other) if first.names else (other, one)
         raise DataError(
@@ -264,7 +264,7 @@ def _numbers_or_nothing(stats: pb.ShardStats, column: int) -> str:
     return "only empty cells" if stats.counts[column : column + 1] == [0] else "numbers or booleans"
 
 
-def _difference(one: _ShardReport, other: _ShardReport) -> str:
+def _describe_column_difference(one: _ShardReport, other: _ShardReport) -> str:
     first = list(one.stats.columns)
     second = list(other.stats.columns)
     for has, lacks, columns, other_columns in ((one, other, first, {*second}), (other, one, second, {*first})):
@@ -274,10 +274,10 @@ def _difference(one: _ShardReport, other: _ShardReport) -> str:
     place = next(
         (place for place, (x, y) in enumerate(zip(first, second, strict=False)) if x != y), min(len(first), len(second))
     )
-    return f"feature {place} is {_at(first, place)} in {one} and {_at(second, place)} in {other}"
+    return f"feature {place} is {_name_at(first, place)} in {one} and {_name_at(second, place)} in {other}"
 
 
-def _at(names: list[str], place: int) -> str:
+def _name_at(names: list[str], place: int) -> str:
     return repr(names[place]) if place < len(names) else "missing"
 
 
@@ -359,7 +359,7 @@ def _merge_categories(of_column: list[pb.Categories], is_hashed: bool, max_categ
     return pb.Categories(column=column, values=sorted(counts), rest=rest)
 
 
-def _moments(reports: list[_ShardReport], stats: pb.DatasetStats) -> Moments:
+def _combine_moments(reports: list[_ShardReport], stats: pb.DatasetStats) -> Moments:
     """Return the moments of all rows. A missing value counts as the mean."""
     parts = []
     features = _moment_columns(stats)

@@ -12,7 +12,7 @@ from paramserver.system.memory import anonymous, grow_mapping, prefer_huge_pages
 from paramserver.wire.tensors.layout import Array
 
 #: From this size on, huge pages pay off: random reads miss the address cache (TLB) less often.
-HUGE_BYTES = 4 << 20
+HUGE_PAGE_MIN_BYTES = 4 << 20
 
 
 class GrowingColumn:
@@ -41,24 +41,24 @@ class GrowingColumn:
         capacity = math.ceil(rows * 1.5)
         pages = math.ceil(capacity * self._row_bytes / mmap.PAGESIZE)
         self._memory = grow_mapping(self._memory, pages * mmap.PAGESIZE)
-        if len(self._memory) >= HUGE_BYTES:
+        if len(self._memory) >= HUGE_PAGE_MIN_BYTES:
             prefer_huge_pages(self._memory)
         self._map()
 
-    def gather(self, places: Array) -> Array:
-        """Return a copy of the rows at these places; an arbitrary row for a negative index."""
-        return self.values.take(places, axis=0, mode="clip")
+    def gather(self, indices: Array) -> Array:
+        """Return a copy of the rows at these indices; an arbitrary row for a negative index."""
+        return self.values.take(indices, axis=0, mode="clip")
 
-    def put(self, places: Array, rows: Array) -> None:
-        """Write contiguous rows to these places."""
+    def put(self, indices: Array, rows: Array) -> None:
+        """Write contiguous rows to these indices."""
         # numpy copies a row as one opaque cell almost twice as fast as value by value.
-        self._cells[places] = rows.reshape(rows.shape[0], -1).view(self._cells.dtype)[:, 0]
+        self._cells[indices] = rows.reshape(rows.shape[0], -1).view(self._cells.dtype)[:, 0]
 
-    def keep(self, places: Array) -> None:
-        """Move the rows at these ascending places to the front, in their order, a block at a time."""
-        block = max(1, HUGE_BYTES // self._row_bytes)
-        for start in range(0, places.size, block):
-            chosen = places[start : start + block]
+    def keep(self, indices: Array) -> None:
+        """Move the rows at these ascending indices to the front, in their order, a block at a time."""
+        block = max(1, HUGE_PAGE_MIN_BYTES // self._row_bytes)
+        for start in range(0, indices.size, block):
+            chosen = indices[start : start + block]
             # The indices are ascending, so this never overwrites a row that has yet to be moved.
             self.values[start : start + chosen.size] = self.values[chosen]
 

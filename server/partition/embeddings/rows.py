@@ -92,7 +92,7 @@ class EmbeddingTable:
         rows = self._rows.gather(indices)
         absent = np.flatnonzero(indices < 0)
         if absent.size:
-            rows[absent] = self._initial(keys[absent])
+            rows[absent] = self._initial_rows(keys[absent])
         return rows
 
     def insert(self, keys: Keys, rows: Array, versions: Array | None = None) -> None:
@@ -100,7 +100,7 @@ class EmbeddingTable:
 
         `versions`, shape (n,), are those of their last updates in an earlier job, whose last version counts as 0.
         """
-        indices = self._places(keys)
+        indices = self._find_or_add_rows(keys)
         self._rows.put(indices, rows)
         if self._touched is not None:
             self._touched.values[indices] = 0 if versions is None else np.minimum(versions, 0)
@@ -111,7 +111,7 @@ class EmbeddingTable:
 
         `gradient`, shape (n, dim), is overwritten. `info.number` is the version that the update creates.
         """
-        indices = self._places(keys)
+        indices = self._find_or_add_rows(keys)
         dim = self.table.dim
         for start in range(0, keys.size, self._block):
             chosen = indices[start : start + self._block]
@@ -153,10 +153,10 @@ class EmbeddingTable:
             self._touched.values[:stop] = contents.touched
         self._index.add(self._keys.values, 0, stop)
 
-    def _initial(self, keys: Keys) -> Array:
+    def _initial_rows(self, keys: Keys) -> Array:
         return initial_rows(self._seed, self.name, self.table, keys, self.dtype)
 
-    def _places(self, keys: Keys) -> Array:
+    def _find_or_add_rows(self, keys: Keys) -> Array:
         """Return the indices of these keys, and add rows for new keys."""
         indices = self._index.find(self._keys.values, keys)
         absent = np.flatnonzero(indices < 0)
@@ -167,7 +167,7 @@ class EmbeddingTable:
         new = keys[absent]
         self._reserve(stop)
         self._keys.values[start:stop] = new
-        self._rows.values[start:stop] = self._initial(new)
+        self._rows.values[start:stop] = self._initial_rows(new)
         initial_state = self._optimizer.init(absent.size * self.table.dim, self.dtype)
         for column, values in zip(self._state, initial_state, strict=True):
             column.values[start:stop] = values.reshape(-1, self.table.dim)
@@ -204,7 +204,7 @@ class EmbeddingTable:
             cutoff_version = np.partition(versions, -capacity)[-capacity]
             newer = survivors[versions > cutoff_version]
             tied = survivors[versions == cutoff_version]
-            least_first = np.lexsort((self._keys.values[tied], self._changes(tied)))
+            least_first = np.lexsort((self._keys.values[tied], self._distances_from_initial(tied)))
             survivors = np.sort(np.concatenate([newer, tied[least_first[newer.size - capacity :]]]))
         if survivors.size == self.count:
             return
@@ -214,11 +214,11 @@ class EmbeddingTable:
         self.count = int(survivors.size)
         self._index.rebuild(self._keys.values, self.count)
 
-    def _changes(self, indices: Array) -> Array:
+    def _distances_from_initial(self, indices: Array) -> Array:
         """Return the L1 distance of each row from its initial value. Removing a row resets it to that value."""
         changes = np.empty(indices.size)
         for start in range(0, indices.size, self._block):
             chosen = indices[start : start + self._block]
-            difference = self._rows.gather(chosen).astype(np.float64) - self._initial(self._keys.values[chosen])
+            difference = self._rows.gather(chosen).astype(np.float64) - self._initial_rows(self._keys.values[chosen])
             changes[start : start + chosen.size] = np.abs(difference).sum(axis=1)
         return changes

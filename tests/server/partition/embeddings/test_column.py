@@ -8,7 +8,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.server.partition.embeddings.column import HUGE_BYTES, GrowingColumn
+from paramserver.server.partition.embeddings.column import HUGE_PAGE_MIN_BYTES, GrowingColumn
 
 
 def resident_bytes() -> int:
@@ -29,7 +29,7 @@ def test_values_are_unchanged_when_a_column_grows(sizes: list[int], shape: tuple
 
 
 def test_compaction_moves_kept_rows_to_the_front_across_blocks() -> None:
-    rows = HUGE_BYTES // 8 * 2 + 17
+    rows = HUGE_PAGE_MIN_BYTES // 8 * 2 + 17
     column = GrowingColumn(np.dtype(np.int64))
     column.reserve(rows)
     column.values[:rows] = np.arange(rows)
