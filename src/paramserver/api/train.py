@@ -87,7 +87,7 @@ def train(
             them, gets every update. If one returns True, the run stops, and `train` returns the result so far.
         restarts: how many times each local process is restarted if it dies. A server continues from its last snapshot.
         transport: how local workers exchange tensors with the server, see `LocalCluster`. Ignored with `server`.
-        job_name: with `server`, the name under which it lists the job; by default that of the model.
+        job_name: with `server`, the name under which it lists the job; by default the model's name.
         dashboard: show the run in the browser. The link is logged, and works until the run ends. The model then trains
             in worker processes. This needs the extra `dashboard`.
         on_start: called with the local processes once they run, for example to get their address or process ids.
@@ -129,7 +129,7 @@ def train(
         return train_locally(arguments, directory, workers, show, restarts, transport, on_start, dashboard)
 
 
-# `help(train)` lists the settings too.
+# Append the settings to the docstring, so that `help(train)` lists them too.
 train.__doc__ = f"{train.__doc__}\n    {Settings.__doc__}"
 
 

@@ -92,7 +92,7 @@ def as_array(values: Any) -> NDArray[Any]:
         DataError: if they are neither numbers nor text.
     """
     array = np.asarray(values)
-    # pandas keeps text, and whole numbers that may be missing, as objects.
+    # Infer the actual dtype of object arrays, which pandas uses for text and nullable integers.
     array = np.array(array.tolist()) if array.dtype == object else array
     if array.dtype.kind not in "biufUS" and array.dtype.name != "bfloat16":
         raise DataError(f"the data have the type {array.dtype}; numbers are expected")

@@ -57,7 +57,7 @@ def loss_and_grad(model: Any, params: Mapping[str, Any], batch: Batch) -> tuple[
             "and comparisons have none"
         ) from None
     except Exception as error:
-        # An error that has nothing to do with autograd is reported as it is.
+        # Rerun the loss without autograd, so that an error in the loss itself is raised unchanged.
         model.loss(params, batch)
         raise ModelError(f"autograd cannot differentiate {name}.loss: {describe_error(error)}. {_ADVICE}") from error
     if np.size(value) != 1:

@@ -10,7 +10,7 @@ import numpy as np
 
 from paramserver.wire.errors import ModelError
 
-#: How to state a denominator, for the end of a message.
+#: Advice on how to return a denominator, which is appended to messages.
 DENOMINATOR_ADVICE = (
     'let the loss return {"loss": mean, "denominator": count}, where count is what the mean divides by: mask.sum(), '
     "(labels != -100).sum() or weight[labels].sum()"

@@ -60,10 +60,10 @@ def keys_of(model: Model, tables: Mapping[str, Table], batch: Batch) -> dict[str
 
 
 def with_tables_apart(tables: Mapping[str, Table], initial: Params) -> Params:
-    """Return the initial parameters with each table split into two tensors, keys and rows, see `tensor_names`."""
+    """Return the initial parameters with each table split into two tensors, keys and rows; see `tensor_names`."""
     dense = {name: values for name, values in initial.items() if name not in tables}
     if not dense:
-        # There must be a tensor besides the tables. This one has no gradient.
+        # Add a placeholder without a gradient, because θ needs at least one dense tensor.
         dense[_PLACEHOLDER] = np.zeros(1)
     for name, rows in initial.items():
         if name in tables:

@@ -21,7 +21,7 @@ EVALUATION_BLOCK_ROWS = 256
 class Sample(NamedTuple):
     """The result of a fixed computation in a framework, which shows how it rounds on this machine."""
 
-    #: Name, version and device, for people.
+    #: A human-readable description of the library: its name, version and device.
     library: str
     values: NDArray[Any]
 
@@ -56,7 +56,7 @@ class FrameworkModel(ABC):
         """Return the mean loss of a batch of any size in evaluation mode, and the scores that its targets allow."""
 
     def sample(self) -> Sample | None:
-        """Return a sample of the arithmetic on the model's device, see `sample_inputs`; None if numpy does it all."""
+        """Return a sample of the arithmetic on the model's device; see `sample_inputs`; None if numpy does it all."""
         return None
 
     def classifies(self, batch: Batch) -> bool:

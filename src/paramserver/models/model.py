@@ -121,7 +121,8 @@ def initial_parameters(model: Model, rng: np.random.Generator, batch: Batch) -> 
             raise ModelError(f"init returned {describe(value)} as {name!r}; an array of real numbers is expected")
         if not is_finite(np.asarray(value)):
             raise ModelError(f"init returned NaN or infinity in {name!r}")
-    # Other models may keep the arrays that they return. Each tensor can be freed before the next one is converted.
+    # Copy the arrays, since the model may keep references to them; framework models already return copies. Pop each
+    # tensor so that it can be freed before the next one is converted.
     convert = np.asarray if reads_examples(model) else np.array
     return {name: convert(params.pop(name), dtype=batch.y.dtype, order="C") for name in [*params]}
 
@@ -150,7 +151,7 @@ def classifies(model: Model, batch: Batch) -> bool:
 
 
 def loss_unit(model: Model, batch: Batch) -> float:
-    """Return the factor that converts a model's loss to the unit of the labels, see `data.standardize_label`.
+    """Return the factor that converts a model's loss to the unit of the labels; see `data.standardize_label`.
 
     Raises:
         ModelError: if the labels are standardised, but the model cannot learn them in that form.
@@ -258,7 +259,7 @@ def as_numpy(value: Any) -> Any:
 
 
 def _as_float(value: Any) -> float:
-    # A torch tensor that requires a gradient can become a float, but not a numpy array.
+    # Prefer `__float__`: a torch tensor that requires a gradient converts to a float, but not to a numpy array.
     return float(value if hasattr(value, "__float__") else as_numpy(value))
 
 

@@ -36,7 +36,7 @@ class Scores(dict[str, float]):
         sums = pb.ScoreSums(weight=weight, denominator=weight)
         for part in self._parts:
             sums.MergeFrom(part())
-        # Without any target that counts, the loss is NaN.
+        # Use 0 if no target counts, because the mean loss is NaN in that case.
         sums.loss = loss * sums.denominator if sums.denominator else 0.0
         return sums
 
@@ -52,7 +52,7 @@ def accuracy(predicted: NDArray[Any], batch: Batch) -> Scores:
     The latter shows whether a rare class is recognised. A label that training never saw counts as wrong.
     """
     numbers = batch.whole_labels.ravel()
-    # An example may have several labels.
+    # Repeat each example's weight once per label, since an example may have several labels.
     weights = np.repeat(_weights(batch), numbers.size // batch.n)
     classes, (sizes, correct) = _sum_by_key(numbers, weights, weights * (predicted.ravel() == numbers))
     scores = {"accuracy": float(correct.sum() / sizes.sum()), "balanced_accuracy": float(np.mean(correct / sizes))}
@@ -70,7 +70,7 @@ def probabilistic(probabilities: NDArray[Any], batch: Batch) -> Scores:
     is_known = (numbers >= 0) & (numbers < probabilities.shape[1])
     chosen = probabilities[np.arange(len(numbers)), np.where(is_known, numbers, 0)]
     label_probability = np.where(is_known, chosen, 0).astype(np.float64)
-    # A label that training never saw has probability 0, and its infinite loss would swamp all others.
+    # Clamp the probabilities: an unseen label has probability 0, and its infinite loss would swamp all others.
     scores = _mean("log_loss", -np.log(np.maximum(label_probability, np.finfo(np.float32).tiny)), weights)
     if probabilities.shape[1] != 2:
         return scores
@@ -96,7 +96,7 @@ def regression(predicted: NDArray[Any], batch: Batch) -> Scores:
     y = batch.y.astype(np.float64)
     weights = _weights(batch)
     squared = float(np.mean(np.average(np.square(predicted - y), axis=0, weights=weights)))
-    # Relative to the first label, so that equal labels have a variance of exactly 0.
+    # Subtract the first label, so that identical labels have a variance of exactly 0.
     offset = np.average(y - y[0], axis=0, weights=weights)
     variances = np.ravel(np.average(np.square(y - y[0] - offset), axis=0, weights=weights))
     scores = {"rmse": squared**0.5} | ({"r2": 1 - squared / float(np.mean(variances))} if variances.any() else {})
@@ -132,7 +132,7 @@ def _nonzero_dict(keys: NDArray[np.int64], values: NDArray[np.float64]) -> dict[
 
 
 def _weights(batch: Batch) -> NDArray[np.float64]:
-    """Return the original weights, so that those of different sites can be added."""
+    """Return the unnormalised weights, so that weights from different sites can be added."""
     if batch.row_weights is None or batch.weights is None:
         return np.ones(batch.n)
     return batch.weights.astype(np.float64) * batch.row_weights.unit

@@ -41,7 +41,7 @@ from paramserver.wire.transport.address import Server
 
 log = logging.getLogger(__name__)
 
-#: Larger files are read only by worker processes.
+#: Data larger than this is trained in worker processes by default, not in the calling process.
 MAX_IN_PROCESS_DATA_BYTES = 100_000_000
 
 
@@ -82,7 +82,7 @@ def train_locally(
     if not workers:
         if (result := _train_in_process(arguments, job, directory, progress, workers is None)) is not None:
             return result
-        # Worker processes give the same result.
+        # The trial showed that worker processes are faster, so switch to them. The result is the same.
         workers = default_workers(job)
     warn_of_idle_workers(job, workers)
     with _write_job_objects(arguments, directory, workers) as job, TrainingAttempt(job, directory, access) as training:
@@ -95,7 +95,7 @@ def _train_in_process(
     """Train in this process. With `may_hand_over`, return None as soon as worker processes turn out to be faster."""
     job = with_versions(job, arguments.access)
     with (
-        # `load` reads the model from the run directory.
+        # Write the model to the run directory if possible, so that `load` can read it later.
         _write_job_objects(arguments, directory, 0)
         if directory and arguments.can_be_sent
         else nullcontext(job) as stored,
@@ -106,7 +106,7 @@ def _train_in_process(
         if not (may_hand_over and workers > 1 and client.forecast(workers) > 0 and arguments.can_be_sent):
             return training.run(client, progress)
     if directory and directory.is_new:
-        # The timeline of a new run then covers all of its steps.
+        # Discard the trial's snapshots, so that the workers start at step 0 and the timeline covers the whole run.
         shutil.rmtree(directory.state, ignore_errors=True)
     return None
 

@@ -1,4 +1,4 @@
-"""The ZIP archives in which a project's files travel to the workers, and the files that a job writes come back."""
+"""The ZIP archives that carry a project's files to the workers, and a job's output files back."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ _CODE_SUFFIXES = (
     *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
     *(".slurm", ".r", ".jl", ".c", ".cpp", ".cu", ".h", ".pyx", ".whl"),
 )
-#: Keys are looked for in FILE.key beside an address file, and in FILE.old beside a key file.
+#: Suffixes of key files, which workers may not return. Keys are read from FILE.key next to an address file, and from
+#: FILE.old next to a key file.
 _KEY_SUFFIXES = (".key", ".old")
 #: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file. The last
 #: two names would make a folder a run or a state directory.
@@ -40,7 +41,7 @@ _MAX_PATH_BYTES = 768
 _MAX_PART_BYTES = 237
 _MAX_PARTS = 32
 
-#: The output of the command that submits a job is often written to such a file in the project.
+#: Log files are left out of a project's version, because the submitting command often writes its output to one.
 _LOG_SUFFIXES = (".log", ".out")
 
 _CHUNK_BYTES = 1 << 20
@@ -137,7 +138,7 @@ def pack(folder: Path, names: Collection[str], stayed: Mapping[str, str] | None 
             entry = zipfile.ZipInfo(name)
             entry.external_attr = (stat.S_IFREG | 0o644 | (folder / name).stat().st_mode & stat.S_IXUSR) << 16
             archive.writestr(entry, (folder / name).read_bytes(), zipfile.ZIP_DEFLATED, compresslevel=1)
-        # A comment has at most 64 kB.
+        # Cap the list, because a ZIP comment holds at most 64 kB.
         listed = [each for each in sorted((stayed or {}).items()) if len(json.dumps(each)) < 300][:200]
         archive.comment = json.dumps([dict(listed), project]).encode()
     return buffer.getvalue()
@@ -150,7 +151,8 @@ def unpack(data: bytes) -> Archive:
         ProtocolError: if it is damaged or too large, or has an entry that is not a plain file below its folder.
     """
     try:
-        # `zipfile` makes an object for every entry before they can be counted. Files may be archives themselves.
+        # Count the entry signatures first, because `zipfile` allocates an object per entry when it opens the archive.
+        # The limit is generous, since the files may be archives themselves.
         if data.count(b"PK\1\2") > 20 * MAX_PROJECT_FILES:
             raise ValueError(f"it lists more than {MAX_PROJECT_FILES} files")
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
@@ -167,10 +169,12 @@ def unpack(data: bytes) -> Archive:
                 name = entry.orig_filename
                 mode = entry.external_attr >> 16
                 size = entry.file_size
-                # Python does not limit the output of other methods of compression.
+                # Accept only stored or deflated regular files. Python does not bound the output of other compression
+                # methods.
                 if stat.S_IFMT(mode) not in (0, stat.S_IFREG) or entry.compress_type > zipfile.ZIP_DEFLATED:
                     raise ValueError(f"{name!r} is not a plain file below the folder")
-                # Otherwise `zipfile` would silently cut off a file that is longer than it claims.
+                # Read one extra byte to detect a file that is longer than it claims. `zipfile` would silently truncate
+                # it.
                 entry.file_size += 1
                 with archive.open(entry) as file:
                     content = file.read(size + 1)

@@ -48,7 +48,7 @@ def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
             with TemporaryFolder(cache) as new:
                 make(new)
                 new.rename(folder)
-        # The age of an entry counts from its last use.
+        # Touch the entry, so that its age counts from its last use.
         os.utime(folder)
     return folder
 

@@ -32,7 +32,7 @@ def list_files(path: Path) -> list[Path]:
     """
     if path.is_dir():
         inside = {each: each.relative_to(path).as_posix() for each in _walk_files(path)}
-        # Spark also writes files that contain no data. Their names start with "_" or ".".
+        # Skip names that start with "_" or ".", which Spark uses for files that contain no data.
         files = sorted_paths(each for each, name in inside.items() if not re.search("/[_.]", f"/{name}"))
         if not files:
             raise DataError(f"{path}: not a file, but an empty folder")
@@ -52,7 +52,7 @@ def list_files(path: Path) -> list[Path]:
 
 
 def sorted_paths(paths: Iterable[P]) -> list[P]:
-    """Sort paths alike on every system. Windows would ignore case, and the rows would get another order."""
+    """Sort paths the same way on every system. By default Windows ignores case, which would reorder the rows."""
     return sorted(paths, key=lambda path: path.parts)
 
 
@@ -82,7 +82,7 @@ def fetch_local_copy(url: str, access: Access) -> Path:
     def copy(folder: Path) -> None:
         for file in files:
             if Path(file.base_name).name != file.base_name:
-                # On Windows, the copy of `..\x` would be outside the folder.
+                # Refuse names that contain a path separator: on Windows, `..\x` would be copied outside the folder.
                 raise DataError(f"{url}: {file.base_name!r} cannot be the name of a file on this system: rename it")
             fs.copy_files(file.path, str(folder / file.base_name), source_filesystem=system)
 

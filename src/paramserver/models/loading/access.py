@@ -54,7 +54,7 @@ class Access:
     trust: Trust = Trust.NO_CODE
     #: Installed modules that may run too.
     modules: tuple[str, ...] = ()
-    #: Further folders and URLs of data.
+    #: Additional folders and URLs from which data may be read.
     folders: tuple[Path, ...] = ()
     #: Objects of the calling program, by their names in the job.
     objects: Mapping[str, Any] = field(default_factory=dict)
@@ -101,7 +101,7 @@ class Access:
             DataError: if the job may not read it, or it is neither a file nor a folder.
         """
         if not self.is_restricted or name.startswith("~/"):
-            # Another user's `~name` would tell a client which accounts this machine has.
+            # Restricted jobs may expand only `~/`: expanding `~name` would reveal which accounts exist on this machine.
             name = os.path.expanduser(name)
         path = path_rules.path_in_job(self.base, name)
         if self.is_restricted and not self.reads_any_file:
@@ -111,10 +111,10 @@ class Access:
         try:
             mode = path.stat().st_mode
         except (OSError, ValueError):
-            # The caller says what is missing.
+            # Leave it to the caller to report the missing file.
             return path
         if not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
-            # Opening a named pipe would wait forever.
+            # Refuse special files, because opening a named pipe would block forever.
             raise DataError(f"{path} is neither a file nor a folder, but a pipe, a socket or a device")
         return path
 
@@ -227,7 +227,7 @@ class Access:
         loaded = sys.modules.get(module)
         if loaded is not None:
             return self._is_user_code(getattr(loaded, "__file__", None))
-        # Looking for a submodule would import its parents.
+        # Look up only the top-level package, because looking up a submodule would import its parents.
         package, *inner = module.split(".")
         if len(inner) > MAX_MODULE_DEPTH or not all(re.fullmatch(r"[\w-]+", part) for part in inner):
             return False
@@ -236,11 +236,11 @@ class Access:
         except (ImportError, ValueError):
             return False
         if spec is None:
-            # The import will say that there is no such module.
+            # Allow it, so that the import itself reports the missing module.
             return True
         folders = [*(spec.submodule_search_locations or ())]
         parents = [Path(folder, *inner[:end], "__init__.py") for folder in folders for end in range(1, len(inner))]
-        # Python runs each parent before it notices that one is a plain file.
+        # Refuse the name if a parent is a plain module: Python would run it before noticing that it is not a package.
         if (inner and not folders) or any(
             os.path.exists(f"{each.parent}.py") and not os.path.exists(each) for each in parents
         ):
@@ -256,7 +256,7 @@ class Access:
             return False
         real = Path(path).resolve()
         base = self.base.resolve()
-        # On Windows, the standard library is in `Lib`. Only its content tells it from a user's folder of this name.
+        # On Windows, the standard library is in `Lib`. Look for `os.py` to tell it from a user's folder of that name.
         folders = (each for each in real.parents if each.name.lower() == "lib" and each.parent.is_relative_to(base))
         is_python = any((folder / "os.py").is_file() for folder in folders)
         return path_rules.is_user_code(real, base) and not is_installed(real) and not is_python

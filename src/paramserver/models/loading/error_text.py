@@ -1,7 +1,7 @@
 """Describes errors without revealing the files of this machine.
 
-A worker sends its errors to everyone who has the key. Inside `redact_errors`, values from the data and the texts of other
-libraries' errors go only to the log of this process. The errors of the job's own code may be exempt.
+A worker sends its errors to everyone who has the key. Inside `redact_errors`, data values and error messages from
+other libraries go only to the log of this process. The errors of the job's own code may be exempt.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _shows_code_errors = ContextVar("shows_code_errors", default=False)
 
 @contextmanager
 def redact_errors(is_on: bool = True, shows_code_errors: bool = False) -> Iterator[None]:
-    """Keep the content of files out of the messages that are made in this block, and in tasks that it starts."""
+    """Redact file contents from the error messages that are built in this block, or in tasks that it starts."""
     token = _is_redacting.set(is_on)
     code_token = _shows_code_errors.set(shows_code_errors)
     try:
@@ -45,7 +45,7 @@ def is_redacting() -> bool:
 
 
 def safe_repr(value: object) -> str:
-    """Return a value from the data for an error message."""
+    """Return the `repr` of a data value for an error message. When redacting, log it and return a placeholder."""
     if not is_redacting():
         return repr(value)
     log.warning("the next message is about the value %r", value)
@@ -53,7 +53,7 @@ def safe_repr(value: object) -> str:
 
 
 def safe_error_text(error: BaseException) -> str:
-    """Return the text of an error that may quote a file."""
+    """Return an error's message, which may quote a file. When redacting, log it and return a placeholder."""
     if not is_redacting():
         return str(error)
     log.warning("the next message is about this error: %s", error)
@@ -90,7 +90,7 @@ def describe_error(error: BaseException) -> str:
 
 
 def exception_to_log(error: BaseException) -> BaseException | None:
-    """Return the error whose traceback belongs in the log; None if the message of paramserver says it all."""
+    """Return the exception whose traceback should be logged; None if paramserver's own message is enough."""
     if not isinstance(error, ParamserverError):
         return error
     cause: BaseException | None = error

@@ -22,8 +22,8 @@ from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.source_version import OWN_DATA_ADVICE, ROW_MISMATCH_ADVICE, is_sketch, versions_differ
 
-#: Files up to this size are compared in full. Larger files are compared by `_SAMPLED_BLOCKS` blocks, including the first and
-#: the last.
+#: Files up to this size are hashed in full. For larger files, `_SAMPLED_BLOCKS` blocks are hashed, including the first
+#: and the last.
 MAX_FULL_HASH_BYTES = 1 << 22
 _SAMPLED_BLOCKS = 64
 _BLOCK_BYTES = MAX_FULL_HASH_BYTES // _SAMPLED_BLOCKS
@@ -136,7 +136,8 @@ def _sources(name: str, access: Access) -> dict[str, CodeFile]:
     origin, _, attribute = name.rpartition(":")
     if not attribute.isidentifier() or name in access.objects:
         return {}
-    # Loading reports these errors. A comparison would tell a job about files that it may not run.
+    # Check access first, so that a job learns nothing about files it may not run. Errors are ignored here and reported
+    # when the code is loaded.
     with suppress(OSError, ModelError):
         access.check_code(origin, ModelError)
         sources = sources_of(origin, access.base.resolve())
@@ -151,7 +152,7 @@ def data_version(name: str, access: Access) -> str:
 
     def find() -> Path:
         path = access.data_path(name)
-        # A pattern may match links that lead out of the allowed folders.
+        # Check access to every file, because a pattern may match links that lead out of the allowed folders.
         for file in _files_at(path):
             access.data_path(str(file.absolute()))
         return path
@@ -160,7 +161,7 @@ def data_version(name: str, access: Access) -> str:
 
 
 def _files_version(find: Callable[[], Path]) -> str:
-    # Whatever is wrong with the data is reported when it is opened.
+    # Ignore errors here. They are reported when the data is opened.
     with suppress(RequestError, OSError, ValueError):
         if files := _files_at(find()):
             return _sampled_digest(files)
@@ -192,14 +193,14 @@ def _sampled_digest(files: list[Path]) -> str:
 
 
 def _with_lf(content: bytes) -> bytes:
-    """Return text with LF for CRLF, unless that could change its rows: a line break inside quotes is part of a cell."""
+    """Convert CRLF to LF, unless that could change the data: a line break inside quotes is part of a cell."""
     if b"\r\n" not in content or not _is_text(content) or any(line.count(b'"') % 2 for line in content.split(b"\n")):
         return content
     return content.replace(b"\r\n", b"\n")
 
 
 def _is_text(content: bytes) -> bool:
-    # Git too converts only files without a zero byte.
+    # Use the same heuristic as Git, which converts line endings only in files without a NUL byte.
     return b"\0" not in content
 
 

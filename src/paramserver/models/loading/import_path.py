@@ -23,7 +23,7 @@ from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
 
-#: The attribute of a module's spec with the `digest_of` its file when it was imported.
+#: Name of the module spec attribute that records the file's digest at import time.
 DIGEST_ATTRIBUTE = "__paramserver_digest__"
 
 _PACKAGE_FOLDER = Path(sys.modules["paramserver"].__path__[0]).resolve()
@@ -74,7 +74,7 @@ def search_order(*folders: str | Path) -> list[str]:
 
 
 def find_beside(name: str, folder: Path) -> ModuleSpec | None:
-    """Return the top-level module that the code in a folder means by a name. Nothing is imported."""
+    """Return the spec that a top-level import resolves to for code in `folder`. Nothing is imported."""
     if name in sys.modules or name in sys.builtin_module_names:
         return importlib.util.find_spec(name)
     return PathFinder.find_spec(name, search_order(folder)) or importlib.util.find_spec(name)
@@ -84,7 +84,7 @@ def find_for_program(name: str) -> ModuleSpec | None:
     """Return the top-level module that Python would find without the added folders, ignoring `sys.modules`."""
     if spec := PathFinder.find_spec(name, program_path()):
         return spec
-    # An editable install may have a finder of its own.
+    # Try the remaining finders too, because an editable install may have its own.
     for finder in sys.meta_path[sys.meta_path.index(PathFinder) + 1 :]:
         if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, None)):
             return spec
@@ -143,7 +143,7 @@ class _ClashGuard:
         listed = " and ".join(sorted(map(str, files)))
         if package is None and (spec := find_for_program(name)):
             if spec.origin is None:
-                # Python would prefer any file to an installed namespace package, such as `google`.
+                # Let an installed namespace package such as `google` win. By default, any file would shadow it.
                 if any(is_installed(Path(folder)) for folder in spec.submodule_search_locations or ()):
                     return spec
             else:
@@ -151,7 +151,7 @@ class _ClashGuard:
                     warn_once(log, f"`import {name}` gives {spec.origin}, and not {listed}")
                 return spec
         if name in sys.stdlib_module_names:
-            # Libraries detect the system by trying to import modules such as `winreg`.
+            # Never supply a missing standard module: libraries detect the platform by trying to import, say, `winreg`.
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
         if len(files) > 1:
             raise ImportError(f"{listed} are both named {name!r}: rename one of them", name=name)
@@ -166,5 +166,5 @@ def _spec_of(name: str, file: Path) -> ModuleSpec | None:
 def is_installed(path: Path) -> bool:
     """Return whether a file belongs to Python or an installed package."""
     parts = casefolded_parts(path.resolve())
-    # The packages of an environment can lie outside of it, as with `venv --system-site-packages`.
+    # Also match by folder name, since packages can be outside the environment (`venv --system-site-packages`).
     return not PACKAGE_FOLDERS.isdisjoint(parts) or any(parts[: len(folder)] == folder for folder in _INSTALLED_FOLDERS)

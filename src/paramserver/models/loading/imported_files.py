@@ -1,7 +1,7 @@
 """Finds the user's files that a program imports, and the names that they define, without running any of them.
 
 Reads the import statements in the source. Names that are computed, as in `importlib.import_module(name)`,
-are not found. Installed packages are left out: only the user's own files change between two trainings.
+are not found. Installed packages are left out: only the user's own files change between two runs.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def sources_of(origin: str, folder: Path) -> dict[str, CodeFile]:
 
 def scan_imports(origin: str, folder: Path) -> ImportScan:
     """Follow the imports of a module or a file. The arguments and errors are those of `sources_of`."""
-    # New files would not be found otherwise.
+    # Invalidate the import caches, so that newly created files are found.
     with _invalidation_lock:
         importlib.invalidate_caches()
     if origin.endswith(".py"):
@@ -124,7 +124,7 @@ def _locate_top_level(name: str, folder: Path) -> tuple[Path | None, list[Path]]
     if file is not None and (spec := PathFinder.find_spec(name, search_order(folder))) and spec.origin == str(file):
         return file, folders
     spec = getattr(sys.modules.get(name), "__spec__", None)
-    # Another project may have imported the module from its own folder.
+    # Do not rely on a module that was loaded for a job, because it may come from another project's folder.
     if spec is None or spec.origin is None or isinstance(spec.loader, AsWritten):
         spec = find_for_program(name)
     if spec is not None and spec.has_location and spec.origin:
@@ -152,7 +152,7 @@ def _imports(content: bytes) -> Iterator[tuple[int, str]]:
     try:
         tree = parse_source(content)
     except (SyntaxError, ValueError, RecursionError):
-        # The import will report it.
+        # Ignore invalid code here. The actual import reports the error.
         return
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -183,7 +183,7 @@ def parse_source(source: bytes) -> ast.Module:
         SyntaxError, ValueError, RecursionError: if it is not valid Python.
     """
     for _ in range(10):
-        # Python 3.11 raises SystemError if another thread builds a tree at the same time.
+        # Retry, because Python 3.11 raises SystemError if another thread is parsing at the same time.
         with suppress(SystemError):
             return ast.parse(source)
     return ast.parse(source)

@@ -22,7 +22,7 @@ _FOREIGN_FOLDER = re.compile(r"/(lib(64)?/(python|pypy)\d[^/]*|node_modules|\.[^
 
 #: Windows opens a device for these names, in every folder and with every suffix.
 _DEVICE_NAME = re.compile(r"(con|prn|aux|nul|conin\$|conout\$|(com|lpt)[1-9¹²³]) *([.:].*)?", re.IGNORECASE | re.DOTALL)
-#: The second name that Windows gives to a long one, such as SITE-P~1 for site-packages.
+#: A Windows 8.3 short name, such as SITE-P~1 for site-packages.
 _SHORT_NAME = re.compile(r"[^.]{0,6}~\d+(\.[^.]{1,3})?")
 
 

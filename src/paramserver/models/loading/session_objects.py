@@ -39,7 +39,7 @@ SUFFIX = ".pickle"
 #: The prefix of all names of objects.
 PREFIX = "session:"
 
-#: Larger arrays are stored apart, so that several processes share their memory.
+#: Arrays of at least this size are stored outside the pickle, so that processes can share their memory.
 _LARGE_ARRAY_BYTES = 1 << 16
 #: The first bytes of a file with separately stored arrays. The length of the pickle follows.
 _ARRAYS_MAGIC = b"\x93ARRAYS\0"
@@ -83,7 +83,7 @@ def write_with_modules(folder: Path, title: str, value: Any) -> Path:
     try:
         return write(folder, title, value, with_user_modules=True)
     except ModelError:
-        # A module may hold an object that cannot be written, such as a lock. Other processes then import it.
+        # Fall back to pickling the modules by name, since one may hold an unpicklable object such as a lock.
         return write(folder, title, value)
 
 
@@ -140,10 +140,11 @@ def _dumps(value: Any, arrays: list[memoryview], code_files: set[str]) -> bytes:
             if torch is not None and type(part) is torch.Tensor and _is_large_dense_tensor(part):
                 return torch.from_numpy, (part.numpy(),)
             if part is os.environ:
-                # After `from os import environ`, all variables would be written, with the user's keys among them.
+                # Pickle `environ` by reference. By value, it would include every variable, even the user's keys.
                 return getattr, (os, "environ")
             if isinstance(part, ModuleType) and type(part) is not ModuleType and sys.modules.get(part.__name__) is part:
-                # Such as `torch.classes`, which is pickled if a method uses torch and an attribute named `classes`.
+                # Pickle instances of module subclasses by name. An example is `torch.classes`, which is pulled in if a
+                # method uses torch and an attribute named `classes`.
                 return import_module, (part.__name__,)
             if isinstance(part, type | FunctionType):
                 namespace = getattr(sys.modules.get(part.__module__), "__dict__", {})
@@ -222,7 +223,7 @@ def _unpickle(file: io.BytesIO, arrays: list[memoryview], folders: list[Path]) -
 
     def locate(name: str) -> tuple[Path | None, list[Path]]:
         if name == "paramserver":
-            # The writer may have used another clone.
+            # Never claim paramserver itself, because the writer may have used a different clone.
             return None, []
         module_file, submodule_folders = locate_in(name, folders)
         loaded_file = getattr(sys.modules.get(name), "__file__", None)
@@ -234,7 +235,7 @@ def _unpickle(file: io.BytesIO, arrays: list[memoryview], folders: list[Path]) -
     @cache
     def claim(module: str) -> None:
         scan = ImportScan(locate)
-        # The import will report an error.
+        # Ignore unreadable files here. The actual import reports the error.
         with suppress(OSError):
             scan.add_module(module)
         claim_for_object(scan.sources)

@@ -66,7 +66,7 @@ def check_missing(names: Iterable[str], own_folders: Iterable[Path], error: type
 
 
 def warn_of_hidden_modules(folder: Path) -> None:
-    """Warn of the files in a folder that another project's modules hide. An import by a computed name may mean them."""
+    """Warn about files in a folder that another project's modules shadow, since a dynamic import may need them."""
     for name in {*claimed, *loaded_user_modules()}:
         if "." not in name:
             for file in files_named(name, [str(folder)]):
@@ -123,7 +123,8 @@ def _is_edited(module: ModuleType, source: CodeFile) -> bool:
         # The program has imported the module itself, at some time since it started.
         if (changed := source.file.stat().st_mtime) >= started_at():
             with suppress(OSError):
-                # An import after the edit would have replaced the bytecode.
+                # Bytecode older than the file proves that the edit came after the import, which would have refreshed
+                # it.
                 if spec.cached and Path(spec.cached).stat().st_mtime < changed:
                     return True
             log.warning(

@@ -1,6 +1,6 @@
 """Loads the user's code by name. A job only names code, and never contains any.
 
-A file may define a model and also call `train`. Loading this file for its model must not start another training, whose
+A file may define a model and also call `train`. Loading this file for its model must not start another run, whose
 workers would load the file again. So `train` and the like call `check_may_start` first. If a file is being loaded, the
 check stops its execution, and the worker uses what the file has defined so far.
 """
@@ -107,7 +107,7 @@ def load_object(name: str, access: Access, error: type[RequestError]) -> Any:
     access.check_code(origin, error)
     code_folder = (folder / origin).parent if origin.endswith(".py") else folder
     sources: dict[str, CodeFile] = {}
-    # The import will report an error.
+    # Ignore unreadable files here. The actual import reports the error.
     with suppress(OSError):
         scan = scan_imports(origin, folder)
         if not scan.mentions_sys_path:

@@ -159,6 +159,7 @@ class ColumnConverter:
             start, stop = (middle, stop) if matches else (start, middle)
         others = "dates such as 2024-12-31" if self.kind == "date" else "numbers"
         return DataError(
-            f"{place(start)}: column {self.name!r} holds {others}, but also {safe_repr(strings[start].as_py())}: correct "
-            "the cell, convert the column first, for example with pandas, or name it in `categories` or `ignore`"
+            f"{place(start)}: column {self.name!r} holds {others}, but also {safe_repr(strings[start].as_py())}: "
+            "correct the cell, convert the column first, for example with pandas, "
+            "or name it in `categories` or `ignore`"
         )

@@ -1,1 +1,1 @@
-"""The run directory: how a training writes it, and how it is read again."""
+"""The run directory: how training writes it, and how it is read again."""

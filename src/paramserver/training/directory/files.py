@@ -95,7 +95,7 @@ def new_run(job: Job) -> Iterator[Path]:
     for suffix in ("", *(f"-{n}" for n in range(2, 1000))):
         path = RUNS_FOLDER / f"{name}{suffix}"
         created_folders = missing_folders(path)
-        # Another process may have started in the same second.
+        # If the name is taken, try the next suffix: another process may have started in the same second.
         with wrap_disk_errors(path), suppress(FileExistsError):
             path.mkdir(mode=0o700, parents=True)
             break

@@ -33,7 +33,7 @@ class HistoryFile:
         self.unwritten = ""
 
     def create(self) -> None:
-        """Create the file. Its existence shows that a server has the job, see `RunDirectory.was_submitted`."""
+        """Create the file. Its existence shows that a server has the job; see `RunDirectory.was_submitted`."""
         with suppress(OSError):
             self._file.touch()
 

@@ -57,7 +57,7 @@ _RUN_FILES = frozenset(
 )
 _CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
 _LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|failure\.txt")
-#: A file that a killed process was writing, see `new_files.atomically`.
+#: A file that a killed process was writing; see `new_files.atomically`.
 _PARTIAL_FILES = re.compile(rf"\.({'|'.join(map(re.escape, _RUN_FILES))})\.[0-9a-f]{{16}}")
 
 
@@ -106,7 +106,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         self.job_id = new_job_id() if self.origin is None else self.origin.job_id
         #: The content of `job.json` as this attempt wrote it; empty before `begin`.
         self._job_text = ""
-        #: The job of this attempt, see `same_job`.
+        #: The job of this attempt; see `same_job`.
         self.identity = (self.origin or RunOrigin()).identity
         self._was_discarded = False
 
@@ -116,7 +116,8 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
             self._lock.close()
         else:
             if self._was_discarded:
-                # The server was still running during `discard`, and may have written to `state/` since.
+                # Delete `state/` again: the server was still running during `discard`, and may have written to it
+                # since.
                 self.delete_state()
             disk.delete_locked(self.path / LOCK_FILE, self._lock)
             remove_empty(self._created_folders)
@@ -258,7 +259,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         """Delete the copy of the training data that was written for worker processes. Each attempt writes its own."""
         shutil.rmtree(self.path / DATA_FOLDER / "source", ignore_errors=True)
         for file in (self.path / DATA_FOLDER).glob(f"source-*{SUFFIX}"):
-            # Windows cannot delete a file that is still mapped.
+            # Skip files that are still memory-mapped, which Windows cannot delete.
             with suppress(PermissionError):
                 file.unlink()
 
@@ -317,8 +318,8 @@ def _origin(path: Path) -> RunOrigin | None:
         return None
     except ValueError as error:
         raise RequestError(
-            f"{path / ORIGIN_FILE} is damaged, so the job of the run is not known: {error}. paramserver.load still reads "
-            "its model"
+            f"{path / ORIGIN_FILE} is damaged, so the job of the run is not known: {error}. paramserver.load still "
+            "reads its model"
         ) from None
     return origin if origin.job_id else None
 
@@ -339,6 +340,6 @@ def _lock(path: Path, wait_s: float) -> BinaryIO:
                 f"another process is training the run in {path}: wait for it to end, or stop it and try again"
             ) from None
         except OSError as error:
-            # Some cluster file systems are mounted without locks. That must not prevent training.
+            # Continue without the lock, because some cluster file systems are mounted without lock support.
             log.warning("%s cannot be locked, so do not start this run twice at once: %s", path, error.strerror)
         return file

@@ -60,7 +60,7 @@ def write_origin(run: Path, origin: RunOrigin, job: str = "") -> None:
     origin = origin._replace(folder=run.resolve().as_posix())
     signature = ""
     if job:
-        # Training in this process needs no key, so there may be none yet.
+        # Create the key if necessary. In-process training does not need one, so it may not exist yet.
         ensure_signing_key()
         signature = sign(_signed_text(job, origin))
     fields = origin._asdict() | {"identity": origin.identity._asdict(), "signature": signature}
@@ -78,7 +78,8 @@ def read_origin(run: Path) -> RunOrigin:
         fields = json.loads((run / ORIGIN_FILE).read_text(encoding="utf-8"))
         job, objects, length, name = RunIdentity(**fields["identity"])
         identity = RunIdentity(dict(job), dict(objects), dict(length), str(name))
-        # The length becomes part of the job even without a valid signature, and other keys could name code.
+        # Accept only the length keys: they are merged into the job even without a valid signature, and other keys could
+        # name code.
         if not all(key in LENGTH_KEYS and isinstance(n, int | float) for key, n in identity.first_length.items()):
             raise ValueError("first_length is not a number of epochs or steps")
         return RunOrigin(**fields | {"identity": identity})

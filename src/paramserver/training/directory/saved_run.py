@@ -29,7 +29,7 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
     Raises:
         RequestError: if there is no model yet.
     """
-    # A stopped attempt writes its parameters too.
+    # Prefer the saved parameters to a snapshot if the last attempt wrote them, as a stopped attempt also does.
     if not (folder / JOB_FILE).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):
         return read_saved(folder), None
     snapshots = newest_snapshots(folder / STATE_FOLDER)

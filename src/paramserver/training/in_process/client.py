@@ -120,7 +120,7 @@ class Training:
         session.runner.clock = self.controller.clock
         session.logs_failures = False
         task = asyncio.create_task(session.follow(worker_stream))
-        # The stream is in a reference cycle, so its socket would wait for the garbage collector.
+        # Release the memory's socket explicitly, because the stream is in a reference cycle and is freed late.
         task.add_done_callback(lambda _: setattr(worker_stream, "memory", None))
         return task
 
@@ -151,7 +151,7 @@ class Training:
 
     def tick(self) -> None:
         """Let the server check its deadlines."""
-        # Workers in this process are alive, but their heartbeats do not keep up with a simulated clock.
+        # Send a heartbeat for each worker, because their own heartbeats cannot keep up with a simulated clock.
         for name in self.sessions:
             self.feed(ev.Heartbeat(name))
         self.feed(ev.Tick())
@@ -187,7 +187,7 @@ def likely_steps(job: Job, total: int, parameters: int) -> int:
 
 
 class InProcessClient(AbstractContextManager["InProcessClient"]):
-    """Has the methods of `Client` that a training needs, and trains its job in the calling thread.
+    """Has the methods of `Client` that a training run needs, and trains its job in the calling thread.
 
     Use it as a context manager. The job trains while you iterate over `watch`.
 
@@ -235,7 +235,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
     def __exit__(self, *_: object) -> None:
         if self._state is not None:
             with closing(self._state):
-                # In a notebook, the thread that trains may still be running.
+                # Save only if training has stopped. In a notebook, the training thread may still be running.
                 if not self._loop.is_running():
                     self._state.save(self._training.controller)
         # After Ctrl-C in the user's code, several tasks end with KeyboardInterrupt, and the loop may stop once more.
@@ -247,7 +247,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
                 _run(self._loop, asyncio.wait(pending), self._training.guard)
         self._loop.close()
         if self._training.direct is not None:
-            # The controller is in reference cycles, so its memory would wait for the garbage collector.
+            # Free the memory now instead of waiting for the garbage collector: the controller is in reference cycles.
             self._training.controller.partition.store = None
             for session in self._training.sessions.values():
                 session.end()
@@ -271,11 +271,11 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         if self._task.done() or not self._first_step[0] or store is None:
             return -math.inf
         last = likely_steps(controller.job, engine.total_steps, store.layout.size)
-        # The first step may have compiled something.
+        # Exclude the first step from the timing if possible, because it may include compilation.
         first_step, since = self._first_step if self._first_step[0] < steps else (self._start_step, self._started_at)
         step_s = (now - since) / (steps - first_step)
         remaining_steps = max(0, last - steps)
-        # Worker processes would have to read the data again.
+        # Subtract the startup time, because worker processes would have to read the data again.
         startup_s = self._started_at - self._created_at
         return seconds_saved(remaining_steps, step_s, controller.job.data.shards, workers) - startup_s
 
@@ -286,7 +286,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
         is_over = False
         history = self._training.controller.history
         while not is_over:
-            # The job may be over before the first update, see `forecast`.
+            # The job may be over before the first update; see `forecast`.
             self._train_until_update()
             is_over = self._task.done()
             while True:
@@ -346,7 +346,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
             self._started_at = now
         if not self._first_step[0] and (steps := min(engine.clocks)) > self._start_step:
             self._first_step = steps, now
-        # Other deadlines do not apply: a debugger may stop the only worker for hours.
+        # Tick only for the job's time limit, not for other deadlines: a debugger may pause the worker for hours.
         if limit_s and training.controller.clock() >= engine.train_started + limit_s:
             training.tick()
         trial_s = LBFGS_TRIAL_DURATION_S if training.controller.job.optimizer.uses_line_search else TRIAL_DURATION_S
@@ -360,7 +360,7 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
     def _status(self) -> Status:
         status = describe_job(self._training.controller)
         if self._training.direct is not None:
-            # The only worker is the user's own thread, so its status and its traffic mean nothing to the user.
+            # Hide the worker's status and traffic, which are meaningless when the worker is the user's own thread.
             for name in ("workers", "bytes_received", "bytes_sent"):
                 status.ClearField(name)
         return Status(status)

@@ -47,7 +47,7 @@ class InProcessState:
         self._last_saved_state = snapshot.version, "" if snapshot.engine is None else snapshot.engine.phase
         snapshot = replay_log(directory, snapshot, load)
         if segments(directory.path, directory.tag):
-            # This process writes no log, so a server's log would have a gap after it.
+            # Fold the server's log into a snapshot and delete it. This process writes no log, so it would leave a gap.
             directory.save(snapshot)
             remove_segments(directory.path)
         return snapshot

@@ -1,1 +1,1 @@
-"""What a training returns: the result, the trained model, and warnings about what it has learnt."""
+"""What a training run returns: the result, the trained model, and warnings about what it has learnt."""

@@ -37,7 +37,7 @@ def open_test(job: Job, status: pb.StatusResponse, access: Access, model: Model 
 
 
 def in_data_units(status: pb.StatusResponse, theta: dict[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-    """Return the parameters of the job in a status as users get them, see `linear_units`."""
+    """Convert the parameters to the units of the original data, as users expect them; see `linear_units`."""
     job = Job.from_json(status.job_json)
     return to_data_units(job, encoding_of(job, status), theta) if needs_unit_conversion(job) else theta
 

@@ -1,4 +1,4 @@
-"""Warnings after a training that has probably learnt nothing, or less than it could; one function for each."""
+"""Warnings about a run that has probably learnt nothing, or less than it could. Each has its own function."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ from paramserver.wire.job.schema import NEEDED_BY_SEARCH, Job
 
 #: Number of final losses that must all exceed the first to count as a rise. One alone may be due to an unusual batch.
 FINAL_LOSS_COUNT = 10
-#: Rows of the training data whose predictions are compared.
+#: Number of training rows that are sampled to check whether all predictions are the same.
 SAMPLE_ROWS = 1000
-#: Training data with more values are not read again.
+#: The prediction check rereads the training data, so it is skipped if the data has more values than this.
 MAX_REREAD_VALUES = 1 << 21
 
 #: The topic of the warning of `still_falling`, by which a log filter can recognise it.
@@ -44,8 +44,8 @@ LOW_LOSS_FRACTION = 0.05
 MIN_LOSS_DROP = {"linear": 0.005, "other": 0.01}
 #: With fewer steps than this, a network's loss is compared between the two halves of the run.
 SHORT_RUN_STEPS = 50
-#: A model also lowers its loss by memorising noise. That explains a fall of features / rows every `MEMORISATION_EPOCHS`,
-#: at most `MAX_MEMORISATION` times. The numbers were chosen on public tables of many sizes.
+#: A model also lowers its loss by memorising noise. We attribute a relative drop of features / rows to this for every
+#: `MEMORISATION_EPOCHS` epochs, up to `MAX_MEMORISATION` times. These values were tuned on public tables of many sizes.
 MEMORISATION_EPOCHS = 30
 MAX_MEMORISATION = {"linear": 0.25, "other": 3.0}
 
@@ -56,8 +56,8 @@ def not_converged(job: Job, status: Status) -> str:
     if not job.optimizer.uses_line_search or status.cause != "steps":
         return ""
     return (
-        f"lbfgs has not found the minimum after {steps} steps: set {_longer_run_setting(job, steps)}, or a higher penalty l2 "
-        "in the options of the model"
+        f"lbfgs has not found the minimum after {steps} steps: set {_longer_run_setting(job, steps)}, or a higher "
+        "penalty l2 in the options of the model"
     )
 
 
@@ -89,11 +89,11 @@ def _last_losses(history: Sequence[Point], is_linear: bool) -> tuple[float, floa
     losses = np.array([point.loss for point in history])
     epochs = int(history[-1].epoch + 1e-6)
     if epochs >= 3:
-        # All whole epochs have the same rows, so their mean losses are free of the noise of batches.
+        # Average the losses per epoch. Every complete epoch covers the same rows, so this removes the batch noise.
         whole = losses[: round(len(losses) * epochs / history[-1].epoch)]
         losses = np.array([part.mean() for part in np.array_split(whole, min(len(whole), epochs))])
     elif len(losses) < SHORT_RUN_STEPS and not is_linear:
-        # Noise would hide the fall within a quarter, and a network hardly converges so soon.
+        # Compare halves instead: noise would hide the drop within a quarter, and a network rarely converges this soon.
         before, last = np.array_split(losses, 2)
         return before.mean(), last.mean(), 0.0
     count = max(1, len(losses) // 4)
@@ -120,12 +120,13 @@ def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -
     if len(history) < 2 or job.privacy is not None:
         return ""
     count = min(FINAL_LOSS_COUNT, len(history) // 2)
-    # A model begins at the mean label of its first batch, so the loss of a tiny first batch is too low.
+    # With tiny batches, use the highest of the first few losses as the baseline. A model is initialised to the mean
+    # label of its first batch, so the very first loss is misleadingly low.
     is_tiny = 0 < job.data.batch_size < FINAL_LOSS_COUNT
     first = max(point.loss for point in history[: count if is_tiny else 1])
     last = history[-count:]
-    # After a warm start, the first loss is already low, and other batches may have slightly higher losses. After only
-    # a few steps, a small difference is noise.
+    # Require a large rise after a warm start, where the first loss is already low, and in a short run, where a small
+    # difference is just noise.
     margin = abs(first) if job.task.start or len(history) < 2 * FINAL_LOSS_COUNT else 0.0
     if min(point.loss for point in last) <= first + margin:
         return ""
@@ -167,16 +168,16 @@ def after_training(
     theta: Mapping[str, NDArray[Any]],
     access: Access,
 ) -> dict[str, str]:
-    """Return all warnings about a training that has ended, by topic."""
+    """Return all warnings about a finished run, keyed by topic."""
     # Each key of an embedding table is a feature.
     keys = sum(values.size for name, values in theta.items() if name.endswith(".keys"))
     features = keys or encoding_of(job, status).features
     warnings = {"not_converged": not_converged(job, status), "has_risen": loss_has_risen(job, status.stats, history)}
     if not warnings["has_risen"]:
         warnings[STILL_FALLING] = still_falling(job, status, history, best, features)
-    # These warnings would also explain poor predictions.
+    # Check the predictions only if there is no warning yet, since any of the above would explain poor predictions.
     if not any(warnings.values()):
-        # The data may exist only on other machines, or be read differently there.
+        # Skip the check on errors: the data may exist only on other machines, or be read differently there.
         with suppress(ParamserverError, OSError):
             warnings["same_prediction"] = same_prediction(*_sample_predictions(job, status, model, theta, access))
     warnings["rows_removed"] = rows_removed(job, status)

@@ -1,4 +1,4 @@
-"""Draws the losses of trainings with matplotlib, for `paramserver.plot` and for results in a notebook."""
+"""Draws the losses of training runs with matplotlib, for `paramserver.plot` and for results in a notebook."""
 
 from __future__ import annotations
 
@@ -133,5 +133,5 @@ def moving_average(values: NDArray[Any]) -> NDArray[Any]:
     """Return the moving average of the values."""
     radius = max(1, round(len(values) * _SMOOTHING_FRACTION / 2))
     window = np.ones(2 * radius + 1)
-    # At the ends, the average has fewer values.
+    # Divide by the actual number of values in the window, which is smaller near both ends.
     return np.convolve(values, window, "same") / np.convolve(np.ones(len(values)), window, "same")

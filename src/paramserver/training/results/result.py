@@ -1,4 +1,4 @@
-"""The result of a training."""
+"""The result of a training run."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ class Result:
     Attributes:
         status: `done`, or `stopped` if a client stopped the job. The file `result.json` can also say `failed` or
             `interrupted`.
-        cause: why the job ended, for programs: `steps`, `converged`, `stalled` (the optimizer found no lower loss),
+        cause: a machine-readable cause: `steps`, `converged`, `stalled` (the optimizer found no lower loss),
             `target`, `validation` (early stopping), `time`, `request` (a client stopped it) or `interrupt` (Ctrl-C).
         reason: why the job ended, in one sentence.
         theta: the parameters by name. If the job has validation data, those with the best validation score. For a
-            PyTorch module, this is its whole `state_dict`. Those of a built-in linear model apply to the data as it is.
+            PyTorch module, this is its whole `state_dict`. A built-in linear model's weights apply to unscaled data.
         history: one named tuple for each step that all shards have finished, with the fields `step`, `version`,
             `seconds`, `loss`, `samples` and `epoch`.
         metrics: metrics on the test data, with names that start with `test_`; empty if the job has no test data.
@@ -75,9 +75,9 @@ class Result:
             was changed after about 120 steps.
         best: the validation of the parameters in `theta`, which says what epoch they come from; None without validation
             data.
-        platforms: system, versions and arithmetic of the workers; one entry unless they computed differently.
-        unrepeatable: set if workers computed differently, so that the bits of `theta` cannot be repeated although the
-            mode promises that. It says how they differ, see docs/guarantees.md#the-same-bits.
+        platforms: the workers' system, versions and floating-point behaviour; one entry unless these differ.
+        unrepeatable: set if workers computed differently, so that `theta` is not bitwise reproducible although the
+            mode promises that. It says how the workers differ; see docs/guarantees.md#the-same-bits.
     """
 
     job: Job
@@ -121,7 +121,7 @@ class Result:
 
     @property
     def coefficients(self) -> Any:
-        """The weights of a linear model by the name of the feature, see `TrainedModel.coefficients`."""
+        """A linear model's weights, keyed by feature name; see `TrainedModel.coefficients`."""
         return self._require_model().coefficients
 
     @property
@@ -130,11 +130,11 @@ class Result:
         return self._require_model().classes
 
     def evaluate(self, data: Any) -> dict[str, float]:
-        """Return the scores on data with labels, see `TrainedModel.evaluate`."""
+        """Return the scores on data with labels; see `TrainedModel.evaluate`."""
         return self._require_model().evaluate(data)
 
     def predict(self, x: Any) -> NDArray[Any]:
-        """Return the predicted label of each row of new data, see `TrainedModel.predict`."""
+        """Return the predicted label of each row of new data; see `TrainedModel.predict`."""
         return self._require_model().predict(x)
 
     def predict_proba(self, x: Any) -> NDArray[Any]:
@@ -142,7 +142,7 @@ class Result:
         return self._require_model().predict_proba(x)
 
     def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
-        """Return the best items for a user, see `TrainedModel.recommend`."""
+        """Return the best items for a user; see `TrainedModel.recommend`."""
         return self._require_model().recommend(user, n, exclude)
 
     def save(self, folder: str | Path) -> None:
@@ -214,8 +214,8 @@ def read_result(run: Path, job: Job, model: Model) -> Result:
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise RequestError(
-            f"the run in {run} is finished, but its files cannot be read: {error}. Delete its {RESULT_FILE} to write them "
-            "again from the last snapshot"
+            f"the run in {run} is finished, but its files cannot be read: {error}. Delete its {RESULT_FILE} to write "
+            "them again from the last snapshot"
         ) from None
 
 

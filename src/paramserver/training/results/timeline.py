@@ -1,4 +1,4 @@
-"""What each worker did during a training, also in the Trace Event Format of Chrome. This module only calculates."""
+"""Pure functions that summarise what each worker did during a run, and convert it to Chrome's Trace Event Format."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def _events(timeline: Sequence[Span], deaths: Sequence[Death]) -> Iterator[dict[
 
 
 def _bar(name: str, row: int, start_s: float, end_s: float, **details: object) -> dict[str, Any]:
-    # Whole nanoseconds, because viewers drop steps that overlap by a rounding error.
+    # Round to whole nanoseconds, because viewers drop steps that overlap by a rounding error.
     start = round(start_s * 1e9)
     end = round(end_s * 1e9)
     # The format counts in microseconds.

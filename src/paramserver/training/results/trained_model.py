@@ -69,7 +69,7 @@ log = logging.getLogger(__name__)
 BLOCK_ROWS = 1 << 14
 #: `recommend` ranks an item as if it had this many more ratings at the mean.
 PRIOR_RATING_COUNT = 20
-#: The guarantee of a private model, for readers without paramserver.
+#: Records a private model's privacy guarantee in a form that can be read without paramserver.
 PRIVACY_FILE = "privacy.json"
 #: The files of a saved model. Its own code is in `model-HASH.pickle`.
 _MODEL_FILE_PATTERN = re.compile(
@@ -81,12 +81,13 @@ _MODEL_FILE_PATTERN = re.compile(
     )
 )
 
-#: In JSON: the user and the password of a URL, and the query of a URL of a cloud storage, which may hold a token.
+#: These patterns match, in JSON text, a URL's user name and password, and a cloud storage URL's query string, which may
+#: hold a token.
 _URL_CREDENTIALS = re.compile(
     r'(?<=://)(?!(?<=hdfs://)[\w.-]+:\d+/)[^"/:]*:[^"?\s]*@|(?:(?<=\+http://)|(?<=\+https://))[^"/?]*@'
 )
 _URL_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|az|hdfs|hf|fsspec\+\w+)://[^"]*?)\?[\w&.-]+=[^"]*')
-#: Anywhere in a file: the password of a URL, which is not a port, and a part of a query that looks like a token.
+#: These patterns match, in any file, a URL's password (but not a port) and query parameters that look like tokens.
 _SECRET_PATTERNS = (
     re.compile(rb"://[\w.%@-]*:(?!\d{2,5}/)[!-9;-~]+@"),
     re.compile(rb"[?&]([\w-]{1,30}[_-])?(?i:sig|signature|token|key|password)=[\w%]{4}"),
@@ -116,7 +117,7 @@ class TrainedModel:
             job, encoding, theta = redact_private_model(SavedModel(job, encoding, theta))
         self.model = model
         self.job = job
-        #: The parameters by name. Those of a built-in linear model apply to the data as it is, without scaling.
+        #: The parameters by name. A built-in linear model's weights apply to the original, unscaled features.
         self.theta = theta
         self._encoding = encoding
 
@@ -131,7 +132,7 @@ class TrainedModel:
         return SavedModel(self.job, self._encoding, self.theta)
 
     def with_classes(self, labels: NDArray[Any]) -> TrainedModel:
-        """Return this model with other labels for its classes."""
+        """Return a copy of this model with different class labels."""
         stats = deepcopy(self._encoding.stats)
         del stats.labels[:], stats.names[:]
         stats.classes = len(labels)
@@ -177,7 +178,7 @@ class TrainedModel:
         """
         predicted = np.concatenate([*self._call("predict", x)])
         if self._encoding.stats.label_is_column and predicted.ndim == 1:
-            # Otherwise, `y - predicted` would compare every label with every prediction.
+            # Return a column, like the labels. Otherwise `y - predicted` would broadcast to an (n, n) matrix.
             predicted = predicted[:, None]
         classes = self.classes
         if not len(classes) or predicted.dtype.kind not in "biu":
@@ -201,7 +202,7 @@ class TrainedModel:
         """Return the items that a matrix factorization rates highest for a user, the best first.
 
         The first of the two columns of the training data names the users, and the second one the items. An item with
-        few ratings may score well by chance, so it is ranked as if it had `PRIOR_RATING_COUNT` more ratings at the mean.
+        few ratings may score well by chance, so it is ranked as if it had `PRIOR_RATING_COUNT` more average ratings.
 
         Args:
             user: a user of the training data.
@@ -242,7 +243,7 @@ class TrainedModel:
 
     @property
     def coefficients(self) -> Any:
-        """The weights of a linear model by the name of the feature, with the `intercept` as the last one.
+        """A linear model's weights, keyed by feature name, with the `intercept` last.
 
         The weights apply to the original, unscaled features. If the model has one output, the result is a pandas
         Series, named after the label or the second of two classes. Otherwise, it is a DataFrame with a column for
@@ -316,7 +317,7 @@ class TrainedModel:
             self._write(folder)
             _warn_of_secrets(folder)
             if target.exists():
-                # Whatever happens, one of the two models is complete.
+                # Move the old model aside instead of deleting it, so that a complete model exists at all times.
                 target.rename(old)
             folder.rename(target)
         except OSError as error:
@@ -400,7 +401,7 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
     Raises:
         OSError, RequestError: if it cannot be written.
     """
-    # A saved model is passed on to others.
+    # Redact the credentials in URLs, because saved models are shared with other people.
     write_text(folder / JOB_FILE, _redacted_job_text(saved.job))
     write_text(folder / DATA_FILE, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
     if arrays := saved.encoding.scaling_tensors:
@@ -409,7 +410,7 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
 
 
 def _warn_of_secrets(folder: Path) -> None:
-    """Make a saved model private if it has a secret. Refusing to save could lose the result of a long training."""
+    """Warn and restrict the permissions if a saved model contains a secret. Refusing to save could lose a long run."""
     content = b""
     for file in (folder / JOB_FILE, *folder.glob(f"*{session_objects.SUFFIX}")):
         with file.open("rb") as opened:
@@ -475,7 +476,7 @@ def load(
                 f"not loaded. If you trust it, set {KEY_VARIABLE} to the key of the machine that saved it, or in "
                 "Python, pass the class: load(…, model=MyModel)"
             )
-        # The signed job, which may differ from the one that was read before.
+        # Use only the signed job from here on: the file may have changed since it was first read.
         task = record.job.task
         if record.origin.base:
             access = Access.unrestricted(Path(record.origin.base))

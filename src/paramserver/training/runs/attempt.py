@@ -82,7 +82,7 @@ class TrainingAttempt:
     def __init__(self, job: Job, directory: RunDirectory | None, access: Access) -> None:
         #: The job with the project files that are sent to workers. They are sent again if the server loses the job.
         self.sent = job.in_folder(access.base)
-        # `result.job` can be trained again from another working directory.
+        # Drop the archive but keep the folder, so that `result.job` can be trained again from any working directory.
         self._job = self.sent.with_archive("", b"")
         self._directory = directory
         self.job_id = directory.job_id if directory else new_job_id()
@@ -160,7 +160,7 @@ class TrainingAttempt:
         return state
 
     def adopt_state(self, state: Path) -> None:
-        """Make a state directory name only the code of this call. That matters because workers are unrestricted."""
+        """Replace the stored job with this call's job, so that the unrestricted workers run only this call's code."""
         if any(job_id != self.job_id for job_id, _ in stored_jobs(state)):
             raise RequestError(f"{state} has the state of another job: move it out of the run directory")
         continue_in(state, with_partitions(self.sent, stored_partitions(state)))
@@ -199,7 +199,7 @@ class TrainingAttempt:
         servers = self._job.server.partitions
         state = self.prepare(workers)
         with self.naming_full_disk(), ExitStack() as stack:
-            # Without a state directory, the job ends with its server.
+            # Use a temporary state directory, so that the job survives a server restart.
             if self._directory is None and self._job.server.durability != "none":
                 state = stack.enter_context(TemporaryFolder()) / STATE_FOLDER
             cluster = LocalCluster(workers, logs, self._access.base, state, restarts, transport, servers, True)
@@ -209,7 +209,7 @@ class TrainingAttempt:
                 on_start(cluster)
             if dashboard:
                 stack.enter_context(run_dashboard(cluster.address))
-            # Otherwise, the first worker to join would read the data of all shards.
+            # Wait for all workers before submitting. Otherwise the first to join would read every shard's data.
             cluster.wait_for_workers(client)
             return self.run(client, progress)
 
@@ -239,12 +239,12 @@ class TrainingAttempt:
         try:
             self._pull(client)
         except NotReady as error:
-            # A job can be stopped before it has parameters.
+            # This is an error only for a finished job: a stopped job may not have had any parameters yet.
             if status.state == "done":
                 raise JobLost(f"the job is done, but its parameters are lost: {error}") from None
         if status.state == "done" and View(status).step == self._resumed_step:
             log.warning("the job had ended already, so nothing was trained now: this is its result")
-        # The parameters are here, so the result does not depend on the server any more.
+        # The timeline is optional. The parameters are already fetched, so a server error must not fail the run.
         with suppress(ParamserverError):
             timeline, deaths = client.timeline()
             self._update_result(timeline=timeline, deaths=deaths)
@@ -329,7 +329,7 @@ class TrainingAttempt:
     ) -> Status:
         for number, update in enumerate(updates):
             if not number:
-                # The server sends the part of the history that is still valid.
+                # Clear the local history, because the server resends the part that is still valid.
                 self._update_result(history=[], validations=[])
                 if self._directory:
                     self._directory.history.clear()
@@ -340,7 +340,7 @@ class TrainingAttempt:
             )
             self._update_result(staleness=dict(sorted(status.staleness.items())))
             for worker in status.workers:
-                # If the job fails, its reason says this too.
+                # Log each refusal once. Skip it if the job has failed, since the failure reason already includes it.
                 if worker.state == "failed" and worker.name not in self._refusing_workers and not status.failure:
                     self._refusing_workers.add(worker.name)
                     log.warning("worker %s takes no part: %s", worker.name, worker.failure)
@@ -360,7 +360,7 @@ class TrainingAttempt:
             result.validations.extend(update.validations)
             if self._directory:
                 self._directory.history.append(update.points, update.validations)
-            # Workers can add notes during training.
+            # Refresh the data description whenever workers have added notes, which can happen during training.
             is_new = result.data is None or len(status.stats.notes) > len(result.data.stats.notes)
             if is_new and status.HasField("stats"):
                 data = TrainingData.of(status)
@@ -378,7 +378,7 @@ class TrainingAttempt:
             if ctrl_c.is_pressed:
                 stop_reason = "stopped with Ctrl-C"
             if stop_reason and status.state not in FINAL_STATES:
-                # The job may have ended in the meantime.
+                # Tolerate a failed stop request: the job may have ended in the meantime.
                 with suppress(NotReady, NotSaved):
                     client.stop(stop_reason, interrupt=ctrl_c.is_pressed)
             # Open the test data early, to find errors in them before hours of training. After the end of the job the

@@ -38,7 +38,8 @@ log = logging.getLogger(__name__)
 #: How long a rank waits for rank 0 to start or to answer. Launchers may start it last.
 LEADER_TIMEOUT_S = 300
 
-#: Rank 0 deletes the outcome of an earlier attempt when it starts. An outcome that outlasts this time is current.
+#: How long other ranks ignore a result or failure file that existed when they started. Rank 0 deletes stale files at
+#: startup, so a file that is still there after this time is current.
 STALE_OUTCOME_GRACE_S = 20.0
 
 #: Files in the run directory: the server's address, the key, the addresses of the rendezvous, and rank 0's error.
@@ -90,14 +91,14 @@ class Launch(NamedTuple):
             own_key()
             return read_text(Path(configured[1:])).strip() if configured.startswith("@") else configured
         if self.group and self.group.server:
-            # Ranks without a shared disk have only the job in common.
+            # Derive the key from the job, which is all that ranks without a shared disk have in common.
             return derive_key(f"run {self.name} {job.model_copy(update={'versions': {}, 'project': ''}).to_json()}")
         return derive_key(f"run in {self.run.resolve()}")
 
 
 @contextmanager
 def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
-    """Yield the leader of a run. At the end, tell the other ranks, unless it was interrupted: they then wait for it."""
+    """Yield the run's leader, and tell the other ranks when the run ends. After an interruption, they keep waiting."""
     group = launch.group or Group()
     run = launch.run
     is_local = group.is_on_one_machine and not launch.hosts
@@ -160,7 +161,7 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
         check_usable(run)
         make_private(run)
         (run / LOGS_FOLDER).mkdir(mode=0o700, exist_ok=True)
-        # The owner of the directory chooses the key and the server, and could run any code here.
+        # Refuse another user's directory: its owner controls the key and the server, and could run any code here.
         if not all(is_own_folder(folder.stat()) for folder in (run, run / LOGS_FOLDER)):
             raise RequestError(f"run directory {run} belongs to another user; choose a new one")
 
@@ -175,7 +176,8 @@ def follow(launch: Launch, job: Job, base: Path, is_done: Callable[[], bool]) ->
             raise JobFailed(f"rank 0 has failed: {failure}")
         if read_text(run / RESULT_FILE) != old[RESULT_FILE]:
             return result_entry(run, "status") in ("done", "stopped")
-        # A script that is done runs again, and may find that its data has changed.
+        # For a script, trust an old result only after the grace period: a finished script is run again, and may find
+        # that its data has changed.
         return (is_late or not job.is_script) and result_entry(run, "status") == "done" and is_done()
 
     with Rank(launch.member(), locate, run, base, group.world_size, launch.restarts) as rank:

@@ -25,7 +25,7 @@ from paramserver.training.train_call import check_model, warn_of_idle_workers
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 
-#: On a network disk, other machines may see a new file only after this time.
+#: How long a new file on a network disk may take to become visible to other machines.
 _FILE_VISIBILITY_DELAY_S = 60.0
 
 
@@ -40,7 +40,7 @@ def launch_job(
     """
     _check_launchable(job, launch)
     if launch.group and launch.group.rank:
-        # This loads the model, which takes time and memory that a rank seldom needs to spend.
+        # Fill in the defaults lazily: it loads the model, which costs time and memory and is rarely needed here.
         completed_job = cache(partial(complete, job, Access.unrestricted(base)))
         follow(launch, job, base, lambda: is_finished(launch.run, completed_job()))
         return None

@@ -29,7 +29,8 @@ from paramserver.worker.supervision import WorkerSupervisor
 
 log = logging.getLogger(__name__)
 
-#: What stays in `state/`: the saved states, the server's port, and its count of starts. The rest may name other jobs.
+#: The entries that are kept in `state/`: the saved states, the server's port and its start count. Other entries may
+#: refer to other jobs.
 _KEPT_FILES = re.compile(rf"loops|port|server\.json|{FOLDER_LOCK}")
 
 
@@ -122,7 +123,7 @@ def _record_attempt(directory: RunDirectory, job: Job) -> Iterator[None]:
         result = {"status": "failed" if isinstance(error, Exception) else "interrupted", "reason": str(error)}
         raise
     finally:
-        # The script has saved its own results, so a full disk is no failure.
+        # Ignore write errors such as a full disk, because the script has already saved its own results.
         with suppress(RequestError):
             directory.finish({}, result)
 

@@ -81,7 +81,7 @@ def numbered_run(first: Path, job: Job, name: str) -> Path:
         return first if number == 1 else first.with_name(f"{first.name}-{number}")
 
     runs: list[Path] = []
-    # `open_run` reports a directory that is damaged.
+    # Stop at a damaged directory, and leave it to `open_run` to report the error.
     with suppress(OSError, ValueError):
         while read_origin(path(len(runs) + 1)):
             runs.append(path(len(runs) + 1))
@@ -137,7 +137,7 @@ def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:
     }
     for key in LENGTH_KEYS:
         first, second = (getattr(job.train, key) for job in jobs)
-        # If the lengths have different units, the server compares their numbers of steps.
+        # Allow a longer run. Also allow a switch between epochs and steps, which the server checks by step count.
         if None in (first, second) or second > first:
             ignored_keys.add(f"train.{key}")
     display_names = {"task.use": "the model", "data.source": "the data"}

@@ -44,7 +44,7 @@ class ServerAttempt(TrainingAttempt):
     `name` is the name of the job on the server; empty for the default.
     """
 
-    #: Ctrl-C stops the job and prints how to fetch the parameters, see `train`.
+    #: Ctrl-C stops the job and prints how to fetch the parameters; see `train`.
     _returns_on_ctrl_c = False
 
     #: Set before the job is submitted.
@@ -53,7 +53,7 @@ class ServerAttempt(TrainingAttempt):
     def __init__(self, job: Job, directory: RunDirectory | None, access: Access, name: str = "") -> None:
         super().__init__(job, directory, access)
         self._name = name
-        #: The server has continued the job, and the next update says from which step.
+        #: Whether the server has just resumed the job. The next update then gives the step at which it resumed.
         self._has_continued = False
         self._is_submitted = directory is not None and directory.was_submitted
         #: Whether to log idle workers, which happens once, and missing sites. The progress view shows both itself.
@@ -82,7 +82,7 @@ class ServerAttempt(TrainingAttempt):
         if self._directory and self._directory.is_on_server:
             client.follow(self.job_id)
         elif not self._is_submitted:
-            # The id must be on disk before a server has the job.
+            # Record the attempt before submitting, so that the job id is on disk by the time the server has the job.
             self.begin(None)
 
     def train(self, client: Client, progress: Progress | None) -> Result:
@@ -128,7 +128,8 @@ class ServerAttempt(TrainingAttempt):
                     continue
                 if directory is None:
                     raise
-                # Without a snapshot, a server that crashes early every time would start the job again and again.
+                # Resubmit only from a snapshot. Otherwise a server that always crashes early would restart the job
+                # forever.
                 if not directory.has_snapshot:
                     self._check_private(str(error))
                     raise JobLost(f"{error}. To start from the beginning, {CONTINUE_ADVICE}") from None
@@ -155,7 +156,8 @@ class ServerAttempt(TrainingAttempt):
             return False
         if client.resume(self.sent, self.job_id, directory.state, name=self._name):
             if self._job.privacy is not None:
-                # The server sends no newer copies. Continuing from this one later would repeat steps with new noise.
+                # Delete the local snapshot. It is never updated for a private job, so resuming from it later would
+                # repeat steps with new noise.
                 directory.delete_state()
             self._has_continued = True
             return True
@@ -187,14 +189,15 @@ class ServerAttempt(TrainingAttempt):
             elif update.status.reason != reason:
                 reason = update.status.reason
                 previous_position = queue_position
-                # The reason names the step of the running job, so it changes much more often than the queue.
+                # Log only when the queue changes. The reason includes the running job's step, so it changes far more
+                # often.
                 queue_position = self._jobs_ahead() or (reason,)
                 if queue_position != previous_position:
                     log.warning("job %s waits for its turn: %s", update.status.name, reason)
 
     def _jobs_ahead(self) -> tuple[str, ...]:
         """Return the ids of the unfinished jobs before this one in the queue."""
-        # `watch` handles a server that does not answer, or that no longer has the job.
+        # Ignore errors here: `watch` handles a server that is unreachable or has lost the job.
         with suppress(ParamserverError, ValueError):
             queue = [job.job_id for job in self._client.jobs() if job.state not in FINAL_STATES]
             return tuple(queue[: queue.index(self.job_id)])

@@ -27,7 +27,7 @@ from paramserver.wire.job.schema import Job
 
 log = logging.getLogger(__name__)
 
-#: How long a client that ends waits for a copy that it has cancelled.
+#: How long an exiting client waits for a cancelled copy to stop.
 CANCEL_TIMEOUT_S = 10.0
 
 #: Copies take at most this share of the tensor bytes that the server exchanges with its workers.
@@ -58,7 +58,7 @@ class CopyBudget:
         count = status.bytes_shared + sum(
             each.bytes_received + each.bytes_sent for each in status.partitions or [status]
         )
-        # The server counts only connected workers, so the number falls when one leaves.
+        # Ignore decreases. The server counts only connected workers, so the total drops when a worker leaves.
         self._traffic += max(0, count - self._last_count)
         self._last_count = count
 
@@ -113,7 +113,8 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         finally:
             self._is_cancelled = True
             if self._thread is not None:
-                # A signal can interrupt gRPC while it holds a lock that the copy needs. The client must still end.
+                # Cancel from a daemon thread with a timeout, so that the client can always exit. A signal may have
+                # interrupted gRPC while it held a lock that the copy needs.
                 cancelling = threading.Thread(target=self._cancel, name="cancel-copy", daemon=True)
                 cancelling.start()
                 cancelling.join(CANCEL_TIMEOUT_S)
@@ -174,7 +175,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         except Exception as failure:
             error = from_rpc_error(failure, self._client.address) if isinstance(failure, grpc.RpcError) else failure
             self._last_copied_state = (0, "")
-            # These errors are temporary, or `watch` reports them.
+            # Do not warn about errors that are transient or that `watch` reports.
             if not self._is_cancelled and not isinstance(error, Busy | JobLost | NotReady | Unreachable):
                 self._warn(
                     f"no recent copy of the server's snapshot is kept in {self._state}: {error}; training continues"
@@ -206,7 +207,7 @@ def _save(state: Path, snapshots: list[Snapshot]) -> None:
         common = None if stored is None or len(snapshots) == 1 else stored.version
         # Write the coordinator's snapshot last, so that the other parts exist whenever it does.
         for directory, snapshot in reversed(list(zip(directories, snapshots, strict=True))):
-            # The log of an earlier local run does not continue this snapshot.
+            # Delete the write-ahead log of any earlier local run, because it does not follow on from this snapshot.
             remove_segments(directory.path)
             if common is not None:
                 # Called to load the versions that the files hold.

@@ -220,7 +220,7 @@ class Arguments:
         names: dict[tuple[str, str], str] = {}
         for (section, key), value in self._objects.items():
             name = f"{session_objects.PREFIX}{_name_of(section, key, value)}"
-            # Two classes may have the same name.
+            # Add a suffix if the name is taken, since two classes may have the same name.
             names[section, key] = f"{name}-{len(names)}" if name in names.values() else name
         return names
 
@@ -305,7 +305,7 @@ class Arguments:
             self._objects.pop((section, key), None)
             return
         self._objects[section, key] = value
-        # Replaced by a name before the job is used.
+        # Set a placeholder, which is replaced with the object's name before the job is used.
         self._section(section)[key] = "?:?"
 
     def _hold_out(self, shares: Mapping[str, float]) -> None:
@@ -316,7 +316,7 @@ class Arguments:
                     f"{name} is {share:g}; a share of the rows between 0 and 1 is expected, such as {name}=0.2, or data"
                 )
         if ("data", "source") not in self._objects:
-            # Only sites hold out rows of their files. A job without sites refuses a share.
+            # Pass the shares on in the job. Only sites can hold out rows from files, so other jobs are refused later.
             self._section("data").update(shares)
             return
         seed = self._section("train").get("seed", 0)
@@ -389,7 +389,7 @@ class Arguments:
                 "the options of the model and the keys of a job file, which help(paramserver.train) lists"
             )
         kind = SECTIONS[SECTION_OF[key]].model_fields[key].annotation
-        # Column names can be numbers.
+        # Convert numeric column names to strings.
         if kind is str and isinstance(value, int):
             value = str(value)
         elif kind == list[str] and isinstance(value, list):
@@ -410,7 +410,7 @@ class Arguments:
             self._objects["task", "start"] = named_arrays(start)
         except ValueError as error:
             raise ModelError(f"start: {error}") from None
-        # The defaults are those of a job without an earlier model.
+        # Leave the key empty, so that the defaults are chosen as if there were no earlier model.
         self._section("task")["start"] = ""
 
     def _with_names(self, names: Mapping[tuple[str, str], Any]) -> Job:
@@ -471,7 +471,7 @@ def _job_key_of_method(argument: str, value: Any) -> tuple[str, str] | None:
     """Return section and key of a method that is given as a class or an object; None if the value is something else."""
     for key, needed in METHODS.items():
         section, _, name = key.partition(".")
-        # Dicts and optax optimizers, which are tuples, also have an `update` function.
+        # Exclude dicts and optax optimizers (which are tuples), even though they have an `update` method too.
         if argument == (section if name == "name" else name) and not isinstance(value, dict | tuple):
             return (section, name) if all(callable(getattr(value, each, None)) for each in needed) else None
     return None

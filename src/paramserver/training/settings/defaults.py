@@ -3,7 +3,7 @@
 `fill_in` is the only place where this happens. It chooses shards, batches and the optimizer. For a built-in model, it
 asks `tabular.recipes` for the penalty and the scaling, and `tabular.solvers` for the method and the length.
 
-These defaults apply to every way to start a training: `train`, a job file, the command line, the estimators, and
+These defaults apply to every way of starting a run: `train`, a job file, the command line, the estimators, and
 the modules for PyTorch and JAX. Servers and workers know only the defaults of the format, which never change.
 """
 
@@ -86,7 +86,7 @@ def fill_in(
     data = sections["data"]
     optimizer = sections.setdefault("optimizer", {})
     data.setdefault("batch_of", "step")
-    # A file on this machine has at most the rows of one site.
+    # With sites, treat the row count as unknown, because a local file holds at most one site's rows.
     rows = 0 if data.get("sites") else rows
     use = solvers.choose_problem(sections, use, access.base, is_sparse, earlier)
     if optimizer.get("name") == "lbfgs":
@@ -95,7 +95,7 @@ def fill_in(
         sections.setdefault("train", {}).setdefault("dtype", "float64")
     custom = _custom_model(model, sections["task"].get("options", {}), access) if use == "own" else None
     _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(custom) else 1)
-    # Every shard needs a row.
+    # Make the batch large enough to give every shard at least one row.
     step_batch_size = max(BATCH_SIZE, positive_or_zero(data["shards"]))
     data.setdefault("batch_size", step_batch_size if data["batch_of"] == "step" else BATCH_SIZE)
     solvers.choose_steps(sections, use, rows, access.base)
@@ -145,7 +145,7 @@ def _choose_optimizer(sections: Sections, use: str, custom: Any) -> None:
         optimizer["name"] = solvers.default_optimizer(sections, use) if use in BUILT_IN else custom_default
         _check_options(use, optimizer)
     elif is_custom(str(optimizer["name"])) and optimizer.keys() < OptimizerSection.model_fields.keys():
-        # The job itself cannot tell an option that is set to its default from one that is left out.
+        # Check this here, because a `Job` cannot tell an option that is set to its default from an omitted one.
         for option in sorted({*optimizer} & ALL_OPTIONS):
             raise JobError(f"{option} = {optimizer[option]} has no meaning for your own optimizer: set it in the class")
     name = optimizer["name"]

@@ -60,7 +60,7 @@ def examples_digest(examples: Examples) -> str:
         return object_digest(examples)
     rows = np.unique(np.linspace(0, len(examples) - 1, SAMPLE_SIZE, dtype=np.int64))
     samples = set()
-    # Training reports what is wrong with an example.
+    # Ignore unreadable examples here. Training reports them later.
     with suppress(Exception):
         for _ in range(2):
             samples.add(object_digest(tree_leaves(examples.read_seeded(rows))))
@@ -94,7 +94,7 @@ class _Digests:
         elif type(value) in (list, tuple):
             yield from value
         elif isinstance(value, set | frozenset):
-            # The order of a set differs between processes.
+            # Sort the digests, because a set's iteration order differs between processes.
             yield from sorted(map(self.of, value))
         elif type(value) in (dict, MappingProxyType):
             yield from (part for key in sorted(value, key=self.of) for part in (key, value[key]))
@@ -161,14 +161,14 @@ def _function_parts(function: FunctionType) -> Iterator[Any]:
     else:
         constants = list(code.co_consts)
         if constants[:1] == [function.__doc__]:
-            # Editing a docstring does not change the digest.
+            # Leave out the docstring, so that editing it does not change the digest.
             constants[0] = None
         yield code.co_code, code.co_names, constants
         names = _names_in(code)
         used = {name: target for name, target in function.__globals__.items() if name in names}
         yield function.__defaults__, function.__kwdefaults__, vars(function)
         for name, target in (*sorted(used.items()), *_imported_by(code, function.__globals__.get("__package__"))):
-            # Only the names that the function uses: a module of settings may also hold the number of epochs.
+            # Hash only the names that the function uses: a settings module may also hold the number of epochs.
             is_user_module = isinstance(target, ModuleType) and not _is_installed(target.__name__)
             yield (
                 name,
@@ -195,7 +195,7 @@ def _imported_by(code: CodeType, package: str | None) -> Iterator[tuple[str, Mod
         # The level of a relative import is loaded two instructions earlier.
         for level, instruction in zip(instructions, instructions[2:], strict=False):
             if instruction.opname == "IMPORT_NAME":
-                # Training reports an import that fails.
+                # Ignore failed imports here. Training reports them later.
                 with suppress(Exception):
                     name = resolve_name("." * level.argval + instruction.argval, package)
                     top = find_spec(name.partition(".")[0])
@@ -218,7 +218,7 @@ def codes_in(code: CodeType) -> Iterator[CodeType]:
 def _class_parts(kind: type) -> Iterator[Any]:
     yield kind.__qualname__
     if not _is_installed(kind.__module__):
-        # Python adds special attributes of its own, some of them only when an object is pickled.
+        # Skip the special attributes that Python adds, since some of them appear only after pickling.
         attributes = {name: each for name, each in vars(kind).items() if name != "_abc_impl"}
         yield {name: each for name, each in attributes.items() if not name.startswith("__") or callable(each)}
         yield kind.__bases__
@@ -234,13 +234,13 @@ def _instance_parts(value: Any) -> Iterator[Any]:
     yield type(value)
     attributes = getattr(value, "__dict__", None)
     if isinstance(attributes, Mapping) and "__wrapped__" in attributes:
-        # For example, a cached or compiled function.
+        # For a wrapper such as a cached or compiled function, hash the wrapped function.
         yield attributes["__wrapped__"]
         return
     try:
         reduced = value.__reduce_ex__(4)
     except Exception:
-        # For example, a lock or an open file.
+        # Fall back to the attributes for an unpicklable object, such as a lock or an open file.
         yield attributes
         return
     for part in [reduced] if isinstance(reduced, str) else reduced:

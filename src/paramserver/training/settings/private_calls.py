@@ -48,7 +48,7 @@ class PrivateCall:
         initial: the trainable parameters before the call.
 
     Raises:
-        RequestError: if a parameter comes from a private training, and the call does not continue that run.
+        RequestError: if a parameter comes from a private run, and the call does not continue that run.
     """
 
     def __init__(self, settings: Mapping[str, Any], initial: Iterable[Any]) -> None:
@@ -82,5 +82,5 @@ def _directory(run: str | Path | None) -> Path | None:
 
 
 def _digests(tensors: Iterable[Any]) -> set[bytes]:
-    # A tensor of zeros has no noise in it, and many new models have one.
+    # Skip all-zero tensors: they contain no noise, and many freshly initialised models have one.
     return {hashlib.sha256(each.tobytes()).digest() for each in map(np.asarray, tensors) if each.any()}
