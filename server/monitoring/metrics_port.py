@@ -27,13 +27,13 @@ from paramserver.wire.transport.address import address_fault, join_address, spli
 
 log = logging.getLogger(__name__)
 
-#: A further connection closes the oldest one. So silent peers can neither use up descriptors nor lock others out.
+#: Beyond this limit, the oldest connection is closed, so idle peers cannot exhaust descriptors or lock others out.
 MAX_CONNECTIONS = 64
 
-#: Byte limit for the line and the headers of a request.
+#: Maximum combined size of the request line and headers.
 MAX_REQUEST_BYTES = 16 << 10
 
-#: Scrapes within this time get the same answer. With many workers, building one takes milliseconds.
+#: How long a /metrics response is cached. With many workers, building one takes milliseconds.
 CACHE_TTL_S = 0.25
 
 _PLAIN_CONTENT_TYPE = "text/plain; charset=utf-8"

@@ -1,4 +1,4 @@
-"""Streams the state directories of all servers. Once their files are open, nothing waits for the caller."""
+"""Streams the state directories of all servers. Once the files are open, a slow caller blocks nothing."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _BackupStream = AsyncGenerator[pb.BackupResponse, None]
 
 
 class BackupService(rpc.BackupServiceServicer):
-    """Answers `paramserver backup`, or on a follower the coordinator."""
+    """Serves `paramserver backup`. On a follower, the caller is the coordinator."""
 
     def __init__(self, jobs: JobManager | Follower) -> None:
         self._jobs = jobs
@@ -72,7 +72,7 @@ class BackupService(rpc.BackupServiceServicer):
 
 
 async def _follower_stream(follower: str) -> _BackupStream:
-    # A separate connection, so that commands never wait behind files.
+    # Use a separate connection, so that commands never queue behind file transfers.
     async with open_async_channel(follower, (*OPTIONS, ("grpc.use_local_subchannel_pool", 1))) as channel:
         call = rpc.BackupServiceStub(channel).Backup(pb.BackupRequest(is_from_coordinator=True))  # type: ignore[no-untyped-call]
         try:

@@ -27,13 +27,14 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Context = grpc.aio.ServicerContext[Any, Any]
 
-#: A call is aborted if its next request is due, and nothing arrives for this many seconds.
+#: A call is aborted if the server is waiting for its next request and receives nothing for this long.
 IDLE_TIMEOUT_S = 60.0
 
-#: gRPC refuses a status of more than 8 KiB, and percent-encoding can triple the length.
+#: Error messages are truncated to this length: gRPC rejects a status over 8 KiB, and percent-encoding can triple the
+#: size.
 _MAX_ERROR_BYTES = 2600
 
-#: The log has at most one line in this many seconds for refusals of the same key and kind.
+#: Refusals of the same key and kind are logged at most once per interval.
 REFUSAL_LOG_INTERVAL_S = 60.0
 
 #: When a refusal was last logged, by key and kind. Peers cannot invent either of them, so this stays small.
@@ -41,7 +42,7 @@ _logged_at: dict[tuple[str, str], float] = {}
 
 
 def named_key_of(context: Context) -> Holder | None:
-    """Return the named key that the caller has proved in the handshake.
+    """Return the named key that the caller authenticated with in the TLS handshake.
 
     Returns:
         None if the caller has the server's own key, or the server runs with `--insecure`.
@@ -102,7 +103,7 @@ async def next_message(messages: AsyncIterator[T], meter: Meter) -> T | None:
 
 
 async def run_to_completion(change: Awaitable[T]) -> T:
-    """Finish a change even if the caller leaves. Its call counts as open meanwhile, so that changes cannot pile up."""
+    """Await a change even if the caller disconnects. The RPC stays open until then, so changes cannot pile up."""
     task = asyncio.ensure_future(change)
     try:
         return await asyncio.shield(task)
@@ -114,9 +115,10 @@ async def run_to_completion(change: Awaitable[T]) -> T:
 
 async def abort(context: Context, error: ParamserverError) -> None:
     """End an RPC with the status code and the message of an error."""
-    # The text may quote a peer, and gRPC hangs if it is not UTF-8.
+    # Force the message to valid UTF-8: it may quote a peer, and gRPC hangs on invalid text.
     text = str(error).encode(errors="backslashreplace")[:_MAX_ERROR_BYTES].decode(errors="ignore")
-    # The frames hold the request, and gRPC would keep them in a cycle until the next garbage collection.
+    # Drop the traceback: its frames reference the request, and gRPC would keep them alive until the next garbage
+    # collection.
     error.__traceback__ = error.__context__ = None
     await context.abort(status_code(error), text)
 

@@ -56,7 +56,8 @@ class ControlService(rpc.ControlServiceServicer):
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
         self._shared_status = SharedStatus(jobs, WATCH_INTERVAL_S)
-        # These limit the memory for snapshots in transit. Each key has its own, so a slow client holds nobody else up.
+        # Limit concurrent snapshot transfers to bound memory. The limits are per key, so a slow client does not block
+        # other users.
         self._upload_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._download_slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_SNAPSHOT_READERS))
 
@@ -86,11 +87,11 @@ class ControlService(rpc.ControlServiceServicer):
         return job_id
 
     async def Submit(self, request: pb.SubmitRequest, context: Context) -> pb.SubmitResponse:
-        """Start a job, or let it wait."""
+        """Start or enqueue a job."""
         async with AbortOnError(context):
             job = _parse_job(request)
             requester = _caller(context, request.user)
-            # A client that disconnects must not leave the job half replaced.
+            # Shield the change, so that a client disconnect cannot leave the job half replaced.
             await run_to_completion(self._jobs.queue.submit(request.job_id, job, requester, request.name))
         return pb.SubmitResponse(job_id=request.job_id)
 
@@ -112,7 +113,7 @@ class ControlService(rpc.ControlServiceServicer):
                 await held.enter_async_context(self._upload_locks[requester.key.name])
                 snapshots = await self._receive(second, messages, meter, requester.key.name)
                 steps = snapshots[0].finished_steps
-            # A client that disconnects must not leave the job half replaced.
+            # Shield the change, so that a client disconnect cannot leave the job half replaced.
             resumed = await run_to_completion(
                 self._jobs.queue.resume(job_id, job, requester, steps, snapshots, request.name)
             )
@@ -129,7 +130,7 @@ class ControlService(rpc.ControlServiceServicer):
         job = Job.from_json(record.job_json)
         is_resumed = await jobs.queue.resume(job_id, job, requester)
         if not is_resumed and record.end is not None:
-            # The job has ended before its first step, so it loses nothing if it starts from the beginning.
+            # Resubmit the job: it ended before its first step, so no progress is lost.
             await jobs.queue.submit(job_id, job, requester)
         return is_resumed or record.end is not None
 
@@ -189,10 +190,11 @@ class ControlService(rpc.ControlServiceServicer):
                 while True:
                     job = self._current_controller(job)
                     if self._as_running_job(job) is None:
-                        # The end of a job must survive a restart once it is announced. If the disk is full, the client
+                        # Save the final state before announcing it, so it survives a restart. On a full disk, the
+                        # client
                         # still gets its result, and the status says that the server has not saved it.
                         while not await _finishes_within(WATCH_INTERVAL_S, self._jobs.persistence.until_idle()):
-                            # A client gives up if the server is silent.
+                            # Keep sending updates, or the client would time out.
                             yield pb.WatchResponse(status=_as_running(describe(self._jobs, job, with_data=False)))
                             note_sent()
                     # The controller may have been replaced during the wait.
@@ -208,7 +210,7 @@ class ControlService(rpc.ControlServiceServicer):
                     reply = pb.WatchResponse(status=status, points=points, validations=validations)
                     stats, _ = statistics_of(job)
                     if stats is not sent_stats:
-                        # The statistics change when workers add warnings.
+                        # Resend the statistics whenever they change, which happens when workers add warnings.
                         sent_stats = stats
                         add_data(reply.status, job)
                     yield reply
@@ -251,7 +253,7 @@ class ControlService(rpc.ControlServiceServicer):
             if (record := self._jobs.job_list.get(controller.job_id)) is not None:
                 values = ", ".join(f"{name} = {value}" for name, value in changes.items())
                 log_event("job_changed", record, f"was set to {values}", _caller(context, request.user))
-            # The answer must stay true after a restart.
+            # Save before replying, so that a restart cannot undo an acknowledged change.
             await self._jobs.persistence.until_saved("the mode has changed")
         return pb.SetPolicyResponse(version=controller.engine.version, job_json=controller.job.to_json())
 
@@ -268,7 +270,7 @@ class ControlService(rpc.ControlServiceServicer):
                 self._jobs.queue.stop(request.reason, requester, request.interrupt, job_id)
             )
             if self._jobs.controller is not None and self._jobs.controller.job_id == job_id:
-                # The answer must stay true after a restart.
+                # Save before replying, so that a restart cannot undo an acknowledged change.
                 await self._jobs.persistence.until_saved(f"the job is stopped at version {version}")
         return pb.StopResponse(version=version)
 
@@ -336,7 +338,7 @@ async def stream_parameters(
 
 
 def _readers_of(jobs: JobManager, controller: AnyJob) -> Readers:
-    """Return where to count a reader. Readers of earlier jobs do not delay the next job."""
+    """Return the tracker for a job's readers. Past jobs get a throwaway one, so they do not delay the queue."""
     current = jobs.controller
     return jobs.readers if current is not None and current.job_id == controller.job_id else Readers()
 
@@ -352,7 +354,7 @@ def _parse_job(request: pb.SubmitRequest) -> Job:
 
 
 def _as_running(status: pb.StatusResponse) -> pb.StatusResponse:
-    """Make a job look as if it is still running, while its end is being written to disk."""
+    """Report a job as still running while its final state is being saved."""
     for name in ("reason", "cause", "failure", "stats", "moments"):
         status.ClearField(name)
     status.state = pb.JOB_STATE_TRAIN

@@ -1,4 +1,4 @@
-"""The service for the archives that travel with jobs, and for those that come back."""
+"""The service that transfers a job's project archive and result archive."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class FileService(rpc.FileServiceServicer):
 
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
-        #: Limits the memory for archives in transit, for each key.
+        #: Limits concurrent uploads per key, to bound memory use.
         self._upload_slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(2))
 
     async def WriteProject(
@@ -104,7 +104,7 @@ async def _receive(
     data = bytearray()
     while (message := await next_message(messages, meter)) is not None:
         data += message.payload
-        # Names and headers need some room too.
+        # Allow 10% extra for the archive's file names and headers.
         if len(data) > 1.1 * MAX_PROJECT_BYTES:
             raise RequestError(f"the files of a job may have at most {MAX_PROJECT_BYTES // 10**6} MB")
         if message.last:

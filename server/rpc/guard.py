@@ -1,4 +1,4 @@
-"""Checks every RPC: its key and that key's open calls before a request is read, and then the fields of each request.
+"""Guards every RPC: checks the caller's key and concurrency limit before reading a request, then validates its fields.
 
 It also ends the open calls of a key that is no longer valid. `TrainingService` decodes and checks its own messages.
 """
@@ -39,9 +39,9 @@ _KEY_CHECK_INTERVAL_S = 0.5
 class _Call(NamedTuple):
     method: str
     peer: str
-    #: None: the server's own key, or an earlier one.
+    #: None if the caller uses the server's own key (current or previous).
     holder: Holder | None
-    #: What the peer has presented in the handshake, in PEM format; empty with `--insecure`.
+    #: The peer's certificate chain in PEM format; empty with `--insecure`.
     certificates: bytes
 
 
@@ -56,7 +56,7 @@ class Guard(grpc.aio.ServerInterceptor):
         self._calls: dict[asyncio.Task[Any], _Call] = {}
         #: The number of open calls of each named key, counted separately for each of `LARGE_CALLS`.
         self._open_call_counts = Counter[tuple[Holder, str]]()
-        #: The calls that were cancelled because of their key, and what their callers are told.
+        #: Calls cancelled because their key became invalid, with the error to send to each caller.
         self._cancelled_calls: dict[asyncio.Task[Any], ParamserverError] = {}
 
     def use(self, keys: KeyList) -> None:
@@ -67,7 +67,7 @@ class Guard(grpc.aio.ServerInterceptor):
     async def watch(self, port: int, max_connections: int) -> None:
         """Until cancelled, end the calls of a deleted server key, and keep room for new connections to a port.
 
-        A revoked key still passes the handshake. So if half of the connections are taken, those without a call end.
+        Idle connections are closed once half the limit is in use, because a revoked key still passes the handshake.
         """
         idle: set[Endpoint] = set()
         while self._server_keys:
@@ -98,10 +98,10 @@ class Guard(grpc.aio.ServerInterceptor):
         """Return the handler of an RPC, with the checks around it."""
         if (handler := await continuation(details)) is None:
             return None
-        # All requests count as streams, because gRPC would otherwise wait for the request before it calls the guard.
+        # Treat every request as a stream, or gRPC would wait for the request before calling the guard.
         kind = "stream_stream" if handler.response_streaming else "stream_unary"
         decode = handler.request_deserializer
-        # The commands of a coordinator need the server's own key, and are on the path of every step.
+        # Skip validation for coordinator commands: they require the server's own key and are on the hot path.
         if decode is not None and ".PartitionService/" not in details.method:
             decode = partial(_decode, type(decode(b"")))
         make = getattr(grpc, f"{kind}_rpc_method_handler")
@@ -137,7 +137,7 @@ class Guard(grpc.aio.ServerInterceptor):
         if not handler.request_streaming:
             if (request := await next_message(aiter(request), meter_of(context))) is None:
                 raise RequestError("the call has no request")
-            # A thief could begin a call with the old key, and complete it just after the change.
+            # Check again: an attacker could open a call with a stolen key and complete it just after key rotation.
             self._read_server_keys()
             self._check(call)
         return await _run_handler(handler, request, context)
@@ -146,7 +146,7 @@ class Guard(grpc.aio.ServerInterceptor):
         keys = self._server_keys
         signer = signing_key(call.certificates, keys) if keys else None
         if keys and signer is None:
-            # After this error, the peer reads its key again. On this machine, it then finds the new one.
+            # `Unreachable` makes the peer reload its key file, so a peer on this machine picks up the new key.
             raise Unreachable("the server's key has changed, and this connection was made with the old one")
         if call.holder is not None:
             self._keys.check(call.holder)
@@ -161,7 +161,7 @@ class Guard(grpc.aio.ServerInterceptor):
         kind = f"{method.rpartition('/')[2]} calls" if is_large else "calls"
         limit = MAX_OPEN_LARGE_CALLS if is_large else MAX_OPEN_CALLS[holder.role]
         if self._open_call_counts[holder, kind] >= limit:
-            # Clients and workers try again after this error.
+            # Raise `Unreachable` so that clients and workers retry.
             raise Unreachable(
                 f"the key {holder.name} has {limit} {kind} open, which is its limit: wait until one has ended, or give "
                 "each machine its own key"
@@ -173,7 +173,7 @@ class Guard(grpc.aio.ServerInterceptor):
             self._open_call_counts[holder, kind] -= 1
 
     def _end_invalid_calls(self) -> None:
-        # An admin who revokes their own key still gets the answer.
+        # Skip the current call, so that an admin who revokes their own key still gets a response.
         for task in self._calls.keys() - self._cancelled_calls.keys() - {asyncio.current_task()}:
             call = self._calls[task]
             try:
@@ -190,14 +190,15 @@ def _decode(kind: type[Message], data: bytes) -> Message:
     except (DecodeError, IndexError) as error:
         raise RequestError(f"a message of {len(data):,} bytes is not a valid {kind.__name__}: {error}") from None
     check_fields(message)
-    # A message keeps the memory of all that was removed from it, for as long as its call lasts.
+    # Copy a message that shrank a lot: protobuf would hold the memory of the removed fields for the whole call.
     return kind.FromString(message.SerializeToString()) if 2 * message.ByteSize() < len(data) else message
 
 
 async def _run_handler(handler: Any, request: Any, context: Context) -> Any:
     """Run a handler, which returns its response, yields its responses, or writes them itself."""
     if handler.response_streaming:
-        # gRPC would send this with the first response, and could not abort the call while that is being written.
+        # Send the metadata now. Otherwise gRPC sends it with the first response, and cannot abort the call during that
+        # write.
         await context.send_initial_metadata(())
     behaviour = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     result = behaviour(request, context)

@@ -61,7 +61,7 @@ async def share_keys(keys: KeyList, jobs: JobManager) -> None:
     """Send the list to each follower when it connects and when the list changes, until cancelled."""
 
     def send(remotes: set[RemotePartition]) -> None:
-        # A follower begins with an empty list.
+        # No need to send an empty list, since followers start with one.
         if not keys.entries:
             return
         for remote in remotes:

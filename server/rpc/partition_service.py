@@ -85,7 +85,7 @@ class PartitionService(rpc.PartitionServiceServicer):
             for task in tasks:
                 task.cancel()
             try:
-                # A gRPC stream must not end during a write.
+                # Wait for the writer, because a gRPC stream must not end during a write.
                 reports.end()
                 await writer
             finally:

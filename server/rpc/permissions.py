@@ -53,7 +53,7 @@ PERMISSIONS: dict[str, tuple[Role, ...]] = {
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": _SUBMIT,
 }
 
-#: The keys and backups from these services would outlast the week in which an old key of the server is still accepted.
+#: Services that reject a rotated server key, because the keys and backups they return would outlive the grace period.
 _NEED_NEW_KEY = "/paramserver.v1.KeyService/", "/paramserver.v1.BackupService/"
 
 

@@ -69,5 +69,5 @@ class ProgramService(rpc.ProgramServiceServicer):
                 async for chunk in chunks:
                     yield pb.ReadProgramResponse(chunk=chunk)
             if program.tables and not self._jobs.keeps_results:
-                # The caller may want rows next, which the next job would destroy.
+                # Hold the queue: the caller may read table rows next, and starting another job would discard them.
                 self._jobs.readers.reserve_result()

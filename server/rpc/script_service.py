@@ -1,4 +1,4 @@
-"""The service with which the processes of a script save, compare and load their state, and wait for each other."""
+"""The service that script processes use to save, compare and load state, and to synchronise."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class ScriptService(rpc.ScriptServiceServicer):
 
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
-        #: The state that is arriving. A newer upload empties this list, so that only one takes memory.
+        #: Chunks of the upload in progress. A newer upload clears this list, so only one upload is held in memory.
         self._upload_chunks: list[bytes] = []
 
     def _job(self, caller: pb.Caller) -> ScriptController:
@@ -65,7 +65,7 @@ class ScriptService(rpc.ScriptServiceServicer):
     async def SaveState(
         self, requests: AsyncIterator[pb.SaveStateRequest], context: Context
     ) -> AsyncIterator[pb.SaveStateResponse]:
-        """Receive the state of the main process, or compare that of another process with it."""
+        """Receive the main process's state, or compare another process's state against it."""
         async with AbortOnError(context):
             messages = aiter(requests)
             began = time.monotonic()
@@ -85,7 +85,7 @@ class ScriptService(rpc.ScriptServiceServicer):
                     answer = pb.SaveStateResponse()
                     break
                 await asyncio.sleep(_POLL_INTERVAL_S + min(time.monotonic() - began, 10) / 100)
-            # A cancelled call may never resume this generator.
+            # Clean up in a callback, because a cancelled call may never resume this generator.
             context.add_done_callback(lambda _context: controller.end_upload(offer))  # type: ignore[arg-type]
             yield answer
             if answer.send:
@@ -121,7 +121,7 @@ class ScriptService(rpc.ScriptServiceServicer):
                     return controller.save(offer, [*chunks], hasher.hexdigest(), time.monotonic() - began)
             raise NotReady("the job has continued without this process")
         except Busy as error:
-            # Every later state would be refused too.
+            # Fail the job, because every later upload would be rejected too.
             controller.feed(ev.Broken(str(error)))
             raise
         finally:

@@ -27,7 +27,7 @@ from paramserver.wire.job.states import to_enum
 
 
 class SharedStatus:
-    """The status for all clients that watch a job. With many workers, building it takes milliseconds."""
+    """Caches the status for all clients watching a job. With many workers, building it takes milliseconds."""
 
     def __init__(self, jobs: JobManager, every_s: float) -> None:
         self._jobs = jobs
@@ -157,7 +157,7 @@ def _describe_running(job: RunningJob) -> pb.StatusResponse:
 
 
 def _describe_saved(result: SavedResult) -> pb.StatusResponse:
-    # An engine derives the figures that a snapshot does not store, such as the steps per epoch.
+    # Restore an engine to derive the values that a snapshot does not store, such as steps per epoch.
     now = result.state.elapsed_s
     engine = Engine.restored(result.job, BUILT_IN, result.state, 0, now)
     if not engine.ended:

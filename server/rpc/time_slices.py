@@ -1,4 +1,4 @@
-"""Keeps the calls of one named key from occupying the event loop, however many they are and whatever each costs."""
+"""Stops one named key from monopolising the event loop, regardless of the number or cost of its calls."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class TimeSlice:
-    """Once a key has worked for `TIME_SLICE_S` in one pass of the event loop, its calls pause for a tenth of that time."""
+    """Throttles a key: after using over `TIME_SLICE_S` in one loop iteration, it pauses for 10% of the time used."""
 
     def __init__(self) -> None:
         self._used_s = self._paused_until = 0.0

@@ -31,7 +31,7 @@ async def describe_timeline(jobs: JobManager, request: pb.TimelineRequest) -> pb
         has_ended = controller.engine.ended
     if max_points and has_ended and not reply.steps:
         saved_curve = jobs.outputs.curve(reply.job_id)
-        # A full disk may have cut the file short.
+        # Drop steps that have no loss value, since a full disk may have truncated the file.
         reply.steps[:] = downsample(saved_curve.steps[: len(saved_curve.losses)], max_points)
         reply.losses[:] = downsample(saved_curve.losses, max_points)
         reply.validations.extend(downsample(saved_curve.validations, max_points))

@@ -32,10 +32,11 @@ from paramserver.wire.transport.tcp import connection_id
 FIRST_MESSAGE_TIMEOUT_S = 10.0
 
 
-#: Seconds for a worker that has left to read the message that is being written.
+#: How long to wait for a pending write to finish after the worker leaves.
 FINAL_WRITE_TIMEOUT_S = 1.0
 
-#: These messages come with every step and hold only numbers, which the engine compares with its leases and the layout.
+#: Per-step messages that skip field validation. They hold only numbers, which the engine checks against its leases and
+#: the layout.
 _CHECKED_BY_ENGINE = {"push", "pushes", "push_rows", "pull_rows"}
 
 SERVICE = "paramserver.v1.TrainingService"
@@ -77,14 +78,14 @@ class TrainingService:
             async with idle_timeout(FIRST_MESSAGE_TIMEOUT_S, meter):
                 data = await context.read()
         except TimeoutError:
-            # A worker that was only frozen will reconnect.
+            # Raise a retryable error, so that a worker that was merely suspended reconnects.
             raise Unreachable(f"no message came within {FIRST_MESSAGE_TIMEOUT_S:g} s") from None
         if data is grpc.aio.EOF:
             return None
         message, _ = _decode(data)
         if message.WhichOneof("kind") != "join":
             raise ProtocolError(f"the first message must be join, not {message.WhichOneof('kind') or 'empty'}")
-        # A copy, because a message keeps the memory of all that was removed from it.
+        # Copy the message, because protobuf holds on to the memory of removed fields.
         join = pb.Join.FromString(message.join.SerializeToString())
         key = key_of(context)
         self._jobs.check_protocol(join)
@@ -125,7 +126,7 @@ class TrainingService:
                         break
                     continue
                 self._jobs.on_message(session, message, payload)
-                # Otherwise each idle stream could hold a message of the largest size.
+                # Release the message before waiting, or every idle stream could pin a maximum-size message.
                 del data, message, payload
             self._leave(session, reason)
             with contextlib.suppress(TimeoutError):
@@ -157,10 +158,10 @@ class TrainingService:
         connection = None if self._data_port is None else await self._data_port.admit(token)
         is_local = False
         if session.accept_memory() and connection is not None:
-            # Both processes are on this machine, but the connection may still pass through a proxy elsewhere.
+            # Compare connection ids: even between local processes, traffic may pass through a remote proxy.
             is_local = identity != "" and identity == connection_id(connection.socket, is_server=True)
             if is_local:
-                # Encryption would slow small steps down.
+                # Skip encryption on a local connection, where it would only slow down small steps.
                 connection = Connection(connection.socket)
         moved = pb.Moved(done=connection is not None, plain=is_local, pings=True)
         session.send(encode(pb.TrainResponse(moved=moved)))
@@ -207,7 +208,8 @@ def _note_leave(session: Session, leave: pb.Leave) -> str:
     """Note that a worker has sent `Leave`, and return its reason."""
     session.has_left = True
     reason = leave.reason or "no reason given"
-    # A worker's peers must learn of its leave at once, because they close their connections then.
+    # A worker with peers gets no reconnect grace period: the peers must be told immediately, so that they close their
+    # connections.
     session.comes_back = leave.comes_back and not session.has_peers
     if session.presence is not None:
         session.presence.left(reason)

@@ -18,18 +18,19 @@ from paramserver.wire.security.ownership import KeyIdentity
 #: Seconds between two reports of a worker.
 REPORT_INTERVAL_S = 0.2
 
-#: With many workers, the pause grows by this much for each, so that reports take little of the server's time.
+#: The report interval scales with the number of workers, to keep the load on the server low.
 _INTERVAL_PER_WORKER_S = 0.02
 _MAX_INTERVAL_S = 2.0
 
-#: A worker that has fallen silent during a job counts as unaware of its end for this long.
+#: How long a worker that stopped reporting mid-job is still listed as unaware that the job has ended.
 UNAWARE_TIMEOUT_S = 60.0
 
-# If a worker was silent for more than `_MAX_REPORT_GAP_S`, a client on its machine gets `_RECONNECT_GRACE_S` to reconnect.
+# After a gap of more than `_MAX_REPORT_GAP_S` between a worker's reports, a client on the same machine gets
+# `_RECONNECT_GRACE_S` to reconnect.
 _MAX_REPORT_GAP_S = 5.0
 _RECONNECT_GRACE_S = 15.0
 
-#: Workers can add to the output of this many of the last jobs.
+#: Number of recent jobs that still accept output from workers.
 JOBS_ACCEPTING_OUTPUT = 3
 
 #: Seconds for which a silent worker is remembered.
@@ -51,7 +52,7 @@ class WorkerService(rpc.WorkerServiceServicer):
         self._cleaned_at = time.monotonic()
 
     async def Report(self, request: pb.ReportRequest, context: Context) -> pb.ReportResponse:
-        """Keep the output, pass the report to the running job, and name that job."""
+        """Store the output, forward the report to the running job, and tell the worker which job is running."""
         jobs = self._jobs
         controller = self._jobs.controller
         key = identity_of(context)
@@ -64,7 +65,7 @@ class WorkerService(rpc.WorkerServiceServicer):
         if controller is not None and not key.computes_for(controller.owner):
             controller = None
         if request.output and self._may_print(request.job_id, key):
-            # This comes first, so that a client has all output when it sees the end of the job.
+            # Store the output first, so that it is complete by the time a client sees the job end.
             output = jobs.outputs.of(request.job_id)
             output.add_report(
                 request,
@@ -115,7 +116,7 @@ class WorkerService(rpc.WorkerServiceServicer):
         if not request.worker:
             response.unaware.extend(name for name, until in self._unaware_until.items() if until > now)
         elif response.job_id:
-            # A worker whose processes have all ended may be leaving.
+            # Use a short timeout once all of the worker's processes have exited, since the worker may be shutting down.
             all_exited = all(process.HasField("exit_status") for process in request.processes)
             has_ended = request.refusal != "" or (len(request.processes) > 0 and all_exited)
             self._unaware_until[request.worker] = now + (_MAX_INTERVAL_S if has_ended else UNAWARE_TIMEOUT_S)

@@ -94,10 +94,10 @@ class UnaryRank:
             self._controller.inbox.put(CompletePush([self._receive(push, gradient)], pulls=False))
             return ""
         if refusal.code is not ev.Code.INVALID:
-            # The status counts refusals.
+            # Pass the refused push to the engine anyway, so that the status counts it.
             self._controller.feed(ev.Pushed((header,)))
         elif engine.policy.has_rounds:
-            # In other modes, a version from the future is the normal result of a crash.
+            # Raise only in modes with rounds. In other modes, a version ahead of the server's is normal after a crash.
             raise RequestError(f"the gradient is refused: {refusal.reason}. Send the step and version of your Pull")
         return refusal.reason
 

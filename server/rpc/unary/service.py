@@ -25,7 +25,7 @@ from paramserver.wire.tensors.layout import Array, Layout
 
 SERVICE = "paramserver.pullpush.v1.ParameterService"
 
-#: A waiting call looks at its job at least this often, which also shows that its rank is present.
+#: A blocked call polls its job at least this often. Each poll also marks the rank as present.
 _POLL_INTERVAL_S = 0.5
 
 
@@ -56,7 +56,7 @@ class ParameterService(ParameterServiceServicer):
                 self._rank(controller, request.rank, context).initialise(layout, theta)
                 if controller.engine.phase == "failed":
                     raise JobFailed(controller.engine.reason)
-            # After a crash, nobody would send the first θ again.
+            # Wait until the initial θ is saved, because nobody would resend it after a crash.
             await self._jobs.persistence.until_idle()
         return api.CreateResponse()
 
@@ -88,7 +88,7 @@ class ParameterService(ParameterServiceServicer):
                 try:
                     await controller.wal.until_durable()
                 except StateError as error:
-                    # The caller repeats the push until the disk works again.
+                    # Raise a retryable error, so that the caller repeats the push until the disk recovers.
                     raise Unreachable(str(error)) from None
         return api.PushResponse(counted=not reason, reason=reason)
 

@@ -14,7 +14,7 @@ from paramserver.system.streams import tolerate_any_encoding
 #: The settings of every command's context, which shape its help.
 HELP_SETTINGS = {"max_content_width": 110, "help_option_names": ["-h", "--help"]}
 
-#: The class of all mistakes in a command line. Typer exports only this subclass of it.
+#: Base class of all usage errors. Typer exports only its subclass `BadParameter`.
 _UsageError: Any = typer.BadParameter.__base__
 
 
@@ -32,7 +32,7 @@ LogFormatOption = Annotated[
 
 def new_app(**options: Any) -> typer.Typer:
     """Return an application with plain help and plain tracebacks. The options are those of `typer.Typer`."""
-    # Plain text wraps better at 80 columns than panels, which also show a type beside every flag.
+    # Disable rich panels: they wrap badly at 80 columns and show a type beside every flag.
     return typer.Typer(rich_markup_mode=None, add_completion=False, pretty_exceptions_enable=False, **options)
 
 

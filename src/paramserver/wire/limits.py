@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from sys import maxsize
 
-#: Counters stay exact in JSON and in floats, and a thousand of them can be added in 64 bits.
+#: Maximum value of a counter. It is exact in JSON and in floats, and a sum of a thousand still fits in 64 bits.
 MAX_COUNT = 2**53
 
 #: Examples in one push of a program. Their total over a job must stay a valid counter.
@@ -42,7 +42,7 @@ UNLIMITED = maxsize
 
 _COLUMNS = "ShardStats.columns", "ShardStats.names", "Categories.values"
 
-#: The length of each text and byte string, if it is not `MAX_NAME_CHARS`. A name without a dot applies in every message.
+#: Per-field length limits that override `MAX_NAME_CHARS`. A field name without a dot applies to every message.
 LENGTH_LIMITS = {
     "payload": UNLIMITED,
     **dict.fromkeys(("job_json", "settings_json"), MAX_JOB_CHARS),
@@ -58,10 +58,10 @@ LENGTH_LIMITS = {
     "Output.data": 1 << 21,
 }
 
-#: These texts are only shown to people, so a longer one is shortened instead of refused.
+#: Display-only fields, which are truncated rather than rejected when too long.
 TRUNCATED_FIELDS = {"reason", "refusal", "error", "notes", "fallback", "user", "host", "system", "versions"}
 
-#: The number of entries in each list and map, if it is not `MAX_ENTRIES`.
+#: Per-field size limits for lists and maps that override `MAX_ENTRIES`.
 ENTRY_LIMITS = {
     **dict.fromkeys((*_COLUMNS, "counts", "ShardStats.dates", "Tensor.values"), UNLIMITED),
     **dict.fromkeys(("notes", "Scores.metrics", "ScoreSums.totals", "ScoreSums.left_out"), 4096),
@@ -82,7 +82,7 @@ VALUE_LIMITS: dict[str, float] = {
     "ShardStats.features": 2**63 - 1,
 }
 
-#: The open calls of a named key, by its role. A worker needs two, and two more for each process of a script.
+#: Maximum concurrent calls per named key, by role. A worker needs two, plus two per script process.
 MAX_OPEN_CALLS = {"viewer": 32, "member": 256, "admin": 256, "worker": 512}
 
 #: These calls hold a job, an archive or parameters in memory, so a named key may have only a few of each open.
@@ -133,13 +133,13 @@ MAX_START_TENSORS = 4096
 #: Connections to the gRPC port, unless the limit for open files is lower.
 MAX_GRPC_CONNECTIONS = 1 << 14
 
-#: The waiting jobs of a named key.
+#: Maximum number of queued jobs per named key.
 MAX_WAITING_JOBS = 100
 
-#: The waiting jobs of the server's own key.
+#: Maximum number of queued jobs for the server's own key.
 MAX_ROOT_WAITING_JOBS = 1000
 
-#: Characters of settings in the list of jobs, for the waiting jobs of a key and again for its finished ones.
+#: Maximum job JSON kept in the job list per key. Queued and finished jobs are counted separately.
 MAX_JOB_LIST_CHARS = 4 * MAX_JOB_CHARS
 
 #: Number of finished jobs that the server remembers for each key.

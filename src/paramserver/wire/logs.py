@@ -1,4 +1,4 @@
-"""The log of a program of this package."""
+"""Logging setup for this package's commands."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class _Json(logging.Formatter):
         if not isinstance(fields, dict):
             fields = {}
         for key, value in fields.items():
-            # JSON has no NaN and no infinity.
+            # Write NaN and infinity as strings, since JSON cannot represent them.
             line.setdefault(key, str(value) if isinstance(value, float) and not math.isfinite(value) else value)
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)

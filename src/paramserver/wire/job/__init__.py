@@ -1,1 +1,1 @@
-"""The job: its keys, defaults and bounds, and which settings fit together."""
+"""The job schema: keys, defaults, bounds, and which settings are compatible."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-#: Limits of the files that travel with a job, and of those that it returns.
+#: Limits on the project files uploaded with a job, and on the files it returns.
 MAX_PROJECT_BYTES = 10**8
 MAX_PROJECT_FILES = 10_000
 

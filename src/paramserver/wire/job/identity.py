@@ -12,16 +12,17 @@ from typing import Any
 
 from paramserver.wire.job.schema import Job
 
-#: Starts a value that is a digest, which messages do not show.
+#: Marks a value as a digest. Error messages do not print digests.
 DIGEST_PREFIX = "sha256:"
 
-#: Starts the name of a file. A file counts only if both sides have it: if imports differ, so does the importing file.
+#: Marks an entry as a file. Only files present in both identities are compared: if the imports differ, so does the
+#: importing file.
 FILE_PREFIX = "file "
 
-#: The name in `Loop.origin` for the number of parts of a batch. A process sets it only if the user has.
+#: Key in `Loop.origin` for the number of shards per batch. Present only if the user set that number explicitly.
 SHARDS_KEY = "shards"
 
-#: The value of a name that an identity does not have.
+#: Placeholder for an entry that is missing from an identity.
 MISSING_VALUE = "none"
 
 

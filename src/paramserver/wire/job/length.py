@@ -25,7 +25,7 @@ def total_steps(job: Job, rows: Sequence[int]) -> int:
     epochs = DEFAULT_EPOCHS if job.train.epochs is None else job.train.epochs
     steps = math.ceil(epochs * _batches_per_epoch(job, rows) / job.train.local_steps)
     if job.train.epochs is None:
-        # On a small dataset, the default epochs give too few steps to learn anything.
+        # Enforce a minimum: on a small dataset, the default epochs give too few steps to learn anything.
         batches = min(job.train.min_steps, max(DEFAULT_STEPS, MAX_DEFAULT_EPOCHS * _batches_per_epoch(job, rows)))
         steps = max(steps, math.ceil(batches / job.train.local_steps))
     return min(MAX_STEPS, steps)

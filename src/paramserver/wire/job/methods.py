@@ -173,7 +173,7 @@ def method_errors(method_name: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        # The first frames are this one and the block, and the last ones may be in numpy.
+        # Find the line in the user's file: skip this frame and the caller's, and ignore frames in libraries like numpy.
         frames = traceback.extract_tb(error.__traceback__)[2:]
         lines = [frame.lineno for frame in frames if frame.filename == frames[0].filename]
         where = f" (line {lines[-1]})" if lines else ""

@@ -142,7 +142,7 @@ class OptimizerSection(Section):
         """
         first_group = {name: number for number, group in [*enumerate(self.groups)][::-1] for name in group.tensors}
         patterns = {name: first_group.pop(name) for name in [*first_group] if re.search(r"[*?[]", name)}
-        # A range of characters takes time for each character in it.
+        # Reject non-ASCII brackets: the cost of a character range grows with its width.
         if non_ascii := next((name for name in patterns if "[" in name and not name.isascii()), None):
             raise JobError(f"optimizer.groups: {non_ascii!r:.80} has brackets, so it must be ASCII: use ? instead")
         # Beginning a match costs about as much as 50 characters.

@@ -1,4 +1,4 @@
-"""The section that makes a job that of a program, and the keys that such a job can have.
+"""The `program` section of a job, and the settings that a program's job supports.
 
 A program brings its own data and computes its own gradients, with `ps.connect` or the calls of pull_push.proto. Its job
 has no model and no data source, and one shard for each worker.

@@ -622,7 +622,7 @@ class Job(Section):
             (train.refuse_norm, f"train.refuse_norm = {train.refuse_norm:g}", "aggregate='median'"),
             (is_custom(name), f"optimizer.name = {name!r}", "'sgd'"),
             (is_custom(push), f"wire.push = {push!r}", "'int8'"),
-            # θ is then cut at other places than the blocks of a norm.
+            # With these codecs, partition boundaries are not aligned with the blocks used to compute norms.
             (
                 self.wire.pulls_changes and (self.optimizer.clip_norm > 0 or self.stop.tolerance > 0),
                 f"optimizer.clip_norm or stop.tolerance with wire.pull = {self.wire.pull!r}",
@@ -675,7 +675,7 @@ class Job(Section):
             raise JobError(f"job: a JSON object is expected, found {type(sections).__name__}")
         try:
             job = cls.from_dict(sections).with_all_set()
-            # JSON can escape half of a surrogate pair, which no message or file can hold.
+            # Reject lone surrogates, which JSON can escape but UTF-8 cannot encode.
             json.dumps(sections, ensure_ascii=False).encode()
             return job
         except UnicodeError as error:
@@ -724,7 +724,7 @@ def named_arrays(values: Mapping[Any, Any]) -> dict[str, NDArray[Any]]:
     arrays = {}
     for name, value in values.items():
         try:
-            # With one string in a list, numpy would make every number a string of that length.
+            # Reject strings first: a single one would make numpy convert every number to a string of that length.
             has_text = isinstance(value, list) and str in map(type, np.asarray(value, object).ravel())
             array = np.asarray(None if has_text else value)
         except (ValueError, TypeError, RuntimeError):

@@ -29,10 +29,10 @@ EXAMPLES = {
 }
 #: Options of the example aggregations, which are not keys of a job.
 OPTIONS_OF_EXAMPLES = {"byzantine": "krum", "trim": "trimmedmean", "clip_shard_norm": "clippedmean"}
-#: The default learning rate does not suit these optimizers.
+#: Suggested learning rates for the example optimizers, which the default does not suit.
 _RATES = {"lars": 1, "lamb": 0.003, "yogi": 0.01}
 
-#: Maximum number of faults that are explained. While the server explains them, it does nothing else.
+#: Maximum number of errors to explain, since explaining them blocks the server's event loop.
 MAX_EXPLAINED = 10
 #: If there are more faults than this, the message only gives their number. pydantic describes either all of them or
 #: none, and needs seconds for a million.
@@ -69,9 +69,9 @@ def explain_fault(detail: ErrorDetails, job: type[BaseModel]) -> str:
         case "extra_forbidden" if path[-1] in OPTIONS_OF_EXAMPLES:
             return f"unknown key {key!r}: {use_example('train.aggregate', OPTIONS_OF_EXAMPLES[path[-1]])}"
         case "extra_forbidden":
-            # The client fills in these.
+            # Do not suggest the keys that the client fills in.
             allowed = [name for name in _keys_at(path[:-1], job) if name not in ("project", "script", "program")]
-            # Advice names keys without their section, as Python does.
+            # Check whether the key is in the wrong section, since our hints name keys without their section.
             sections = [name for name in _sections(job) if len(path) <= 2 and path[-1] in _keys_at([name], job)]
             if sections:
                 return f"unknown key {key!r}: {path[-1]!r} belongs in the section [{'] or ['.join(sections)}]"

@@ -1,4 +1,4 @@
-"""States and causes. They travel as enums of the .proto, and are lower-case words in Python and in JSON."""
+"""States and causes: protobuf enums on the wire, lower-case strings in Python and JSON."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ WorkerActivity = Literal["", "computes", "waits", "finished"]
 
 
 class Ending(NamedTuple):
-    """Why training ends: the cause for programs, and the reason for people."""
+    """Why training ends: a machine-readable cause and a human-readable reason."""
 
     cause: Cause
     reason: str
 
 
 def to_enum(enum: Any, word: str) -> Any:
-    """Return the value of an enum, such as `pb.JobState`, for a word. The empty word is the unspecified value."""
+    """Return the value of an enum such as `pb.JobState` by lower-case name. The empty string means unspecified."""
     return enum.Value(_prefix(enum.DESCRIPTOR) + word.upper()) if word else 0
 
 
 def enum_name(enum: Any, value: int) -> Any:
-    """Return the word for the value of an enum; empty if the value is unspecified or from a newer release."""
+    """Return the lower-case name of an enum value; empty if the value is unspecified or from a newer release."""
     descriptor = getattr(enum, "DESCRIPTOR", enum)
     entry = descriptor.values_by_number.get(value) if value else None
     return "" if entry is None else entry.name.removeprefix(_prefix(descriptor)).lower()

@@ -27,7 +27,7 @@ class Seconds:
         return self.computing + self.transfer + self.waiting
 
     def add(self, turn: Seconds, keep: float = 1.0) -> None:
-        """Multiply these seconds by `keep`, and add those of a turn."""
+        """Decay the totals by the factor `keep`, then add the times in `turn`."""
         self.computing = keep * self.computing + turn.computing
         self.sending = keep * self.sending + turn.sending
         self.receiving = keep * self.receiving + turn.receiving

@@ -61,7 +61,7 @@ def restore_key(state: Path) -> None:
                 f"{keys.KEY_VARIABLE if env_key else key_file}, so its workers and named keys would be locked out. "
                 f"To use the key of the backup, {advice}. To keep yours, delete {saved}"
             )
-        # Otherwise the server would refuse to start after the next change of its key.
+        # Delete the backup's key files, or the server would refuse to start after the next key rotation.
         (state / OLD_KEYS_FILE).unlink(missing_ok=True)
         saved.unlink()
     except OSError as error:

@@ -160,7 +160,7 @@ def _sign(
         .issuer_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _AUTHORITY)]))
         .public_key(holder.public_key())
         .serial_number(x509.random_serial_number())
-        # Clocks of machines differ.
+        # Backdate the certificate to tolerate clock skew.
         .not_valid_before(datetime(2000, 1, 1))
         .not_valid_after(until.astimezone(UTC).replace(tzinfo=None))
         .add_extension(x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None), True)

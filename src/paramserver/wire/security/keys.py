@@ -82,7 +82,7 @@ def use_key_beside(address_file: Path, server: str) -> None:
     """
     file = key_beside(address_file)
     with suppress(OSError):
-        # Another user's key would make this process trust their server.
+        # Ignore a file owned by another user, whose key would make this process trust their server.
         if is_own_file(file):
             _keys_by_server[server] = _decode(_read(file).strip(), str(file))
 
@@ -286,7 +286,7 @@ def change_key() -> datetime | None:
         old = encoded_key()
         older_lines = "".join(f"{_encode(key.secret)} {key.until.isoformat()}\n" for key in _old_keys())
     except RequestError:
-        # Others know this key, or could guess it.
+        # Give the old key no grace period: it may be exposed or guessable.
         old = older_lines = ""
     if ":" in old:
         raise RequestError(

@@ -29,7 +29,7 @@ _SUBJECT = re.compile(f"({_NAME}):({'|'.join(ROLES)}):([0-9a-f]{{16}})")
 
 
 class Holder(NamedTuple):
-    """What the certificate of a named key says."""
+    """The identity stated in a named key's certificate."""
 
     name: str
     role: Role
@@ -41,7 +41,7 @@ class Holder(NamedTuple):
 
 
 class NamedKey(NamedTuple):
-    """A named key as its holder has it."""
+    """A parsed named key, including its secret."""
 
     text: str
     holder: Holder

@@ -39,7 +39,7 @@ def make_printable(message: Message) -> None:
         if field.name in _NOT_PRINTED:
             continue
         if isinstance(value, str):
-            # The error of a model can have several lines.
+            # Keep line breaks in a failure reason, since a model's error can span several lines.
             has_failed = isinstance(message, pb.StatusResponse) and message.state == pb.JOB_STATE_FAILED
             setattr(message, field.name, printable(value, keep_lines=has_failed and field.name == "reason"))
         elif isinstance(value, Message):

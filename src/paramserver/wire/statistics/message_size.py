@@ -13,7 +13,7 @@ from paramserver.wire.errors import DataError, RequestError
 from paramserver.wire.transport.bounds import check_fields
 from paramserver.wire.transport.data_channel import MAX_BYTES
 
-#: Room for the fields of the messages around the statistics.
+#: Bytes reserved for the messages that wrap the statistics.
 _MARGIN = 4096
 
 #: Advice for each kind of worker message that can be too large. The other kinds have a bounded size.

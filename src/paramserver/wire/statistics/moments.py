@@ -72,7 +72,7 @@ def combine(parts: Sequence[Moments]) -> Moments:
     for part in parts[1:]:
         count = total.count + part.count
         delta = part.mean - total.mean
-        # Only a column without any value has the count 0.
+        # Avoid dividing by zero for a column that has no values.
         share = part.count / (count if isinstance(count, int) else np.where(count == 0, 1, count))
         mean = total.mean + delta * share
         m2 = total.m2 + part.m2 + delta * delta * (total.count * share)

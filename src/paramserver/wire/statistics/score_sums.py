@@ -34,7 +34,7 @@ def area_under_curve(positives: NDArray[np.float64], negatives: NDArray[np.float
 
 @np.errstate(all="ignore")
 def combined_scores(sites: Sequence[pb.ScoreSums]) -> tuple[float, dict[str, float]]:
-    """Return the mean loss and the other scores over the rows of all sites. The order of `sites` decides the bits."""
+    """Return the mean loss and the other scores over all sites' rows. Rounding depends on the order of `sites`."""
     weight = np.sum([site.weight for site in sites])
     scores = dict[str, float]()
     means = {
@@ -55,7 +55,7 @@ def combined_scores(sites: Sequence[pb.ScoreSums]) -> tuple[float, dict[str, flo
     if positives.any() and negatives.any():
         scores["auc"] = area_under_curve(positives, negatives)
     loss = np.sum([site.loss for site in sites]) / np.sum([site.denominator for site in sites])
-    # A score of the model's own may have the name of a built-in one.
+    # Omit built-in scores whose name the model uses for a custom score.
     custom_scores = {name for site in sites for name in site.left_out}
     return float(loss), {name: value for name, value in scores.items() if name not in custom_scores}
 

@@ -22,12 +22,12 @@ def compiled(loop: Callable[..., Any], *types: Any, **options: Any) -> Callable[
     """
     import numba  # an extra, and slow to import
 
-    # Python's error model would check for division by zero, which prevents SIMD.
+    # Use numpy's error model: Python's checks for division by zero, which prevents SIMD.
     options = {"nogil": True, "error_model": "numpy", **options}
     kernel: Callable[..., Any]
     try:
         kernel = numba.njit([types], cache=True, **options)(loop)
     except Exception:
-        # The cache cannot be written, or is damaged. An error in the loop itself is raised again here.
+        # Retry without the cache, which may be read-only or corrupt. An error in the loop itself is raised again.
         kernel = numba.njit([types], **options)(loop)
     return kernel

@@ -175,7 +175,7 @@ def is_finite(values: Array, squares: Callable[[Array], float] | None = None) ->
     if values.size <= MAX_CHECKED_BY_VALUE:
         # Four times as fast as `all`, which is partly written in Python.
         return 0 not in np.isfinite(values).tobytes()
-    # `dot` would warn of an overflow, which is harmless here.
+    # Use `vdot`, because `dot` would warn about an overflow that is harmless here.
     total = np.vdot(values, values) if squares is None else squares(values)
     return math.isfinite(total) or bool(np.isfinite(values).all())
 

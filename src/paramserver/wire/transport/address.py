@@ -69,7 +69,7 @@ def check_addresses(text: str) -> list[str]:
 def addresses_of(server: Server) -> list[str]:
     """Return the current address of a server; if several servers share θ, all of them, the coordinator first.
 
-    If the address file is that of a run, further connections to its server use the run's key.
+    If the address file belongs to a run, later connections to that server use the run's key.
 
     Raises:
         RequestError: if an address is invalid.
@@ -166,7 +166,7 @@ def own_host() -> str:
     for family in (socket.AF_INET, socket.AF_INET6):
         with suppress(OSError):
             addresses = {ipaddress.ip_address(entry[4][0]) for entry in socket.getaddrinfo(name, None, family)}
-            # Debian gives the machine's own name a loopback address.
+            # Skip loopback addresses: Debian maps the machine's own name to one.
             if usable := [address for address in addresses if not address.is_loopback and not address.is_link_local]:
                 return str(usable[0]) if len(usable) == 1 else name
     return name

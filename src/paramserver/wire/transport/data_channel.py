@@ -26,7 +26,7 @@ from paramserver.wire.transport.pings import Pings
 #: Maximum length of a message, as on the gRPC stream.
 MAX_BYTES = 16 << 20
 
-#: The attachments of all shards of a script share one message.
+#: Maximum total size of a script's attachments over all shards, which must fit in one message.
 MAX_ATTACHED_BYTES = 7 << 20
 
 #: Maximum payload between two processes of a script. Only a whole sum is longer, and is cut into parts of this length.
@@ -139,7 +139,7 @@ class DataChannel:
     def expect_answers(self) -> None:
         """Send pings from now on, and fail if the peer does not answer them. It must support pings."""
         self._pings = Pings(self, expects_answers=True)
-        # The peer answers only after a first ping, which could otherwise wait behind a long upload.
+        # Send the first ping now: the peer replies only after seeing one, and it could get stuck behind a long upload.
         self.send(b"")
 
     def fail(self, error: ParamserverError) -> None:
@@ -269,7 +269,7 @@ class DataChannel:
     def read(self) -> None:
         """Read what has arrived. The event loop calls this too."""
         total = 0
-        # The event loop would not report what is left of a record.
+        # Always drain leftover decrypted bytes, since they would not trigger another read event.
         while (total < _BYTES_PER_TURN or self._connection.has_leftover) and not (
             self._stopped_reading or self._thread_reads
         ):
@@ -396,7 +396,7 @@ class DataChannel:
         target[: self._filled] = beginning
 
     def _on_peer_gone(self) -> None:
-        """Stop reading, and fail after `FAILURE_GRACE_S` unless the owner, who may learn the reason by gRPC, closes first."""
+        """Stop reading, and fail after `FAILURE_GRACE_S` unless the owner learns the reason by gRPC and closes."""
         self._stop_reading()
         if self._failure_timer is None:
             error = Unreachable("the data channel's connection broke")

@@ -92,7 +92,7 @@ class DataPort:
     def close(self) -> None:
         """Stop listening."""
         for listener in self._listeners:
-            # A connection that arrives right now would set the result of a future that is cancelled below.
+            # Unregister the reader first, or a connection arriving now would resolve a future that is cancelled below.
             asyncio.get_running_loop().remove_reader(listener)
             listener.close()
         for task in self._tasks:
@@ -109,7 +109,7 @@ class DataPort:
             try:
                 connection, _ = await loop.sock_accept(listener)
             except OSError:
-                # There are no descriptors left, or the peer has disconnected.
+                # Back off and retry: the process is out of descriptors, or the peer has disconnected.
                 await asyncio.sleep(0.1)
                 continue
             if len(self._unauthenticated) == self._max_unauthenticated:
@@ -120,7 +120,8 @@ class DataPort:
                     oldest.shutdown(socket.SHUT_RDWR)
             self._unauthenticated[connection] = None
             self._start(self._authenticate(connection))
-            # During a flood, `sock_accept` never waits, so no other task would run and no connection would be closed.
+            # Yield to the event loop: during a flood, `sock_accept` never blocks and would starve the tasks that close
+            # connections.
             await asyncio.sleep(0)
 
     async def _authenticate(self, connection: socket.socket) -> None:

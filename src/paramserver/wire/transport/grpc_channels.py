@@ -19,7 +19,7 @@ from paramserver.wire.security.keys import own_certificate
 
 Options = Sequence[tuple[str, Any]]
 
-#: `http_proxy` in the environment is meant for web pages. A web proxy cannot carry this traffic.
+#: Ignore `http_proxy` in the environment, because a web proxy cannot carry this traffic.
 _NO_PROXY = (("grpc.enable_http_proxy", 0),)
 
 #: Pings reveal a peer that has vanished without closing its connection. They are sent only while nothing arrives.
@@ -41,16 +41,16 @@ KEEPALIVE_OPTIONS = (
 
 def max_connections() -> int:
     """Raise this process's limit of open files, and return how many connections a gRPC port may accept."""
-    # The other half is for files and for the data port.
+    # Reserve half of the descriptors for files and the data port.
     return min(raise_descriptor_limit() // 2, MAX_GRPC_CONNECTIONS)
 
 
 def port_options() -> Options:
     """Return the options that every gRPC server needs."""
     return (
-        # Otherwise two servers could share a port, and each would get some of the callers.
+        # Disable SO_REUSEPORT, or two servers could share a port and each get some of the callers.
         ("grpc.so_reuseport", 0),
-        # A connection without a TLS handshake costs a descriptor. By default gRPC keeps it for two minutes.
+        # Time out stalled TLS handshakes early: each holds a descriptor, for two minutes by default.
         ("grpc.server_handshake_timeout_ms", 5_000),
         ("grpc.max_allowed_incoming_connections", max_connections()),
     )
@@ -78,7 +78,7 @@ def _skip_destructors_of_calls() -> None:
     call_types = [subclass for subclass in grpc.Future.__subclasses__() if issubclass(subclass, grpc.RpcError)]
     for referrer in gc.get_referrers(*call_types):
         if type(referrer) in call_types:
-            # A call is also an exception. Its traceback must not keep the program's objects alive, such as open files.
+            # A call is also an exception. Clear its traceback, which would keep objects such as open files alive.
             referrer.__traceback__ = referrer.__context__ = None
             never_free(referrer)
 

@@ -43,7 +43,7 @@ def check_key(address: str) -> None:
                 "connect to @RUN_DIR/logs/server.address instead"
             ) from None
         except ssl.SSLError as error:
-            # Anything else may be a server that is shutting down.
+            # Report only a plaintext server. Other TLS errors may just mean that the server is shutting down.
             if certificate is None or error.reason != "WRONG_VERSION_NUMBER":
                 return
             raise RequestError(
@@ -59,7 +59,7 @@ def check_key(address: str) -> None:
 
 def _user_key_name(certificate: Certificate | None) -> str | None:
     """Return the name of the user's key, if it is a named one and has this certificate."""
-    # The process of a run may have no key of the user.
+    # Ignore a missing user key: a run's process may have only the run's key.
     with contextlib.suppress(RequestError):
         if (key := named_key()) is not None and key.certificate == certificate:
             return key.holder.name

@@ -13,7 +13,7 @@ def any_host() -> str:
 
 def own_hosts() -> list[str]:
     """Return the IP addresses of all interfaces that other machines might reach, IPv4 first."""
-    # Few processes need this library.
+    # Imported lazily, since few processes need it.
     import psutil
 
     entries = [entry for interface in psutil.net_if_addrs().values() for entry in interface]

@@ -55,7 +55,8 @@ class Pings:
 
     def _ping(self) -> None:
         channel = self._channel
-        # The event loop does not report small parts of a large message, nor what arrived while it was busy.
+        # Read first: the event loop has not reported small parts of a large message, or data that came while it was
+        # busy.
         channel.read()
         if not channel.is_open:
             return

@@ -21,14 +21,14 @@ TOKEN_ID_BYTES = 16
 #: The connection breaks if the peer does not answer for this long, as on the gRPC stream.
 PEER_TIMEOUT_MS = 15_000
 
-#: How long a worker tries to connect. A firewall may drop everything; then messages use gRPC.
+#: How long a worker tries to connect before falling back to gRPC, for example when a firewall drops packets.
 CONNECT_TIMEOUT_S = 2.0
 
 
 def connection_id(sock: socket.socket, is_server: bool) -> str:
     """Return an identifier of a TCP connection that is the same at both ends if they are on this machine.
 
-    It consists of the network namespace and the addresses of worker and server. No other connection has the same ones.
+    It consists of the network namespace and the worker's and server's addresses, which together are unique.
     If a proxy forwards the connection, the identifiers differ. The identifier is empty if the addresses are unknown.
     """
     if sock.family not in (socket.AF_INET, socket.AF_INET6) or not (network := namespace("net")):
@@ -48,7 +48,7 @@ def open_connection(sock: socket.socket, token: bytes, is_server: bool) -> Conne
     """Return a connection for a token. It is encrypted if the token includes a secret."""
     if len(token) == TOKEN_ID_BYTES:
         return Connection(sock)
-    # Needs cryptography, which takes a while to import.
+    # Imported lazily, because `cryptography` is slow to load.
     from paramserver.wire.transport.encrypted import EncryptedConnection
 
     return EncryptedConnection(sock, token[TOKEN_ID_BYTES:], is_server)
@@ -64,7 +64,7 @@ async def connect(server: str, port: int, token: bytes) -> Connection:
     loop = asyncio.get_running_loop()
     host, grpc_port = split_address(server)
     entries = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    # The name may have an address for each interface of the server. The one that gRPC has reached comes first.
+    # Try the address that gRPC connected to first, since the name may resolve to several interfaces.
     reached = {end.host for end in sockets((grpc_port,))}
     entries = sorted(entries, key=lambda entry: normalise_ip(str(entry[4][0])) not in reached)
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -86,7 +86,7 @@ async def connect(server: str, port: int, token: bytes) -> Connection:
 
 
 def explain_fallback(peer_name: str, server: str, port: int, error: OSError | None = None) -> str:
-    """Return why `peer_name` has no data channel to a server, and what helps. `error` is that of `connect`, if any."""
+    """Explain why `peer_name` has no data channel and how to fix it. `error` is what `connect` raised, if anything."""
     if error is None:
         reason = "the server did not receive the connection"
     elif error.errno and error.errno > 0:
@@ -101,7 +101,7 @@ def explain_fallback(peer_name: str, server: str, port: int, error: OSError | No
 
 
 def configure_socket(sock: socket.socket) -> None:
-    """Set a connection to be non-blocking, to send small messages at once and to notice a dead peer."""
+    """Make a socket non-blocking, disable Nagle's algorithm, and enable keepalive to detect a dead peer."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     keep_alive(sock, PEER_TIMEOUT_MS)

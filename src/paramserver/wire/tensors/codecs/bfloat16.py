@@ -59,7 +59,7 @@ class BFloat16:
 
 
 def _aligned(payload: memoryview) -> Array:
-    # A kernel needs aligned arrays, and a payload may start anywhere.
+    # Copy the payload if it is misaligned, since the kernels need aligned arrays.
     bits = np.frombuffer(payload, "<u2")
     return bits if bits.flags.aligned else bits.copy()
 

@@ -14,7 +14,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.codecs.codec import Codec, Origin
 from paramserver.wire.tensors.layout import GRID, Array, Layout
 
-# The `Origin` of a change has these shard numbers, so that no gradient has the same random numbers.
+# Shard numbers reserved for the `Origin` of a change, so that it never shares a random stream with a gradient.
 _SHARD = 2**16 - 1
 _SHARDS = 2**16
 

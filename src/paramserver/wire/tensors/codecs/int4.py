@@ -5,7 +5,7 @@ It works as `int8` does, with buckets of 256 values and the 15 levels k · scale
 Encoding of n values: ⌈n/256⌉ scales as float32, then ⌈n/2⌉ bytes with two levels each in two's complement, the earlier
 one in the lower four bits. If n is odd, the last four bits are 0.
 
-Warning: the error of a value is up to scale / 7. The warnings of `int8` apply all the more.
+Warning: the error of a value is up to scale / 7. The warnings for `int8` apply even more strongly.
 """
 
 from __future__ import annotations
