@@ -13,7 +13,7 @@ from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.caller import Context, abort, caller_address, meter_of
-from paramserver.server.rpc.caller import connection_id as key_of
+from paramserver.server.rpc.caller import identity_of as key_of
 from paramserver.server.rpc.time_slices import slice_of
 from paramserver.system.linux.progress import idle_timeout
 from paramserver.v1 import paramserver_pb2 as pb
