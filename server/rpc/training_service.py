@@ -12,8 +12,7 @@ from paramserver.server.partition.presence import Presence
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_host import WorkerHost
 from paramserver.server.partition.worker_session import Session
-from paramserver.server.rpc.caller import Context, abort, caller_address, meter_of
-from paramserver.server.rpc.caller import identity_of as key_of
+from paramserver.server.rpc.caller import Context, abort, caller_address, identity_of, meter_of
 from paramserver.server.rpc.time_slices import slice_of
 from paramserver.system.linux.progress import idle_timeout
 from paramserver.v1 import paramserver_pb2 as pb
@@ -87,7 +86,7 @@ class TrainingService:
             raise ProtocolError(f"the first message must be join, not {message.WhichOneof('kind') or 'empty'}")
         # Copy the message, because protobuf holds on to the memory of removed fields.
         join = pb.Join.FromString(message.join.SerializeToString())
-        key = key_of(context)
+        key = identity_of(context)
         self._jobs.check_protocol(join)
         if not join.worker:
             raise ProtocolError("a worker needs a name")
