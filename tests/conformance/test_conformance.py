@@ -68,7 +68,7 @@ MOVED_AT = (0, 4)
 def _at_once(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Shorten the pauses before reconnecting, and use one BLAS thread so that sums have a fixed order."""
     monkeypatch.setattr(reconnect, "FIRST_BACKOFF_S", 0.01)
-    monkeypatch.setattr(followers, "FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr(followers, "MIN_BACKOFF_S", 0.01)
     # A job with a tolerance must last until the second kill.
     monkeypatch.setattr("paramserver.server.engine.stopping.PATIENCE", 5)
     with threadpool_limits(limits=1):
