@@ -211,12 +211,12 @@ def test_unread_shards_go_to_a_worker_that_joins_while_others_are_read() -> None
 
 def test_shards_go_to_workers_that_can_read_them() -> None:
     cluster = Cluster(shards=3)
-    cluster.join("a", accepts=frozenset({0, 1}))
+    cluster.join("a", allowed_shards=frozenset({0, 1}))
     assert cluster.shards_of("a") == {0, 1}
     assert cluster.engine.shards[2].holder is None
     (wait,) = [w for w in cluster.engine.waits(cluster.now) if w.shard == 2]
     assert "waits for a worker to join" in wait.reason
-    cluster.join("b", accepts=frozenset({2}))
+    cluster.join("b", allowed_shards=frozenset({2}))
     assert cluster.shards_of("b") == {2}
     cluster.feed(ev.Left("b", "killed"))
     assert cluster.engine.shards[2].holder is None

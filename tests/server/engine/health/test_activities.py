@@ -48,7 +48,7 @@ def test_an_async_worker_never_waits_and_has_finished_at_the_end() -> None:
 
 def test_statistics_of_a_shard_that_no_worker_can_read_are_not_awaited_from_any_worker() -> None:
     cluster = Cluster(shards=2)
-    cluster.join("a", accepts=frozenset({0}))
+    cluster.join("a", allowed_shards=frozenset({0}))
     assert activities(cluster.engine)["a"] == Activity("computes", START, "the statistics step", computes_step=False)
     cluster.finish("a")
     assert activities(cluster.engine)["a"] == Activity("waits", START)
