@@ -40,8 +40,8 @@ NAME_IN_USE_TIMEOUT_S = 60.0
 #: How long a leaving worker waits for the server to end the stream.
 LEAVE_TIMEOUT_S = 1.0
 
-#: Returns the server's current address; if several servers share θ, all of them, the coordinator first. Called before
-#: each attempt to connect. Raises `Unreachable` if the address is not known yet.
+#: Returns the current server addresses, coordinator first. Called before each attempt to connect.
+#: Raises `Unreachable` if the address is not known yet.
 Locate = Callable[[], Sequence[str]]
 
 
@@ -102,7 +102,7 @@ async def _work_and_reconnect(
     name_free_at = waiting_since
     limit = "without a time limit" if math.isinf(patience_s) else f"for up to {duration(patience_s)}"
     addresses: Sequence[str] = ()
-    #: Why no server answers. None: not looked up yet. Empty: none was found, or the worker has joined since.
+    #: Why no server answers. None: not looked up yet. Empty: no cause was found, or the worker has joined since.
     cause: str | None = None
     #: Reasons that were logged since the worker last joined. Each is logged once.
     logged_reasons: set[str] = set()

@@ -23,7 +23,7 @@ _MIN_WORKERS = 4
 _WIDE_TABLE_WIDTH = 70
 _MAX_DEPARTED_WORKERS = 3
 _MAX_WAITS = 3
-#: A wait for a worker gets its own line only if its deadline is this close. Until then, the table of workers shows it.
+#: Warn about a late worker only within this many seconds of its deadline. Until then, only the table shows the wait.
 _DEADLINE_WARNING_S = 30.0
 _COLOURS = {
     "computes": "green",
@@ -72,7 +72,7 @@ def fit_to_terminal(console: Console, view: View) -> RenderableType:
 
 
 def render(view: View, max_workers: int | None = None, is_wide: bool = True) -> RenderableType:
-    """Return the job, its progress, and what each worker does, the slowest first.
+    """Return the job, its progress, and what each worker is doing, slowest first.
 
     With `is_wide`, a column shows where each worker's time goes.
     """

@@ -1,4 +1,4 @@
-"""What differs if the optimizer uses a line search, as L-BFGS does.
+"""Special handling for line-search optimizers such as L-BFGS.
 
 Each version of θ is then a trial, which may be worse than an earlier one. At the end of training, the optimizer
 *settles*: it returns to its best θ, which becomes a new version.

@@ -13,5 +13,5 @@ def record_of_shard(shard: ShardState, clock: int) -> ShardRecord:
 
 
 def restored_shard(record: ShardRecord, now: float) -> ShardState:
-    """Return the shard of a record, without a holder."""
+    """Rebuild an unleased `ShardState` from its saved record."""
     return ShardState(**record.model_dump(exclude={"clock"}), since=now)

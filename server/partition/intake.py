@@ -72,7 +72,7 @@ def receive_push(
     """Receive a gradient, or one chunk of it.
 
     Returns:
-        The gradient once it is complete; before that, or if something is wrong, the event for the engine; None if
+        `Received` if the gradient is complete; an event for the engine if it is partial, refused or invalid; None if
         the chunk is ignored.
     """
     session.received += payload.nbytes
@@ -164,7 +164,7 @@ def _receive_values(
     # Use the header of the first chunk, because that is the one that was checked.
     header = in_progress.header
     if push.shared:
-        # Copy the gradient when logging: the worker could overwrite its slot before the log reaches the disk.
+        # Copy if the write-ahead log is on: the worker could overwrite its slot before the log reaches the disk.
         in_progress.chunks = [_read_shared(session, push.slot, store, copies=job.server.durability == "log")]
     elif store.layout.size:
         store.release_messages()
@@ -185,8 +185,10 @@ def _split_into_blocks(chunks: list[Array], store: Store) -> GradientValues:
         if len(chunks) == 1:
             return GradientValues(store.cut(chunks[0]))
         return GradientValues([block for values in chunks for block in store.cut(values)])
-    covering = chunks[0] if len(chunks) == 1 else np.concatenate(chunks)
-    return GradientValues(store.cut(covering[store.decoder.leading_elements :][: store.layout.size]), covering)
+    padded_values = chunks[0] if len(chunks) == 1 else np.concatenate(chunks)
+    return GradientValues(
+        store.cut(padded_values[store.decoder.leading_elements :][: store.layout.size]), padded_values
+    )
 
 
 def _receive_chunk(
@@ -224,7 +226,7 @@ def _receive_chunk(
 
 
 def _read_shared(session: Session, slot: int, store: Store, copies: bool) -> Array:
-    """Return the part of a worker's slot that a message would have carried."""
+    """Return this server's slice of the gradient from the worker's shared-memory slot."""
     if slot not in session.slots:
         raise TensorError(f"the gradient is in slot {slot}, but the worker has offered none with this number")
     layout = store.layout

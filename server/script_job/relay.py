@@ -13,7 +13,7 @@ from paramserver.wire.transport.framing import encode
 
 
 class Relay:
-    """Keeps the queued messages of all processes of a job within a quarter of the machine's memory."""
+    """Forwards peer messages, capping the job's total backlog at a quarter of the machine's memory."""
 
     def __init__(self) -> None:
         self._max_bytes = physical_bytes() // 4
@@ -21,7 +21,7 @@ class Relay:
         self._backlogged_sessions: dict[int, Session] = {}
 
     def forward(self, sender: Session, receiver: Session, message: pb.Peer, payload: memoryview) -> None:
-        """Send a message in the sender's name. If too much is queued, end the stream that is furthest behind.
+        """Send a message on the sender's behalf. If too much is queued, end the stream that is furthest behind.
 
         Raises:
             ProtocolError: if no process may send this message.
@@ -33,7 +33,7 @@ class Relay:
         message.process = sender.name
         message.is_local = sender.join.loop.machine == receiver.join.loop.machine
         receiver.extra_backlog = self._max_bytes
-        # A view of the payload would keep the whole received message, which may be much longer.
+        # `encode` copies the payload. Queuing a view would keep alive the received message, which may be much longer.
         receiver.send(encode(pb.TrainResponse(peer=message), np.frombuffer(payload, np.uint8)))
         if receiver.backlog:
             self._backlogged_sessions = {

@@ -71,7 +71,7 @@ def replay_log(directory: StateDirectory, snapshot: Snapshot, load: Loader, unti
 
 
 def replay_record(controller: Controller, record: Record, train: TrainSection, load: Loader) -> None:
-    """Apply a gradient from the write-ahead log again, under the policy `train` that applied at the time.
+    """Apply a gradient from the write-ahead log again, with the settings (`train`) in effect when it was logged.
 
     The controller must have no remotes: each server replays its own log.
 
@@ -88,7 +88,7 @@ def replay_record(controller: Controller, record: Record, train: TrainSection, l
 
 
 def check_replayed(record: Record, store: Store | None, engine: LoggedEngine) -> None:
-    """Make sure that a replayed gradient has made the same version as before.
+    """Make sure that a replayed gradient produced the version recorded in the log.
 
     Raises:
         StateError: if it has not.

@@ -16,7 +16,7 @@ def chunks(snapshot: Snapshot, partition: int) -> Iterator[pb.SnapshotChunk]:
     """Yield the snapshot of one server. The last chunk has the checksum."""
     digest = hashlib.sha256()
     pending = bytearray()
-    # The checksum covers θ, so its own hash is left out.
+    # Pass an empty θ hash: the transfer checksum already covers θ.
     for piece in snapshot.pieces(""):
         for start in range(0, piece.nbytes, CHUNK_BYTES):
             values = piece[start : start + CHUNK_BYTES]

@@ -1,8 +1,8 @@
-"""Versions of the files that a job names, so that all processes use the files that were submitted.
+"""Versions (fingerprints) of the files a job references, so that all processes use the files that were submitted.
 
 The client writes the versions of its files to the job. A worker whose files differ refuses the job and names the file.
 If only the workers have the data, their versions are compared with each other.
-A checkout with CRLF has the same versions as one with LF, as far as that is safe and cheap to find out.
+A checkout with CRLF has the same versions as one with LF, where normalizing line endings is safe and cheap.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def check_code(job: Job, name: str, access: Access) -> None:
 
 
 def check_source(job: Job, access: Access, known: str) -> str:
-    """Check that the training data matches the job, and `known`, the version that the other workers have.
+    """Check that the training data matches both the job and the other workers' version (`known`).
 
     Returns:
         The version; empty if the data is not a file, or if every site has its own.
@@ -173,7 +173,7 @@ def _files_at(path: Path) -> list[Path]:
 
 
 def _sampled_digest(files: list[Path]) -> str:
-    """Return a digest of the names, the sizes and the samples of files."""
+    """Hash each file's size and sampled blocks, and its name if there are several files."""
     hasher = hashlib.sha256()
     blocks = max(_SAMPLED_BLOCKS // len(files), 2)
     for file in files:
@@ -205,7 +205,7 @@ def _is_text(content: bytes) -> bool:
 
 
 def _line_endings_hint(name: str, access: Access) -> str:
-    """Return what to append to the error about data that differ; empty unless they are text."""
+    """Return a line-endings hint for the data mismatch error; empty unless the data is text."""
     with (
         suppress(RequestError, OSError, ValueError, IndexError),
         _files_at(access.data_path(name))[0].open("rb") as file,

@@ -65,7 +65,7 @@ class Shard:
         self._weights = rows.weights
         #: The file that x is mapped from; None if x is in memory.
         self.file = mapped_file(rows.x.matrix)
-        #: The labels as the source has them, until the classes are known; then in the job's dtype.
+        #: The raw labels. They are converted to the job's dtype once the classes are known.
         self._y = rows.y
         self._classes = 0
         self._kind = "classes"
@@ -148,7 +148,7 @@ class Shard:
 
 
 def _describe_shard(job: Job, shard: int) -> str:
-    """Name a shard for the error that it has no usable rows."""
+    """Describe a shard for the "no usable rows" error."""
     if not job.data.sites:
         return f"shard {shard}"
     return f"a shard (with shards={job.data.sites}, each site has only one)"

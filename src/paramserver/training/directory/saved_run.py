@@ -1,4 +1,4 @@
-"""Reads a run directory: the result of a finished run, or the model so far of an unfinished one."""
+"""Reads a run directory: the result of a finished run, or the latest model of an unfinished one."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
     """Return the model in a directory. For an unfinished run, it comes from the newest snapshot.
 
     Returns:
-        The model, and the step of the snapshot; None if the model has files of its own.
+        The model, and the step of the snapshot; the step is None if the model came from saved files instead.
 
     Raises:
         RequestError: if there is no model yet.
     """
-    # Prefer the saved parameters to a snapshot if the last attempt wrote them, as a stopped attempt also does.
+    # Prefer the saved parameters to a snapshot if the last attempt wrote them. Stopped attempts write them too.
     if not (folder / JOB_FILE).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):
         return read_saved(folder), None
     snapshots = newest_snapshots(folder / STATE_FOLDER)

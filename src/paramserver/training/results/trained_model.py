@@ -71,7 +71,7 @@ BLOCK_ROWS = 1 << 14
 PRIOR_RATING_COUNT = 20
 #: Records a private model's privacy guarantee in a form that can be read without paramserver.
 PRIVACY_FILE = "privacy.json"
-#: The files of a saved model. Its own code is in `model-HASH.pickle`.
+#: The files of a saved model. A custom model's code is in `model-HASH.pickle`.
 _MODEL_FILE_PATTERN = re.compile(
     "|".join(
         [
@@ -123,7 +123,7 @@ class TrainedModel:
 
     @property
     def privacy(self) -> Privacy | None:
-        """ε and what it covers; None if the training was not private."""
+        """The differential-privacy guarantee (ε and its scope); None if the training was not private."""
         return privacy_of(self.job, self._encoding.stats.rows)
 
     @property
@@ -210,7 +210,7 @@ class TrainedModel:
             exclude: items to leave out, such as those that the user knows.
 
         Raises:
-            ModelError: if this is another model, or it has too many items to list.
+            ModelError: if the model is not a matrix factorization, or it has too many items to list.
             DataError: if the user does not occur in the training data.
         """
         stats = self._encoding.stats
@@ -452,7 +452,7 @@ def load(
         model: the class of your own model, or an instance. Required if another user saved the model, because code
             of other users is not loaded.
         server: the address of a running server.
-        base: with `server`, the folder with the file of the job's model. No code runs unless you pass it or `model`.
+        base: with `server`, the folder containing the model's source. No code runs unless you pass it or `model`.
 
     Raises:
         RequestError: if there is no trained model, or its code is not trusted.

@@ -1,7 +1,7 @@
 """The version of the protocol, and the optional features of workers.
 
 A worker names its features in `Join.features`. It gets no job that needs a feature it lacks, since it would silently
-compute the wrong gradients or skip validation. Every key of a job needs a feature unless this module lists it, so a
+compute the wrong gradients or skip validation. Every job key requires a feature unless it is exempted below, so a
 worker cannot ignore a key that was added after it was written.
 """
 
@@ -12,7 +12,7 @@ from typing import get_args
 from paramserver.wire.job.schema import SECTIONS, Job
 from paramserver.wire.job.section import is_custom
 
-#: Rises whenever a worker that follows docs/wire-format.md would compute something else for the same job.
+#: Bump this whenever a change to docs/wire-format.md alters what a conforming worker computes for the same job.
 #: tests/wire/test_protocol_version.py records what each version computes.
 PROTOCOL = 4
 
@@ -35,7 +35,7 @@ CORE_KEYS = (
 )
 
 #: Keys that only the server or the client reads, and keys that are part of another key's feature.
-_WITHOUT_FEATURE = {
+_EXEMPT_KEYS = {
     "task": "",
     "data": "test validate_every",
     "train": "mode backup_workers staleness max_delay staleness_scaling reduce aggregate refuse_norm "
@@ -45,25 +45,25 @@ _WITHOUT_FEATURE = {
     "wire": "exact_every",
 }
 
-#: Each value of these keys is a feature, such as `wire.push=int8`. `own` stands for a class of the user.
-_BY_VALUE = ("train.local_update", "wire.push", "wire.pull")
+#: Each value of these keys is a feature, such as `wire.push=int8`. `own` stands for a user-defined class.
+_PER_VALUE_FEATURE_KEYS = ("train.local_update", "wire.push", "wire.pull")
 
 
 def _optional_keys(section: str) -> list[str]:
     names = SECTIONS[section].model_fields
-    without = _WITHOUT_FEATURE[section].split()
+    without = _EXEMPT_KEYS[section].split()
     return [name for name in names if name not in without and f"{section}.{name}" not in CORE_KEYS]
 
 
 def _feature(key: str, value: str) -> str:
-    if key not in _BY_VALUE:
+    if key not in _PER_VALUE_FEATURE_KEYS:
         return key
     return f"{key}=own" if is_custom(value) else f"{key}={value}"
 
 
 def _features_of(section: str, name: str) -> list[str]:
     key = f"{section}.{name}"
-    if key not in _BY_VALUE:
+    if key not in _PER_VALUE_FEATURE_KEYS:
         return [key]
     field = SECTIONS[section].model_fields[name]
     values = [value for value in get_args(field.annotation) if value != field.default]
@@ -72,7 +72,7 @@ def _features_of(section: str, name: str) -> list[str]:
     return [f"{key}={value}" for value in values]
 
 
-_OPTIONAL = [(section, name) for section in _WITHOUT_FEATURE for name in _optional_keys(section)]
+_OPTIONAL = [(section, name) for section in _EXEMPT_KEYS for name in _optional_keys(section)]
 
 #: All features. docs/wire-format.md#optional-parts explains them.
 FEATURES = (*(feature for key in _OPTIONAL for feature in _features_of(*key)), "privacy", TABLES)

@@ -26,7 +26,7 @@ class BatchPart:
 
     number: int
     rows: int
-    #: The rows of all parts of the batch.
+    #: The row count of each part of the batch.
     sizes: list[int]
     state: Any
     #: Whether its gradient is averaged with those of other parts.
@@ -103,8 +103,9 @@ class Step:
 
     @property
     def state(self) -> Any:
-        """A value that the current part keeps for its next step, such as a hidden state. It survives a kill.
+        """A value that the current part keeps for its next step, such as a hidden state.
 
+        It is restored if the process is killed.
         It is None at the start of each `run.steps`. Its tensors are detached at the end of the part.
         """
         return self._require_part("state").state
@@ -125,7 +126,7 @@ class Step:
 
         Args:
             loss: the loss of the part.
-            weight: the mean's denominator, if it is not the rows: the number of tokens that are not padding, or
+            weight: the mean's denominator, if not the row count: the number of tokens that are not padding, or
                 the sum of the class weights. With 0, the part adds nothing, and the loss may be NaN.
             scaler: a `torch.amp.GradScaler` that scales the loss first.
             reduction: "sum" if the loss is a sum over the rows. By default it is a mean, unless it comes straight from
@@ -140,14 +141,14 @@ class Step:
         if reduction not in (None, "mean", "sum") or (reduction == "sum" and weight is not None):
             raise RequestError(f"reduction is {reduction!r}; it must be 'mean' or 'sum', and 'sum' takes no weight")
         is_weight_assumed = weight is None and len(part.sizes) > 1
-        is_examined = part.after_backward is not None and len(part.sizes) > 1
+        guards_enabled = part.after_backward is not None and len(part.sizes) > 1
         if reduction == "sum" or (is_weight_assumed and reduction is None and is_plain_sum(loss)):
-            if is_examined:
+            if guards_enabled:
                 check_sum(loss, part.rows)
             # Rescale so that averaging the parts yields the sum, without affecting a previously accumulated gradient.
             loss = loss * (sum(part.sizes) / part.rows)
             is_weight_assumed = False
-        elif reduction is None and is_examined:
+        elif reduction is None and guards_enabled:
             check_mean(loss, part.rows, sum(part.sizes), None if weight is None else float(weight))
         weight = float(part.rows if weight is None else weight)
         if not 0 <= weight < math.inf:
@@ -182,7 +183,7 @@ class Step:
 
 
 def _backward_with_zeros(loss: torch.Tensor, parameters: list[torch.nn.Parameter], options: dict[str, Any]) -> None:
-    """Add zeros to the gradients. None is not the same, since it also stops momentum and weight decay."""
+    """Add zeros to the gradients. With `.grad` left as None, the optimizer would skip momentum and weight decay."""
     hooks = [p.register_hook(torch.zeros_like) for p in parameters if p.requires_grad]
     loss.backward(**options)
     for hook in hooks:
