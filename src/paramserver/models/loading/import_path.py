@@ -58,6 +58,20 @@ def add_folder(folder: Path) -> None:
         sys.path.append(entry)
 
 
+def add_writer_path(folders: Sequence[str]) -> None:
+    """Add the search path of the program that has pickled an object. Call this only if the object may run.
+
+    If that program has put a folder of libraries ahead of a folder that this process uses too, the folder gets the same
+    precedence here. Otherwise a worker could silently use a different version of a library. The rest is appended.
+    """
+    present = {os.path.realpath(entry): entry for entry in program_path() if is_installed(Path(entry))}
+    for position, folder in enumerate(folders):
+        overridden = [present[later] for later in folders[position + 1 :] if later in present]
+        if overridden and folder not in present and is_installed(Path(folder)):
+            sys.path.insert(sys.path.index(overridden[0]), folder)
+        add_folder(Path(folder))
+
+
 def program_path() -> list[str]:
     """Return `sys.path` without the entries of `add_folder`. A folder that the program has added too stays."""
     backwards = sys.path[::-1]

@@ -27,7 +27,14 @@ import cloudpickle
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.models.loading.import_path import add_folder, added_folders, is_installed, program_path, search_order
+from paramserver.models.loading.import_path import (
+    add_folder,
+    add_writer_path,
+    added_folders,
+    is_installed,
+    program_path,
+    search_order,
+)
 from paramserver.models.loading.imported_files import ImportScan, imported_by, locate_in
 from paramserver.models.loading.stale_modules import claim_for_object
 from paramserver.system.memory import drop_pages
@@ -213,8 +220,7 @@ def read(source: Path) -> Any:
             offset = _align_offset(offset)
             arrays.append(memoryview(mapped)[offset : offset + size])
             offset += size
-    for folder in folders:
-        add_folder(Path(folder))
+    add_writer_path(folders)
     return _unpickle(file, arrays, [*map(Path, folders)])
 
 
