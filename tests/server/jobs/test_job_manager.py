@@ -10,6 +10,7 @@ import pytest
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.partition.worker_session import Session
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.features import PROTOCOL
 
@@ -38,3 +39,11 @@ def test_a_former_stream_does_not_keep_its_job_in_memory(fate: str) -> None:
         await jobs.close()
 
     asyncio.run(scenario())
+
+
+def test_a_script_with_a_time_limit_is_refused() -> None:
+    sections = {"task": {"use": "train.py"}, "data": {"source": "train.py"}, "script": {}}
+    kinds = JobManager().kinds
+    kinds.check_job(Job.from_dict(sections))
+    with pytest.raises(RequestError, match="remove the section `stop`"):
+        kinds.check_job(Job.from_dict(sections | {"stop": {"max_seconds": 5}}))
