@@ -194,7 +194,7 @@ class _Actor:
 
     def work(self, rank: int, addresses: Sequence[str], key: str, state: Path | None, base: str, ranks: int) -> None:
         """Run the processes that the leader asks for, until it ends."""
-        # Change directory for good, because a dataset may open its files lazily, by relative paths.
+        # Change directory permanently, because a dataset may open its files lazily, by relative paths.
         os.chdir(base)
         with nullcontext(state) if state else TemporaryFolder() as folder:
             _make_state_folder(folder)
