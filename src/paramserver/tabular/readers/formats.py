@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
@@ -171,3 +171,21 @@ def known_columns(job: Job, stats: pb.DatasetStats) -> dict[str, Any]:
     kinds |= dict.fromkeys(stats.dates, "date")
     known = TrainingColumns(tuple(stats.columns), stats.label, kinds, bool(stats.names), stats.features)
     return column_choice(job.data) | {"known": known}
+
+
+class SharedSource(NamedTuple):
+    """Rows that `sharers` shards divide among themselves, and the position of one shard among them."""
+
+    source: Source
+    position: int
+    sharers: int
+
+
+def open_part(source: str, part: int, parts: int, label: str, access: Access, **choice: Any) -> SharedSource:
+    """Open the pieces that one of `parts` readers needs."""
+    return SharedSource(open_source(source, label, access, **choice), part, parts)
+
+
+def stream_source(source: str, label: str = "", access: Access = ANY_FILE, **choice: Any) -> Iterator[Source]:
+    """Yield all rows in order."""
+    yield open_source(source, label, access, **choice)
