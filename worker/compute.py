@@ -20,6 +20,7 @@ from paramserver.models.loading.error_text import format_exit
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.models.model import Model, curvature, evaluate, has_out_parameter, loss_and_gradient, loss_unit
+from paramserver.models.score_total import ScoreTotal
 from paramserver.system.linux.malloc import release_gaps
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, NotFinite
@@ -253,7 +254,9 @@ class GradientComputation:
             raise type(error)(f"{key} data: {error}") from error
         message = pb.Scores()
         if self.job.data.sites:
-            getattr(message, key).CopyFrom(scores.sums(loss, batch))
+            total = ScoreTotal()
+            total.add(loss, scores, batch)
+            getattr(message, key).CopyFrom(total.sums())
         else:
             message.loss = loss
             message.metrics.extend(pb.Metric(name=name, value=value) for name, value in scores.items())

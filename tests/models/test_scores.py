@@ -12,7 +12,8 @@ from sklearn import metrics
 
 from paramserver.models.batches import Batch, RowWeights
 from paramserver.models.model import metrics as scores_of
-from paramserver.models.scores import probabilistic, with_denominator
+from paramserver.models.score_total import ScoreTotal
+from paramserver.models.scores import Scores, probabilistic, with_denominator
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.statistics.score_sums import combined_scores
 
@@ -64,6 +65,12 @@ def test_equal_labels_have_no_r2(weights: NDArray[Any] | None) -> None:
     assert scores_of(model, {}, batch) == pytest.approx({"rmse": 0.5})
 
 
+def sums_of(loss: float, scores: Scores, batch: Batch) -> pb.ScoreSums:
+    total = ScoreTotal()
+    total.add(loss, scores, batch)
+    return total.sums()
+
+
 def combined(model: Any, batch: Batch, cuts: tuple[int, ...]) -> dict[str, float]:
     """Score ranges of the rows as sites do, with weights whose mean is 1 at each, and combine their sums."""
     sites = []
@@ -71,7 +78,7 @@ def combined(model: Any, batch: Batch, cuts: tuple[int, ...]) -> dict[str, float
         given = None if batch.weights is None else batch.weights[rows]
         weights = None if given is None else RowWeights(given / given.mean(), given.mean())
         part = Batch(rows, batch.y[rows], batch.classes, row_weights=weights)
-        sites.append(pb.ScoreSums.FromString(scores_of(model, {}, part).sums(0.0, part).SerializeToString()))
+        sites.append(pb.ScoreSums.FromString(sums_of(0.0, scores_of(model, {}, part), part).SerializeToString()))
     return combined_scores(sites)[1]
 
 
@@ -111,12 +118,12 @@ def test_a_site_knows_how_far_the_auc_of_its_histograms_is_off(spread: float, is
     y = np.arange(ROWS) % 2
     ones = 1 / (1 + np.exp(5 - spread * (2 * y + np.random.default_rng(1).normal(size=ROWS))))
     batch = weighted(y.astype(float), None, 2)
-    sums = probabilistic(np.c_[1 - ones, ones], batch).sums(0.0, batch)
+    sums = sums_of(0.0, probabilistic(np.c_[1 - ones, ones], batch), batch)
     assert sums.auc_error == pytest.approx(abs(combined_scores([sums])[1]["auc"] - metrics.roc_auc_score(y, ones)))
     assert (sums.auc_error < 0.005) == is_exact
 
 
 def test_a_site_without_targets_adds_nothing_to_the_loss() -> None:
     batch = weighted(np.zeros(ROWS), None)
-    sites = [with_denominator(count).sums(loss, batch) for count, loss in ((0, np.nan), (10, 1.0), (30, 3.0))]
+    sites = [sums_of(loss, with_denominator(count), batch) for count, loss in ((0, np.nan), (10, 1.0), (30, 3.0))]
     assert combined_scores(sites)[0] == 2.5

@@ -282,7 +282,7 @@ class SimulatedClient(InProcessClient):
             loss, metrics = evaluate(
                 model, with_rows(model, theta, batch, self._training.controller.job.train.seed), batch
             )
-        return {"loss": loss} | metrics
+        return {"loss": loss, **metrics}
 
     @cached_property
     def _validation(self) -> tuple[Model, Batch]:

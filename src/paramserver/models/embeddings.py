@@ -89,7 +89,8 @@ def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int)
         row_indices = np.searchsorted(stored_keys, flat)
         row_indices[row_indices == stored_keys.size] = 0
         known = stored_keys[row_indices] == flat if stored_keys.size else np.zeros(flat.size, bool)
-        values = initial_rows(seed, name, tables[name], flat, rows.dtype)
+        values = np.empty((flat.size, tables[name].dim), rows.dtype)
+        values[~known] = initial_rows(seed, name, tables[name], flat[~known], rows.dtype)
         # Leave out the `memory` columns, if any.
         values[known] = rows[row_indices[known], : tables[name].dim]
         params[name] = values.reshape(*keys.shape, tables[name].dim)

@@ -55,6 +55,10 @@ class FrameworkModel(ABC):
     def evaluate(self, params: dict[str, NDArray[Any]], batch: Batch) -> tuple[float, Scores]:
         """Return the mean loss of a batch of any size in evaluation mode, and the scores that its targets allow."""
 
+    def has_custom_scores(self) -> bool:
+        """Return whether `evaluate` also returns scores that the user's functions compute."""
+        return False
+
     def sample(self) -> Sample | None:
         """Return a sample of the arithmetic on the model's device; see `sample_inputs`; None if numpy does it all."""
         return None
@@ -111,6 +115,8 @@ def scores_of(target: NDArray[Any], predicted: NDArray[Any], probabilities: NDAr
         predicted: the same shape.
         probabilities: the class probabilities, shape (n, classes); None if unknown.
     """
+    if not len(target):
+        return Scores({})
     numbers = target.astype(np.int64) if predicted.dtype.kind in "biu" else None
     batch = Batch(np.empty((len(target), 0)), target.astype(np.float64), numbers=numbers)
     if numbers is None:

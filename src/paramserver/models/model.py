@@ -330,6 +330,14 @@ def evaluate(model: Model, params: Params, batch: Batch) -> tuple[float, Scores]
     return loss, metrics(model, params, batch)
 
 
+def has_custom_scores(model: Model) -> bool:
+    """Return whether a model computes scores itself. Those cannot be added up, so it needs all rows in one batch."""
+    if reads_examples(model):
+        return model.has_custom_scores()
+    score_values = getattr(model, "score_values", regression)
+    return hasattr(model, "metrics") or not score_values.__module__.startswith("paramserver.")
+
+
 def metrics(model: Model, params: Params, batch: Batch) -> Scores:
     """Return the result of the model's `metrics`, or else the scores of its `predict`, or {} if it has neither.
 

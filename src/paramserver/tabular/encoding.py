@@ -236,6 +236,14 @@ class Encoding:
         return features
 
 
+def add_unknown_categories(total: Counter[tuple[str, str]], block: Counter[tuple[str, str]]) -> None:
+    """Add the result of `Encoding.unknown` to a total. To bound the memory, one category stands for each column."""
+    examples = dict(total.keys())
+    for (name, category), count in block.items():
+        example = examples.setdefault(name, category)
+        total[name, example] += count
+
+
 def warn_of_unknown_categories(unknown: Counter[tuple[str, str]]) -> None:
     """Tell the user about categories that the training data did not have, once for each column."""
     for name in dict.fromkeys(name for name, _ in unknown):

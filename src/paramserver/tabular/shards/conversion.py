@@ -29,26 +29,48 @@ def have_missing_values(x: Features) -> NDArray[np.bool_]:
     return is_missing
 
 
-def usable_rows(rows: SelectedRows, missing: str, where: str) -> tuple[SelectedRows, int]:
-    """Return the rows that `data.missing` keeps, and the number of rows that it leaves out."""
-    if missing == "error":
-        return rows, 0
-    is_left_out = np.isnan(rows.y.reshape(len(rows.y), -1)).any(axis=1)
-    if is_left_out.all():
+class RowFilter:
+    """Leaves out rows as `data.missing` says, and counts them over all blocks."""
+
+    def __init__(self, missing: str) -> None:
+        self._missing = missing
+        #: Number of rows so far, including those that were left out.
+        self.rows = 0
+        self.left_out = 0
+        self._without_label = 0
+
+    def apply(self, rows: SelectedRows) -> SelectedRows:
+        """Return the rows that are kept, which may be none."""
+        self.rows += len(rows.y)
+        if self._missing == "error" or not len(rows.y):
+            return rows
+        is_left_out = np.isnan(rows.y.reshape(len(rows.y), -1)).any(axis=1)
+        self._without_label += int(is_left_out.sum())
+        if self._missing == "drop":
+            is_left_out |= np.concatenate([have_missing_values(block) for _, block in rows.x.blocks()])
+        self.left_out += int(is_left_out.sum())
+        return rows.only(np.flatnonzero(~is_left_out)) if is_left_out.any() else rows
+
+    def check_some_kept(self, where: str) -> None:
+        """Raise a `DataError` if there were rows, and all of them were left out."""
+        if not self.rows or self.left_out < self.rows:
+            return
+        if self._without_label == self.rows:
+            raise DataError(
+                f"none of the {self.rows} rows of {where} has a label: check `label`, or remove the rows without one"
+            )
         raise DataError(
-            f"none of the {len(is_left_out)} rows of {where} has a label: check `label`, or remove the rows without one"
-        )
-    if missing == "drop":
-        is_left_out |= np.concatenate([have_missing_values(block) for _, block in rows.x.blocks()])
-    count = int(is_left_out.sum())
-    if not count:
-        return rows, 0
-    if count == len(is_left_out):
-        raise DataError(
-            f'all {count} rows of {where} have an empty cell, so missing = "drop" leaves none: leave out the '
+            f'all {self.rows} rows of {where} have an empty cell, so missing = "drop" leaves none: leave out the '
             'columns with the most empty cells (`ignore`), or use missing="mean"'
         )
-    return rows.only(np.flatnonzero(~is_left_out)), count
+
+
+def usable_rows(rows: SelectedRows, missing: str, where: str) -> tuple[SelectedRows, int]:
+    """Return the rows that `data.missing` keeps, and the number of rows that it leaves out."""
+    row_filter = RowFilter(missing)
+    kept = row_filter.apply(rows)
+    row_filter.check_some_kept(where)
+    return kept, row_filter.left_out
 
 
 def batch_labels(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,23 +16,23 @@ from paramserver.models.batches import Batch, RowWeights
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.model_names import load_model
-from paramserver.models.model import Model, classifies
-from paramserver.tabular.encoding import Encoding, warn_of_unknown_categories
+from paramserver.models.model import Model, classifies, has_custom_scores
+from paramserver.tabular.encoding import Encoding, add_unknown_categories, warn_of_unknown_categories
 from paramserver.tabular.readers.formats import known_columns, open_source
+from paramserver.tabular.shards.block_size import row_blocks
 from paramserver.tabular.shards.conversion import (
+    RowFilter,
     batch_labels,
     cast_checked,
     in_source_shape,
     normalised_weights,
     total_weight,
-    usable_rows,
     weighted_by_class,
 )
 from paramserver.tabular.shards.label_statistics import class_factors, label_scaling
 from paramserver.tabular.shards.privacy import privacy_aware_errors
-from paramserver.tabular.source import SelectedRows, Source
+from paramserver.tabular.source import Source
 from paramserver.tabular.sparse import Features, with_features
-from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.logs import warn_once
@@ -43,6 +45,127 @@ from paramserver.wire.statistics.notes import left_out_note
 from paramserver.worker.data.examples import all_examples, are_read_by_model
 
 log = logging.getLogger(__name__)
+
+
+class ScoringReader:
+    """Makes one pass over data with labels, in blocks that are encoded like the training data.
+
+    Rows that do not count are left out: those of weight 0, and those that `data.missing` would remove from the training
+    data. Call `blocks` for each source, and then `finish`, which reports on the data as a whole.
+
+    Args:
+        job: the job.
+        name: what messages call the data.
+        encoding: the encoding of the training data.
+        model: the job's model.
+        key: what the data is for. Only validation applies `data.class_weight`.
+    """
+
+    def __init__(self, job: Job, name: str, encoding: Encoding, model: Model, key: HeldOut = "test") -> None:
+        self._job = job
+        self._name = name
+        self._encoding = encoding
+        self._model = model
+        self._key = key
+        self._filter = RowFilter(job.data.missing)
+        self._has_rows = False
+        self._lacks_weights = False
+        self._unknown_categories = Counter[tuple[str, str]]()
+        #: Number of rows whose class the training data did not have, and the first such label.
+        self._unseen_rows = 0
+        self._unseen_label = ""
+
+    def blocks(self, source: Source, rows: NDArray[np.int64] | None = None) -> Iterator[Batch]:
+        """Yield ascending `rows` of a source, by default all, in blocks of bounded size. No block is empty.
+
+        A model with custom scores gets a single block, see `has_custom_scores`.
+
+        Raises:
+            DataError: if the rows do not match the training data.
+        """
+        blocks: Iterable[NDArray[np.int64]]
+        if has_custom_scores(self._model):
+            blocks = [np.arange(source.rows) if rows is None else rows]
+        else:
+            blocks = row_blocks(source, self._encoding, self._model, rows)
+        for block in blocks:
+            if (batch := self._read(source, block)) is not None:
+                yield batch
+
+    def finish(self, may_be_empty: bool = False) -> tuple[str, ...]:
+        """Log and return the notes on all rows that were read. Pass `may_be_empty` if the data has other rows too.
+
+        Raises:
+            DataError: if no row counts, or rows have a class that the training data did not have.
+        """
+        data = self._job.data
+        self.check_classes()
+        if not self._has_rows and not may_be_empty:
+            self._filter.check_some_kept(self._name)
+            raise DataError(f"{self._name}: the weights of all rows are 0, so there is nothing to score")
+        notes = []
+        if self._lacks_weights:
+            notes.append(f"there is no column {data.weight!r} with weights, so all rows count alike")
+        if self._filter.left_out:
+            notes.append(left_out_note(data.missing, self._filter.left_out))
+        notes = [f"{Path(self._name).name}: {note}" for note in notes]
+        for note in notes:
+            warn_once(log, note)
+        warn_of_unknown_categories(self._unknown_categories)
+        return tuple(notes)
+
+    def check_classes(self) -> None:
+        """Raise a `DataError` if any row so far has a class that the training data did not have."""
+        if not self._unseen_rows:
+            return
+        stats = self._encoding.stats
+        known = ", ".join(map(repr, stats.names[:10])) if stats.names else format_labels(labels_of(stats))
+        raise DataError(
+            f"{self._name}: training has the classes {known}, but {self._unseen_rows} rows have others, such as "
+            f"{self._unseen_label}: leave out these rows, or add such rows to the training data"
+        )
+
+    def _read(self, source: Source, rows: NDArray[np.int64]) -> Batch | None:
+        """Return the rows that count; None if there are none, or if `finish` is going to refuse the data."""
+        job = self._job
+        stats = self._encoding.stats
+        with privacy_aware_errors(job):
+            selected = source.select(rows)
+        if selected.weights is not None:
+            selected = selected.only(np.flatnonzero(selected.weights))
+        elif job.data.weight:
+            self._lacks_weights = True
+        selected = self._filter.apply(selected)
+        if not len(selected.y):
+            return None
+        x = selected.x.read()
+        add_unknown_categories(self._unknown_categories, self._encoding.unknown(x, source.categories))
+        known = () if stats.names else labels_of(stats)
+        dtype = np.dtype(job.train.dtype)
+        y, numbers = batch_labels(selected.y, source, stats, known, dtype)
+        batch = replace(batch_without_labels(x, source, self._encoding, job, self._name), y=y, numbers=numbers)
+        if numbers is not None and stats.classes and (numbers < 0).any() and classifies(self._model, batch):
+            self._count_unseen(selected.y[numbers < 0], source)
+        if self._unseen_rows:
+            return None
+        weights = selected.weights
+        if self._key == "validation" and job.data.class_weight:
+            # Apply the class weights, so that validation measures the same loss that training minimises.
+            weights = weighted_by_class(weights, class_factors(job.data, stats)[0], y, numbers)
+        if weights is not None:
+            total = float(weights.sum(dtype=np.float64))
+            if not total:
+                return None
+            row_weights = RowWeights(normalised_weights(weights, batch.n, total, dtype), total / batch.n)
+            batch = replace(batch, row_weights=row_weights)
+        self._has_rows = True
+        return batch
+
+    def _count_unseen(self, labels: NDArray[Any], source: Source) -> None:
+        if not self._unseen_rows:
+            names = source.label_categories
+            self._unseen_label = f"{labels[0]:g}" if names is None else repr(names[int(labels[0])])
+        self._unseen_rows += len(labels)
 
 
 def open_test(
@@ -87,36 +210,11 @@ def read_test(
     Raises:
         DataError: if they do not match the training data; `name` is what the message calls them.
     """
-    stats = encoding.stats
-    dtype = np.dtype(job.train.dtype)
-    with privacy_aware_errors(job):
-        selected = _drop_zero_weight_rows(source.select(np.arange(source.rows) if rows is None else rows), name)
-    notes = []
-    if selected.weights is None and job.data.weight:
-        notes.append(f"there is no column {job.data.weight!r} with weights, so all rows count alike")
-    selected, count = usable_rows(selected, job.data.missing, name)
-    x = selected.x.read()
-    labels = selected.y
-    weights = selected.weights
-    if count:
-        notes.append(left_out_note(job.data.missing, count))
-    notes = [f"{Path(name).name}: {note}" for note in notes]
-    for note in notes:
-        warn_once(log, note)
-    warn_of_unknown_categories(encoding.unknown(x, source.categories))
-    known = () if stats.names else labels_of(stats)
-    y, numbers = batch_labels(labels, source, stats, known, dtype)
-    batch = replace(batch_without_labels(x, source, encoding, job, name), y=y, numbers=numbers, notes=tuple(notes))
-    unseen = y[:0] if numbers is None or not stats.classes else np.flatnonzero(numbers < 0)
-    if unseen.size and classifies(model, batch):
-        raise _unseen_class_error(name, labels, unseen, source, stats)
-    if key == "validation" and job.data.class_weight:
-        # Apply the class weights, so that validation measures the same loss that training minimises.
-        weights = weighted_by_class(weights, class_factors(job.data, stats)[0], y, numbers)
-    if weights is None:
-        return batch
-    total = float(weights.sum(dtype=np.float64))
-    return replace(batch, row_weights=RowWeights(normalised_weights(weights, len(y), total, dtype), total / len(y)))
+    reader = ScoringReader(job, name, encoding, model, key)
+    batch = reader._read(source, np.arange(source.rows) if rows is None else rows)
+    notes = reader.finish()
+    assert batch is not None
+    return replace(batch, notes=notes)
 
 
 def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: Job, name: str) -> Batch:
@@ -138,22 +236,6 @@ def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: J
     return Batch(x, y, stats.classes, kind=kind, total=total_weight(stats), label_scaling=label_scaling(stats))
 
 
-def _unseen_class_error(
-    name: str, y: NDArray[Any], unseen: NDArray[Any], source: Source, stats: pb.DatasetStats
-) -> DataError:
-    first = y[unseen[0]]
-    if source.label_categories is not None:
-        example = repr(source.label_categories[int(first)])
-        known = ", ".join(map(repr, stats.names[:10]))
-    else:
-        example = f"{first:g}"
-        known = format_labels(labels_of(stats))
-    return DataError(
-        f"{name}: training has the classes {known}, but {unseen.size} rows have others, such as {example}: leave out "
-        "these rows, or add such rows to the training data"
-    )
-
-
 def _test_label(job: Job, key: str) -> str:
     """Return the label setting for the test data: `data.label`, or empty if that names a file."""
     label = job.data.label
@@ -164,12 +246,3 @@ def _test_label(job: Job, key: str) -> str:
             "none: save it as .npz with x and y, or as .npy with the label as its last column"
         )
     return "" if label.endswith(".npy") else label
-
-
-def _drop_zero_weight_rows(rows: SelectedRows, where: str) -> SelectedRows:
-    """Drop the rows of weight 0, which are treated as absent."""
-    if rows.weights is None or rows.weights.all():
-        return rows
-    if not rows.weights.any():
-        raise DataError(f"{where}: the weights of all rows are 0, so there is nothing to score")
-    return rows.only(np.flatnonzero(rows.weights))

@@ -309,6 +309,10 @@ class TorchModule(FrameworkModel):
         finally:
             torch.set_num_threads(threads)
 
+    def has_custom_scores(self) -> bool:
+        """Return whether the user has given `metrics`."""
+        return bool(self._objective.metrics)
+
     def predict(self, params: Params, batch: Batch) -> NDArray[Any]:
         """Return the index of the largest output if the targets are classes, else the output, in evaluation mode."""
         output = self._outputs(params, batch)

@@ -1,11 +1,11 @@
-"""Computes the scores of all sites from the sums that each of them sends, see `ScoreSums` in the protocol.
+"""Adds the sums of blocks, shards or sites, and computes the scores from them; see `ScoreSums` in the protocol.
 
-`models.scores` computes the same scores from rows, and makes the sums.
+`models.scores` makes the sums from rows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,6 +16,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 #: wide at even odds, and confident predictions are still told apart.
 BINS_PER_UNIT = 512
 LAST_BIN = 4096
+#: The user is warned if the histograms may change the area under the curve by more than this.
+TOLERATED_AUC_ERROR = 0.005
+
+_TOTALS = ("log_loss", "squared_error", "poisson_deviance")
 
 
 def bins_of(probabilities: NDArray[np.float64]) -> NDArray[np.int64]:
@@ -25,54 +29,101 @@ def bins_of(probabilities: NDArray[np.float64]) -> NDArray[np.int64]:
     return np.asarray(np.rint(np.clip(np.nan_to_num(places), -LAST_BIN, LAST_BIN)), np.int64)
 
 
-def area_under_curve(positives: NDArray[np.float64], negatives: NDArray[np.float64]) -> float:
-    """Return how often a positive is ranked above a negative, given their weights by ascending rank."""
+def area_under_curve(positives: NDArray[np.float64], negatives: NDArray[np.float64]) -> float | None:
+    """Return how often a positive is ranked above a negative, given their weights by ascending rank.
+
+    Return None unless there are both.
+    """
+    if not positives.any() or not negatives.any():
+        return None
     # A pair with the same rank counts half.
-    below = np.cumsum(negatives) - negatives / 2
-    return float((positives * below).sum() / (positives.sum() * negatives.sum()))
+    ties = (positives * negatives).sum()
+    # Round as for the pairs below, so that a perfect ranking gives exactly 1.
+    all_negatives = np.cumsum(negatives)[-1]
+    all_pairs = (positives * all_negatives).sum()
+    pairs = np.cumsum(negatives)
+    pairs *= positives
+    return float((pairs.sum() - ties / 2) / all_pairs)
 
 
 @np.errstate(all="ignore")
-def combined_scores(sites: Sequence[pb.ScoreSums]) -> tuple[float, dict[str, float]]:
-    """Return the mean loss and the other scores over all sites' rows. Rounding depends on the order of `sites`."""
-    weight = np.sum([site.weight for site in sites])
+def add_sums(parts: Sequence[pb.ScoreSums]) -> pb.ScoreSums:
+    """Return the sums over the rows of all parts. Rounding depends on their order.
+
+    Parts in which no row counts are skipped. A score that one of the others lacks is left out.
+    """
+    total = pb.ScoreSums(left_out=sorted({name for part in parts for name in part.left_out}))
+    parts = [part for part in parts if part.denominator or part.totals or part.class_weights]
+    if not parts:
+        return total
+    for part in parts:
+        total.weight += part.weight
+        total.loss += part.loss
+        total.denominator += part.denominator
+        total.auc_error = max(total.auc_error, part.auc_error)
+        _add_histogram(total.positives, part.positives)
+        _add_histogram(total.negatives, part.negatives)
+    for name in _TOTALS:
+        if all(name in part.totals for part in parts):
+            total.totals[name] = np.sum([part.totals[name] for part in parts])
+    if all(part.class_weights for part in parts):
+        for part in parts:
+            _add_histogram(total.class_weights, part.class_weights)
+            _add_histogram(total.correct, part.correct)
+    _set_label_moments(total, parts)
+    return total
+
+
+@np.errstate(all="ignore")
+def scores_from(sums: pb.ScoreSums, auc: float | None) -> tuple[float, dict[str, float]]:
+    """Return the mean loss and the other scores, which include `auc` unless it is None."""
+    weight = np.float64(sums.weight)
     scores = dict[str, float]()
-    means = {
-        name: float(np.sum([site.totals[name] for site in sites]) / weight)
-        for name in ("log_loss", "squared_error", "poisson_deviance")
-        if all(name in site.totals for site in sites)
-    }
-    if all(site.class_weights for site in sites):
-        sizes, correct = _add_histograms([site.class_weights for site in sites], [site.correct for site in sites])
+    means = {name: float(sums.totals[name] / weight) for name in _TOTALS if name in sums.totals}
+    if sums.class_weights:
+        sizes, correct = _aligned(sums.class_weights, sums.correct)
         scores["accuracy"] = float(correct.sum() / sizes.sum())
         scores["balanced_accuracy"] = float(np.mean(correct / sizes))
     if (squared := means.pop("squared_error", None)) is not None:
         scores["rmse"] = float(np.sqrt(squared))
-        if variance := _label_variance(sites):
-            scores["r2"] = 1 - squared / variance
+        if any(sums.label_m2):
+            variance = np.mean(sums.label_m2) / weight
+            scores["r2"] = float(1 - squared / variance)
     scores |= means
-    positives, negatives = _add_histograms([site.positives for site in sites], [site.negatives for site in sites])
-    if positives.any() and negatives.any():
-        scores["auc"] = area_under_curve(positives, negatives)
-    loss = np.sum([site.loss for site in sites]) / np.sum([site.denominator for site in sites])
+    if auc is not None:
+        scores["auc"] = auc
+    loss = sums.loss / np.float64(sums.denominator)
     # Omit built-in scores whose name the model uses for a custom score.
-    custom_scores = {name for site in sites for name in site.left_out}
-    return float(loss), {name: value for name, value in scores.items() if name not in custom_scores}
+    return float(loss), {name: value for name, value in scores.items() if name not in sums.left_out}
 
 
-def _add_histograms(*histograms: Sequence[Mapping[int, float]]) -> list[NDArray[np.float64]]:
-    """Add each kind of histogram over the sites. The results have the same keys, in ascending order."""
-    keys = sorted({key for kind in histograms for site in kind for key in site})
-    return [np.sum([[site.get(key, 0.0) for key in keys] for site in kind], axis=0) for kind in histograms]
+@np.errstate(all="ignore")
+def combined_scores(parts: Sequence[pb.ScoreSums]) -> tuple[float, dict[str, float]]:
+    """Return the mean loss and the other scores over the rows of all parts, with the auc of their histograms."""
+    total = add_sums(parts)
+    return scores_from(total, area_under_curve(*_aligned(total.positives, total.negatives)))
 
 
-def _label_variance(sites: Sequence[pb.ScoreSums]) -> float:
-    """Return the variance of all labels, averaged over their columns; 0 if they are equal, or the sites disagree."""
-    if len({len(each) for site in sites for each in (site.label_means, site.label_m2)}) > 1:
-        return 0.0
-    weights = np.array([[site.weight] for site in sites])
-    # Relative to the first site, so that equal labels have a variance of exactly 0.
-    means = np.array([site.label_means for site in sites]) - np.array(sites[0].label_means)
-    between = weights * np.square(means - (weights * means).sum(axis=0) / weights.sum())
-    m2 = (np.array([site.label_m2 for site in sites]) + between).sum(axis=0)
-    return float(m2.sum() / max(1, m2.size) / weights.sum())
+def _add_histogram(total: MutableMapping[int, float], part: Mapping[int, float]) -> None:
+    for key, weight in part.items():
+        total[key] = total.get(key, 0.0) + weight
+
+
+def _aligned(*histograms: Mapping[int, float]) -> list[NDArray[np.float64]]:
+    """Return the histograms as arrays over the same keys, in ascending order."""
+    keys = sorted({key for histogram in histograms for key in histogram})
+    return [np.array([histogram.get(key, 0.0) for key in keys]) for histogram in histograms]
+
+
+def _set_label_moments(total: pb.ScoreSums, parts: Sequence[pb.ScoreSums]) -> None:
+    """Set the means and the squared deviations of all labels, unless the parts disagree on the number of columns."""
+    if len({len(each) for part in parts for each in (part.label_means, part.label_m2)}) > 1:
+        return
+    weights = np.array([[part.weight] for part in parts])
+    # Relative to the first part, so that equal labels have a variance of exactly 0.
+    first = np.array(parts[0].label_means)
+    means = np.array([part.label_means for part in parts]) - first
+    offset = (weights * means).sum(axis=0) / weights.sum()
+    between = weights * np.square(means - offset)
+    total.label_means.extend(first + offset)
+    total.label_m2.extend((np.array([part.label_m2 for part in parts]) + between).sum(axis=0))
