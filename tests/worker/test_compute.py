@@ -11,7 +11,7 @@ import pytest
 
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.user_code import load_object
-from paramserver.tabular.readers.text.csv_file import CsvFile
+from paramserver.tabular.readers.tables.csv_file import CsvFile
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError
 from paramserver.wire.job.schema import Job

@@ -247,6 +247,14 @@ class Source:
             )
 
 
+class SharedSource(NamedTuple):
+    """Rows that `sharers` consecutive shards divide among themselves, and the position of one shard among them."""
+
+    source: Source
+    position: int
+    sharers: int
+
+
 def check_has_rows(name: str, x: Features) -> None:
     """Refuse an array without rows."""
     if x.shape[:1] == (0,):

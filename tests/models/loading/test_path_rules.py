@@ -8,7 +8,7 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 
 import pytest
 
-from paramserver.models.files.locations import list_files, sorted_paths
+from paramserver.models.files.locations import list_data
 from paramserver.models.loading.access import ANY_FILE, Access, Trust
 from paramserver.models.loading.import_path import is_installed
 from paramserver.models.loading.path_rules import is_user_code, path_hazard, path_in_job
@@ -141,14 +141,16 @@ def test_a_drive_is_not_taken_for_a_module_or_a_url(tmp_path: Path) -> None:
         load_object(r"Q:\x\net.py:Net", Access.unrestricted(tmp_path), ModelError)
 
 
-def test_the_parts_of_a_table_have_the_same_order_on_every_system() -> None:
+def test_the_parts_of_a_table_have_the_same_order_on_every_system(tmp_path: Path) -> None:
     names = ["day=B/0.csv", "day=a/0.csv", "day=a-/0.csv"]
-    for kind in (PurePosixPath, PureWindowsPath):
-        assert [each.as_posix() for each in sorted_paths(map(kind, reversed(names)))] == names
+    for name in reversed(names):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).touch()
+    assert [file.relative_path for file in list_data(".", Access(tmp_path))] == names
 
 
 def test_spark_marker_files_in_subfolders_are_not_data(tmp_path: Path) -> None:
     (tmp_path / "day=mon").mkdir()
     for name in ("0.csv", "_SUCCESS"):
         (tmp_path / "day=mon" / name).touch()
-    assert list_files(tmp_path) == [tmp_path / "day=mon/0.csv"]
+    assert [file.relative_path for file in list_data(".", Access(tmp_path))] == ["day=mon/0.csv"]

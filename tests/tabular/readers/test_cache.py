@@ -8,12 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from paramserver.models.files import data_file
 from paramserver.models.files.cache import MAX_ENTRIES_PER_FILE, entry
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers import npy_folder
 from paramserver.tabular.readers.formats import open_source
-from paramserver.tabular.readers.text import csv_file
-from paramserver.tabular.readers.text.csv_file import CsvFile
+from paramserver.tabular.readers.tables import csv_file
+from paramserver.tabular.readers.tables.csv_file import CsvFile
 from paramserver.wire.errors import DataError
 
 ROWS = 500
@@ -24,7 +25,7 @@ TEXT = "a,c,y\n" + "".join(f"{row / 8},{'uvw'[row % 3]},{row % 2}\n" for row in 
 def parsed(tmp_path, monkeypatch):
     """Treat all files as large, and list the files that are parsed."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(npy_folder, "LARGE_BYTES", 1)
+    monkeypatch.setattr(data_file, "LARGE_BYTES", 1)
     monkeypatch.setattr(csv_file, "BLOCK_BYTES", 1000)
     found, original = [], CsvFile.tables
 
@@ -68,7 +69,7 @@ def test_a_changed_file_or_other_columns_are_parsed_again(tmp_path, parsed):
 def test_many_small_parts_are_cached_like_a_large_table(tmp_path, parsed, monkeypatch):
     for part in range(3):
         (tmp_path / f"part-{part}.csv").write_text(TEXT)
-    monkeypatch.setattr(npy_folder, "LARGE_BYTES", 2 * len(TEXT))
+    monkeypatch.setattr(data_file, "LARGE_BYTES", 2 * len(TEXT))
     for _ in range(2):
         assert open_source("part-*.csv", access=Access.unrestricted(tmp_path)).rows == 3 * ROWS
     assert len(parsed) == 3
@@ -88,7 +89,7 @@ def test_unused_cache_entries_are_removed(tmp_path):
 def test_hashed_columns_stay_sparse(tmp_path, monkeypatch):
     found = open_source("data.csv", access=Access.unrestricted(tmp_path), hash=["c"]).read(20, 40)[0]
     (tmp_path / "small.csv").write_text(TEXT)
-    monkeypatch.setattr(npy_folder, "LARGE_BYTES", 1 << 20)
+    monkeypatch.setattr(data_file, "LARGE_BYTES", 1 << 20)
     expected = open_source("small.csv", access=Access.unrestricted(tmp_path), hash=["c"]).read(20, 40)[0]
     for part in ("data", "indices", "indptr"):
         np.testing.assert_array_equal(getattr(found, part), getattr(expected, part))

@@ -7,7 +7,7 @@ from scipy.sparse import csr_array
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.tabular.readers.formats import open_data, open_source
-from paramserver.tabular.readers.text import csv_file, svmlight_file
+from paramserver.tabular.readers.tables import csv_file, svmlight_file
 from paramserver.tabular.shards.scoring import open_test
 from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.source import Source

@@ -13,10 +13,11 @@ from hypothesis import strategies as st
 from scipy.sparse import csr_array
 
 from paramserver.models.array_examples import ArrayExamples
+from paramserver.models.files import data_file
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding
-from paramserver.tabular.readers import arrow_files, npy_folder
 from paramserver.tabular.readers.formats import open_data
+from paramserver.tabular.readers.tables import arrow_files
 from paramserver.tabular.shards.shard import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
@@ -98,7 +99,7 @@ def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixtu
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(arrow_files, "BLOCK_ROWS", 300)
     if request.param == "cached":
-        monkeypatch.setattr(npy_folder, "LARGE_BYTES", 0)
+        monkeypatch.setattr(data_file, "LARGE_BYTES", 0)
     return np.column_stack([np.arange(ROWS) + 0.5, np.ones(ROWS), np.arange(ROWS) // 1000])
 
 

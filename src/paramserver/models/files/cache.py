@@ -14,12 +14,18 @@ from paramserver.system import disk
 from paramserver.system.temporary import TemporaryFolder
 
 #: Must change when the format of the files or the interpretation of cells changes.
-VERSION = 8
+VERSION = 9
 #: Entries that were not used for this time are removed.
 MAX_AGE_S = 7 * 86400
 #: Maximum number of entries for one file. Another choice of columns creates a new entry, and so does a change of the
 #: file.
 MAX_ENTRIES_PER_FILE = 2
+
+
+def directory() -> Path:
+    """Return the folder that holds all entries."""
+    home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    return Path(home) / "paramserver" / "tables"
 
 
 def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
@@ -33,15 +39,14 @@ def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
     Raises:
         OSError: if the cache cannot be written, or belongs to another user.
     """
-    home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    cache = Path(home) / "paramserver" / "tables"
+    cache = directory()
     file = _digest(name)
     cache.mkdir(parents=True, exist_ok=True)
     # This fails if the cache belongs to another user.
     cache.chmod(0o700)
     folder = cache / f"{file}-{_digest(repr((VERSION, state)))}"
     # The system releases the lock if this process dies. Several files may share a lock.
-    with (cache.parent / f"lock-{file[0]}").open("ab") as lock:
+    with (cache.parent / f"lock-{file[:2]}").open("ab") as lock:
         disk.lock(lock.fileno(), wait=True)
         if not folder.exists():
             _remove_old(file, cache)

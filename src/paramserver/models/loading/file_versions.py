@@ -8,16 +8,14 @@ A checkout with CRLF has the same versions as one with LF, where normalizing lin
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
-from paramserver.models.files.locations import fetch_local_copy, list_files
+from paramserver.models.files.data_file import DataFile, are_large, spread
+from paramserver.models.files.locations import list_data
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.imported_files import CodeFile, sources_of
 from paramserver.wire.errors import DataError, ModelError, RequestError
-from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.source_version import OWN_DATA_ADVICE, ROW_MISMATCH_ADVICE, is_sketch, versions_differ
@@ -27,6 +25,9 @@ from paramserver.wire.statistics.source_version import OWN_DATA_ADVICE, ROW_MISM
 MAX_FULL_HASH_BYTES = 1 << 22
 _SAMPLED_BLOCKS = 64
 _BLOCK_BYTES = MAX_FULL_HASH_BYTES // _SAMPLED_BLOCKS
+#: Of large data, at most this many files are sampled. In an object store they are fewer, since each read is a request.
+_MAX_SAMPLED_FILES = 512
+_MAX_SAMPLED_REMOTE_FILES = 16
 
 _LINE_ENDINGS_HINT = (
     ". In a large file, or one with line breaks inside cells, line endings count too. To keep Git from changing them "
@@ -82,9 +83,6 @@ def check_source(job: Job, access: Access, known: str) -> str:
         return ""
     check_data(job, job.data.label, access)
     version = check_data(job, job.data.source, access)
-    if is_url(job.data.source):
-        # The client does not download the data, so only the workers know its version.
-        version = _files_version(lambda: fetch_local_copy(job.data.source, access))
     if versions_differ(version, known):
         check_same_version(job, version, known, _line_endings_hint(job.data.source, access))
     return version
@@ -146,49 +144,39 @@ def _sources(name: str, access: Access) -> dict[str, CodeFile]:
 
 
 def data_version(name: str, access: Access) -> str:
-    """Return the version of the file or folder of files with this name; empty if there is none."""
-    if not name or is_url(name) or name.startswith((session_objects.PREFIX, "builtin:")):
+    """Return the version of a file, folder, pattern or URL; empty if there is none. It reads a few megabytes."""
+    if not name or name.startswith((session_objects.PREFIX, "builtin:")):
         return ""
-
-    def find() -> Path:
-        path = access.data_path(name)
-        # Check access to every file, because a pattern may match links that lead out of the allowed folders.
-        for file in _files_at(path):
-            access.data_path(str(file.absolute()))
-        return path
-
-    return _files_version(find)
-
-
-def _files_version(find: Callable[[], Path]) -> str:
     # Ignore errors here. They are reported when the data is opened.
     with suppress(RequestError, OSError, ValueError):
-        if files := _files_at(find()):
+        if files := list_data(name, access):
             return _sampled_digest(files)
     return ""
 
 
-def _files_at(path: Path) -> list[Path]:
-    return [path] if path.is_file() else list_files(path)
-
-
-def _sampled_digest(files: list[Path]) -> str:
-    """Hash each file's size and sampled blocks, and its name if there are several files."""
+def _sampled_digest(files: list[DataFile]) -> str:
+    """Hash the names of several files, their sizes, and samples of their content."""
     hasher = hashlib.sha256()
+    is_large = are_large(files)
+    if len(files) > 1:
+        for file in files:
+            # The exact sizes of large data decide which shard gets which file, so line endings count there.
+            size = file.size if is_large else 0
+            hasher.update(f"{file.relative_path}\0{size}\0".encode(errors="surrogateescape"))
+    block_bytes = _BLOCK_BYTES
+    if is_large:
+        files = spread(files, _MAX_SAMPLED_FILES if files[0].system is None else _MAX_SAMPLED_REMOTE_FILES)
+        block_bytes = min(_BLOCK_BYTES, MAX_FULL_HASH_BYTES // (2 * len(files)))
     blocks = max(_SAMPLED_BLOCKS // len(files), 2)
     for file in files:
-        size = file.stat().st_size
-        if len(files) > 1:
-            hasher.update(f"{file.name}\0".encode(errors="surrogateescape"))
-        if size <= blocks * _BLOCK_BYTES:
-            content = _with_lf(file.read_bytes())
-            hasher.update(f"{len(content)}\0".encode() + content)
-            continue
-        hasher.update(f"{size}\0".encode())
-        with file.open("rb") as opened:
+        with file.open() as opened:
+            if file.size <= blocks * block_bytes:
+                content = _with_lf(opened.read())
+                hasher.update(f"{len(content)}\0".encode() + content)
+                continue
+            hasher.update(f"{file.size}\0".encode())
             for block in range(blocks):
-                opened.seek((size - _BLOCK_BYTES) * block // (blocks - 1))
-                hasher.update(opened.read(_BLOCK_BYTES))
+                hasher.update(opened.read_at(block_bytes, (file.size - block_bytes) * block // (blocks - 1)))
     return hasher.hexdigest()
 
 
@@ -208,7 +196,7 @@ def _line_endings_hint(name: str, access: Access) -> str:
     """Return a line-endings hint for the data mismatch error; empty unless the data is text."""
     with (
         suppress(RequestError, OSError, ValueError, IndexError),
-        _files_at(access.data_path(name))[0].open("rb") as file,
+        list_data(name, access)[0].open() as file,
     ):
         if _is_text(file.read(_BLOCK_BYTES)):
             return _LINE_ENDINGS_HINT

@@ -21,15 +21,16 @@ DAY_US = 86_400_000_000
 NA_VALUES = "", "NA", "N/A", "#N/A", "<NA>", "n/a", "na", "NaN", "nan", "-nan", "NULL", "null", "None", "none", "?", "."
 
 
-def _strings(*strings: str) -> Any:
+def string_array(*strings: str) -> Any:
     """Return an Arrow array of text. `pa.array` would import pandas, which is slow."""
-    ends = np.cumsum([0, *map(len, strings)], dtype=np.int32)
-    return pa.StringArray.from_buffers(len(strings), pa.py_buffer(ends), pa.py_buffer("".join(strings).encode()))
+    encoded = [text.encode() for text in strings]
+    ends = np.cumsum([0, *map(len, encoded)], dtype=np.int32)
+    return pa.StringArray.from_buffers(len(strings), pa.py_buffer(ends), pa.py_buffer(b"".join(encoded)))
 
 
-_NA_VALUES = _strings(*NA_VALUES)
+_NA_VALUES = string_array(*NA_VALUES)
 _EMPTY = pa.nulls(1, pa.string())[0]
-_FIRST_DAY, _SPACE = _strings("1970-01-01", " ")
+_FIRST_DAY, _SPACE = string_array("1970-01-01", " ")
 #: The types that are tried for text that is not numeric.
 NON_NUMERIC_TYPES = pa.bool_(), pa.timestamp("us"), pa.timestamp("us", "UTC")
 

@@ -46,12 +46,19 @@ class TableReader:
         columns: the columns of the tables.
         place: returns where a row is, for error messages.
         decimal: the decimal mark of a csv file; empty for typed tables.
+        decided: the kinds of columns of training data that are known from other rows.
 
     Raises:
         DataError: if a column that `choice` names does not exist.
     """
 
-    def __init__(self, columns: Columns, place: Callable[[int], str], decimal: str = "") -> None:
+    def __init__(
+        self,
+        columns: Columns,
+        place: Callable[[int], str],
+        decimal: str = "",
+        decided: Mapping[str, Kind] | None = None,
+    ) -> None:
         origin = columns.origin
         choice = columns.choice
         self._origin = origin
@@ -68,7 +75,8 @@ class TableReader:
         hashed_names = [*features] if [*choice.hash] == [ALL_FEATURES] else [*dict.fromkeys(named("hash", choice.hash))]
         kinds: dict[str, Kind]
         if choice.known is None:
-            kinds = dict.fromkeys(named("categories", choice.categories), "category")
+            kinds = dict(decided or {})
+            kinds |= dict.fromkeys(named("categories", choice.categories), "category")
         else:
             kinds = {name: choice.known.kinds.get(number, "number") for number, name in enumerate(features)}
             if label is not None and choice.known.has_text_label:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
 from paramserver.models.examples import call_source
-from paramserver.models.files.locations import fetch_local_copy, list_files
+from paramserver.models.files import cache
+from paramserver.models.files.data_file import DataFile, are_large, spread
+from paramserver.models.files.locations import DESCRIPTION, display_name, list_data
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.error_text import is_redacting, safe_error_text
@@ -18,15 +21,16 @@ from paramserver.models.loading.user_code import load_object
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import ColumnChoice, TrainingColumns
 from paramserver.tabular.readers.array_files import open_npy, open_npz
-from paramserver.tabular.readers.arrow_files import open_arrow
 from paramserver.tabular.readers.builtin import open_builtin
 from paramserver.tabular.readers.memory import as_source
-from paramserver.tabular.readers.npy_folder import DESCRIPTION, open_saved
-from paramserver.tabular.readers.text.csv_file import open_csv
-from paramserver.tabular.readers.text.streams import decompressor, open_decompressed, read_from
-from paramserver.tabular.readers.text.svmlight_file import open_svmlight
+from paramserver.tabular.readers.npy_folder import open_saved
+from paramserver.tabular.readers.tables.arrow_files import ArrowTable
+from paramserver.tabular.readers.tables.csv_file import CsvTable
+from paramserver.tabular.readers.tables.file_table import FileTable
+from paramserver.tabular.readers.tables.streams import open_content
+from paramserver.tabular.readers.tables.svmlight_file import SvmlightTable
 from paramserver.tabular.readers.unsupported import unsupported
-from paramserver.tabular.source import Source
+from paramserver.tabular.source import SharedSource, Source
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.file_names import is_url
@@ -45,11 +49,18 @@ FORMATS = {
 BINARY = rb"(?!\xff\xfe|\xfe\xff)(?s:.*)\0\0"
 OPENING_BYTES = 4096
 COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
-TABLES = ("csv", "arrow")
+#: The formats whose tables may have several files.
+TABLES: dict[str, Callable[[str, list[DataFile], ColumnChoice], FileTable]] = {
+    "csv": CsvTable,
+    "arrow": ArrowTable,
+    "svmlight": SvmlightTable,
+}
+#: The first bytes of this many files are examined. The others are judged by their suffixes.
+_EXAMINED_FILES = 4
 
 
-def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choice: Any) -> Source:
-    """Open `builtin:NAME`, `module:function`, `file.py:function`, a file, several files of one table, or data in the
+class DataReader:
+    """Reads `builtin:NAME`, `module:function`, `file.py:function`, a file, several files of one table, or data in the
     memory of this program, see `Access.objects`.
 
     Args:
@@ -59,34 +70,59 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
         choice: the other fields of `ColumnChoice`.
 
     Raises:
-        DataError: if there is no such source, or it is malformed.
+        DataError: if there is no such source, or it is malformed. So may every method.
     """
-    wanted = ColumnChoice(label=label, **choice)
-    if source in access.objects:
-        return as_source(source.removeprefix(session_objects.PREFIX), access.objects[source], wanted)
-    if source.startswith("builtin:"):
-        return open_builtin(source, wanted)
-    path = fetch_local_copy(source, access) if is_url(source) else access.data_path(source)
-    try:
-        if path.is_file():
-            return _open_files(path, [path], access, wanted)
-        is_saved = (path / DESCRIPTION).is_file()
-        parts = [*path.iterdir()] if is_saved else list_files(path)
-        if parts:
-            # A file of a folder may be a link to somewhere else. Downloaded files are no links.
-            if not is_url(source):
-                for part in parts:
-                    if not access.data_path(str(part.absolute())).is_file():
-                        raise DataError(f"{part}: a broken link, or a link to a folder; a file is expected")
-            return open_saved(path.name, path, wanted) if is_saved else _open_files(path, parts, access, wanted)
-    except PermissionError as error:
-        raise DataError(f"{path}: cannot be read: {error.strerror}") from None
-    if is_url(source) or not is_custom(source):
-        raise DataError(f"{path}: no such data file")
-    function = load_object(source, access, DataError)
-    if not callable(function):
-        raise DataError(f"{source!r} is of type {type(function).__name__}; a function is expected")
-    return as_source(repr(source), call_source(source, function), wanted)
+
+    def __init__(self, source: str, label: str = "", access: Access = ANY_FILE, **choice: Any) -> None:
+        self._data = _find(source, access, ColumnChoice(label=label, **choice))
+        #: Whether parsing all rows takes long.
+        self.is_large_table = isinstance(self._data, FileTable) and self._data.is_large
+
+    def open_all(self) -> Source:
+        """Return all rows. Those of a large table are memory-mapped."""
+        with self._hiding_foreign_text():
+            return self._data if isinstance(self._data, Source) else self._data.open_all()
+
+    def open_part(self, part: int, parts: int, is_contiguous: bool = False) -> SharedSource:
+        """Return the rows from which one of `parts` shards is made, see `FileTable.open_part`."""
+        if isinstance(self._data, Source):
+            return SharedSource(self._data, part, parts)
+        with self._hiding_foreign_text():
+            return self._data.open_part(part, parts, is_contiguous)
+
+    def stream(self) -> Iterator[Source]:
+        """Yield all rows in order: a large table in many small sources, and anything else in one."""
+        with self._hiding_foreign_text():
+            yield from [self._data] if isinstance(self._data, Source) else self._data.stream()
+
+    @contextmanager
+    def _hiding_foreign_text(self) -> Iterator[None]:
+        try:
+            yield
+        except DataError as error:
+            if (
+                not is_redacting()
+                or not isinstance(self._data, CsvTable)
+                or all(map(_format_by_suffix, self._data.files))
+            ):
+                raise
+            # Any text can be taken for the header of a table, so the message might quote a password.
+            raise unsupported(self._data.name, safe_error_text(error)) from None
+
+
+def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choice: Any) -> Source:
+    """Return all rows of a source, see `DataReader`."""
+    return DataReader(source, label, access, **choice).open_all()
+
+
+def open_part(source: str, part: int, parts: int, label: str, access: Access, **choice: Any) -> SharedSource:
+    """Return the rows from which one of `parts` shards is made, see `DataReader`."""
+    return DataReader(source, label, access, **choice).open_part(part, parts)
+
+
+def stream_source(source: str, label: str = "", access: Access = ANY_FILE, **choice: Any) -> Iterator[Source]:
+    """Yield all rows of a source in order, see `DataReader`."""
+    yield from DataReader(source, label, access, **choice).stream()
 
 
 def read_arrays(name: str, access: Access) -> tuple[NDArray[Any], NDArray[Any]] | None:
@@ -94,58 +130,109 @@ def read_arrays(name: str, access: Access) -> tuple[NDArray[Any], NDArray[Any]] 
     return open_source(name, "", access).arrays
 
 
-def _open_files(path: Path, parts: Sequence[Path], access: Access, choice: ColumnChoice) -> Source:
-    # Spark writes empty parts.
-    kinds = {_format_of(part) for part in ([part for part in parts if part.stat().st_size] or parts)}
-    kind = min(kinds)
-    if len(parts) > 1 and (len(kinds) > 1 or kind not in TABLES):
-        raise DataError(
-            f"{path}: only csv files, or only Parquet and Feather files, can be parts of one table; found "
-            f"{' and '.join(sorted(kinds))}"
-        )
+class FileSummary(NamedTuple):
+    """What is known about the files of a source without reading their rows."""
+
+    nbytes: int
+    #: A key of `FORMATS`, or "saved" for a folder that `npy_folder` has written.
+    format: str
+    is_large: bool
+
+
+def describe_files(name: str, access: Access) -> FileSummary | None:
+    """Describe a file, folder, pattern or URL; None if the name is something else, or cannot be read from here."""
+    if not name or name.startswith(("builtin:", session_objects.PREFIX)):
+        return None
+    with suppress(DataError):
+        if files := list_data(name, access):
+            return FileSummary(sum(file.size for file in files), _format_of(name, files), are_large(files))
+    return None
+
+
+def _find(source: str, access: Access, choice: ColumnChoice) -> Source | FileTable:
+    if source in access.objects:
+        return as_source(source.removeprefix(session_objects.PREFIX), access.objects[source], choice)
+    if source.startswith("builtin:"):
+        return open_builtin(source, choice)
+    if files := list_data(source, access):
+        return _open_files(display_name(source, access), files, access, choice)
+    if is_url(source) or not is_custom(source):
+        raise DataError(f"{display_name(source, access)}: no such data file")
+    function = load_object(source, access, DataError)
+    if not callable(function):
+        raise DataError(f"{source!r} is of type {type(function).__name__}; a function is expected")
+    return as_source(repr(source), call_source(source, function), choice)
+
+
+def _open_files(name: str, files: list[DataFile], access: Access, choice: ColumnChoice) -> Source | FileTable:
+    kind = _format_of(name, files)
     if kind == "svmlight" and (choice.hash or choice.features or choice.ignore or choice.weight):
-        raise DataError(f"{path}: hash, features, ignore and weight name columns, but svmlight files have none")
+        raise DataError(f"{name}: hash, features, ignore and weight name columns, but svmlight files have none")
+    if kind in TABLES:
+        return TABLES[kind](name, files, choice)
+    path = Path(files[0].location) if files[0].system is None else _download(name, files) / files[0].name
+    if kind == "saved":
+        return open_saved(Path(name).name, path.parent, choice)
+    return open_npy(path, access, choice) if kind == "npy" else open_npz(path, choice)
+
+
+def _download(url: str, files: Sequence[DataFile]) -> Path:
+    """Return a folder with copies of files of arrays, which can be memory-mapped only from a disk."""
+
+    def copy(folder: Path) -> None:
+        for file in files:
+            file.copy_to(folder)
+
     try:
-        return _open_as(kind, path, parts, access, choice)
-    except DataError as error:
-        if not is_redacting() or kind != "csv" or all(_kinds_by_suffix(part) for part in parts):
-            raise
-        # Any text can be taken for the header of a table, so the message might quote a password.
-        raise unsupported(path, safe_error_text(error)) from None
+        return cache.entry(url, files, copy)
+    except OSError as error:
+        raise DataError(f"{url}: cannot be copied to the cache in {cache.directory()}: {error}") from None
 
 
-def _open_as(kind: str, path: Path, parts: Sequence[Path], access: Access, choice: ColumnChoice) -> Source:
-    match kind:
-        case "npy":
-            return open_npy(parts[0], access, choice)
-        case "npz":
-            return open_npz(parts[0], choice)
-        case "arrow":
-            return open_arrow(path, parts, choice)
-        case "svmlight":
-            return open_svmlight(parts[0], choice)
-        case _:
-            return open_csv(path, parts, choice)
+def _format_of(name: str, files: list[DataFile]) -> str:
+    if len(files) > 1 and any(file.relative_path == DESCRIPTION for file in files):
+        return "saved"
+    # Spark writes empty files.
+    filled = [file for file in files if file.size] or files
+    examples = {_format_by_suffix(file): file for file in filled}
+    examples |= {_examine(file): file for file in spread(filled, _EXAMINED_FILES)}
+    kinds = sorted(filter(None, examples)) or ["csv"]
+    if len(files) > 1 and (len(kinds) > 1 or kinds[0] not in TABLES):
+        formats = " and ".join(f"{kind} ({examples[kind].relative_path})" for kind in kinds)
+        raise DataError(
+            f"{name}: the files of one table must all be csv, all Parquet or Feather, or all svmlight; found {formats}"
+        )
+    return kinds[0]
 
 
-def _kinds_by_suffix(path: Path) -> list[str]:
-    suffix = Path(path.stem).suffix if path.suffix.lower() in COMPRESSED_SUFFIXES else path.suffix
-    return [kind for kind, (suffixes, _) in FORMATS.items() if suffix.lower() in suffixes.split()]
+def _format_by_suffix(file: DataFile) -> str:
+    """Return the format that the name of a file implies; empty if it implies none."""
+    path = Path(file.name.lower())
+    suffix = Path(path.stem).suffix if path.suffix in COMPRESSED_SUFFIXES else path.suffix
+    return next((kind for kind, (suffixes, _) in FORMATS.items() if suffix in suffixes.split()), "")
 
 
-def _format_of(path: Path) -> str:
-    with open_decompressed(path) as file:
-        opening = read_from(file, OPENING_BYTES, path)
-    kind = (_kinds_by_suffix(path) or [kind for kind, (_, pattern) in FORMATS.items() if re.match(pattern, opening)])[0]
+def _examine(file: DataFile) -> str:
+    """Return the format of a file by its name or its first bytes; empty if it has no content."""
+    with open_content(file, OPENING_BYTES) as content:
+        opening = content.read(OPENING_BYTES)
+    if not opening:
+        return ""
+    kind = _format_by_suffix(file) or next(kind for kind, (_, pattern) in FORMATS.items() if re.match(pattern, opening))
     if kind in ("csv", "svmlight") and re.match(BINARY, opening):
-        raise unsupported(path, "it is a binary file of another format")
-    if kind in ("npy", "npz", "arrow") and decompressor(path):
-        raise DataError(f"{path}: a compressed {kind} file; decompress it first")
+        raise unsupported(str(file), "it is a binary file of another format")
+    if kind in ("npy", "npz", "arrow") and content.is_compressed:
+        raise DataError(f"{file}: a compressed {kind} file; decompress it first")
     return kind
 
 
 def open_data(job: Job, access: Access = ANY_FILE, learnt: pb.DatasetStats | None = None) -> Source:
-    """Open the training data of a job. Do this once: it may call the user's function or scan a file.
+    """Return all training data of a job, see `training_reader`."""
+    return training_reader(job, access, learnt).open_all()
+
+
+def training_reader(job: Job, access: Access, learnt: pb.DatasetStats | None = None) -> DataReader:
+    """Find the training data of a job. Do this once: it may call the user's function.
 
     Args:
         job: the job.
@@ -156,7 +243,7 @@ def open_data(job: Job, access: Access = ANY_FILE, learnt: pb.DatasetStats | Non
         DataError: if the source is missing or malformed.
     """
     choice = column_choice(job.data) if learnt is None else known_columns(job, learnt)
-    return open_source(job.data.source, job.data.label, access, **choice)
+    return DataReader(job.data.source, job.data.label, access, **choice)
 
 
 def column_choice(data: DataSection) -> dict[str, Any]:
@@ -171,21 +258,3 @@ def known_columns(job: Job, stats: pb.DatasetStats) -> dict[str, Any]:
     kinds |= dict.fromkeys(stats.dates, "date")
     known = TrainingColumns(tuple(stats.columns), stats.label, kinds, bool(stats.names), stats.features)
     return column_choice(job.data) | {"known": known}
-
-
-class SharedSource(NamedTuple):
-    """Rows that `sharers` shards divide among themselves, and the position of one shard among them."""
-
-    source: Source
-    position: int
-    sharers: int
-
-
-def open_part(source: str, part: int, parts: int, label: str, access: Access, **choice: Any) -> SharedSource:
-    """Open the pieces that one of `parts` readers needs."""
-    return SharedSource(open_source(source, label, access, **choice), part, parts)
-
-
-def stream_source(source: str, label: str = "", access: Access = ANY_FILE, **choice: Any) -> Iterator[Source]:
-    """Yield all rows in order."""
-    yield open_source(source, label, access, **choice)

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any
 
@@ -13,17 +12,12 @@ import numpy as np
 from numpy.lib import format as npy_format
 from numpy.typing import NDArray
 
-from paramserver.models.files.cache import entry
+from paramserver.models.files.locations import DESCRIPTION
 from paramserver.models.loading.error_text import safe_error_text
 from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.source import COLUMN_ATTRIBUTES, Rows, Source
 from paramserver.tabular.sparse import mapped_csr
 from paramserver.wire.errors import DataError
-
-DESCRIPTION = "paramserver-table.json"
-
-#: Smaller files are not cached: every process parses them.
-LARGE_BYTES = 1 << 24
 
 
 def save(folder: Path, blocks: Iterable[Rows], describe: Callable[[Rows], Source]) -> None:
@@ -104,62 +98,3 @@ def _check_sparse(values: NDArray[Any], indices: NDArray[Any], starts: NDArray[A
     is_fit = is_fit and starts[0] == 0 and starts[-1] == len(values) and (starts[1:] >= starts[:-1]).all()
     if not is_fit or (len(indices) and not 0 <= indices.min() <= indices.max() < features):
         raise ValueError("the arrays of its sparse rows do not fit together")
-
-
-def cached_source(
-    path: Path,
-    parts: Sequence[Path],
-    choice: ColumnChoice,
-    blocks: Callable[[], Iterable[Rows]],
-    describe: Callable[[Rows], Source],
-) -> Source:
-    """Return the content of files as a source. Workers of a machine share the arrays of a large table.
-
-    Args:
-        path: the file, folder or pattern.
-        parts: its files.
-        choice: what is read from them.
-        blocks: parses the files.
-        describe: see `save`.
-
-    Raises:
-        DataError: if the file is malformed.
-    """
-    notes: tuple[str, ...] = ()
-    if sum(part.stat().st_size for part in parts) >= LARGE_BYTES:
-        states = [(str(part), part.stat().st_size, part.stat().st_mtime_ns) for part in parts]
-        # `allow_missing` only matters when the table is read, so it must not change the cache key.
-        state = states, replace(choice, allow_missing=True)
-        rows = map(_with_float_labels, blocks())
-        try:
-            folder = entry(str(path.resolve()), state, lambda folder: save(folder, rows, describe))
-            return open_saved(str(path), folder, choice)
-        except OSError as error:
-            notes = (
-                f"{path.name}: every worker holds the whole table in memory, because the cache cannot be written: "
-                f"{error}. Set XDG_CACHE_HOME to a folder with more space.",
-            )
-        except OverflowError:
-            notes = (f"{path.name}: every worker holds the whole table in memory, because a label exceeds 2**53",)
-    source = describe(_concatenated(blocks()))
-    source.notes += notes
-    return source
-
-
-def _concatenated(blocks: Iterable[Rows]) -> Rows:
-    """Return the rows of all blocks, which are all dense or all csr."""
-    x, y, weights = zip(*blocks, strict=True)
-    if isinstance(x[0], np.ndarray):
-        features = np.concatenate(x)
-    else:
-        from scipy.sparse import vstack
-
-        features = vstack(x, format="csr")
-    return Rows(features, np.concatenate(y), None if weights[0] is None else np.concatenate(weights))
-
-
-def _with_float_labels(rows: Rows) -> Rows:
-    """Give all blocks one label type, since a missing value or a fraction makes the labels of some blocks floats."""
-    if rows.y.dtype.kind in "iu" and ((rows.y > 2**53) | (rows.y < -(2**53))).any():
-        raise OverflowError("as floats, different classes would become equal")
-    return rows._replace(y=rows.y.astype(np.float64))

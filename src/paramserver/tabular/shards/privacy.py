@@ -9,7 +9,7 @@ from paramserver.models.framework_model import reads_examples
 from paramserver.models.model import Model
 from paramserver.tabular.models.linear import LogisticRegression
 from paramserver.tabular.models.mlp import Mlp
-from paramserver.tabular.readers.text.csv_dialect import NUMBER
+from paramserver.tabular.readers.tables.csv_dialect import NUMBER
 from paramserver.tabular.source import EmptyCell
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError

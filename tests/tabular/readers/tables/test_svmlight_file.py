@@ -6,10 +6,10 @@ import pytest
 from scipy.sparse import csr_array
 from sklearn.datasets import dump_svmlight_file, load_svmlight_file
 
+from paramserver.models.files import data_file
 from paramserver.models.loading.access import Access
-from paramserver.tabular.readers import npy_folder
 from paramserver.tabular.readers.formats import open_source
-from paramserver.tabular.readers.text import svmlight_file
+from paramserver.tabular.readers.tables import svmlight_file
 from paramserver.tabular.sparse import with_features
 from paramserver.wire.errors import DataError
 
@@ -75,7 +75,7 @@ def test_a_large_file_is_mapped_and_a_compressed_one_is_read_like_others(tmp_pat
     small, labels = open_source("data.svm", access=Access.unrestricted(tmp_path)).read(50, 90)
     packed = open_source("data.svm.gz", access=Access.unrestricted(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(npy_folder, "LARGE_BYTES", 1)
+    monkeypatch.setattr(data_file, "LARGE_BYTES", 1)
     monkeypatch.setattr(svmlight_file, "BLOCK_BYTES", 500)
     large = open_source("data.svm", access=Access.unrestricted(tmp_path))
     assert (small.shape[1], packed.features, large.features) == (9, 9, 9)

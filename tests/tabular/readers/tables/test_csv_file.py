@@ -15,7 +15,7 @@ from hypothesis.extra.numpy import array_shapes, arrays
 
 from paramserver.tabular.columns.column_roles import TrainingColumns
 from paramserver.tabular.readers.formats import open_source
-from paramserver.tabular.readers.text import csv_file
+from paramserver.tabular.readers.tables import csv_file
 from paramserver.wire.errors import DataError
 from tests.support.cells import cells
 

@@ -16,8 +16,8 @@ import pytest
 from pyarrow import feather, parquet
 
 from paramserver.models.loading.access import Access
-from paramserver.tabular.readers import arrow_files
 from paramserver.tabular.readers.formats import open_source
+from paramserver.tabular.readers.tables import arrow_files
 from paramserver.wire.errors import DataError
 from tests.support.cells import cells
 

@@ -1,1 +1,0 @@
-"""Readers of text files: csv and svmlight."""
