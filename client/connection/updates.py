@@ -87,7 +87,7 @@ class Update:
     @property
     def epoch(self) -> float:
         """Number of passes over the data."""
-        return self.step / self.status.steps_per_epoch if self.status.steps_per_epoch else 0.0
+        return _epochs_after(self.step, self.status)
 
     @property
     def loss(self) -> float | None:
@@ -112,17 +112,24 @@ def as_update(
     after_validation: int = 0,
 ) -> Update:
     """Build an update from messages. Keep points after `after_step` and validations after `after_validation`."""
-    # Report epoch 0 until the workers have read the data and the epoch length is known.
-    per_epoch = status.steps_per_epoch or math.inf
     return Update(
         status,
         [
-            Point(point.step, point.version, point.seconds, point.loss, point.samples, point.step / per_epoch)
+            Point(
+                point.step, point.version, point.seconds, point.loss, point.samples, _epochs_after(point.step, status)
+            )
             for point in points
             if point.step > after_step
         ],
         [as_validation(each) for each in validations if each.version > after_validation],
     )
+
+
+def _epochs_after(steps: int, status: Status) -> float:
+    """Return the number of passes over the data in the first steps; 0 until the workers have read the data."""
+    if not status.steps_per_epoch:
+        return 0.0
+    return min(steps / status.steps_per_epoch, status.total_epochs or math.inf)
 
 
 def as_validation(message: pb.Validation) -> Validation:

@@ -28,7 +28,7 @@ from paramserver.server.engine.stopping import StopRule, explain_divergence, out
 from paramserver.server.engine.times import split_turn
 from paramserver.snapshots.engine_state import EngineState
 from paramserver.v1.paramserver_pb2 import Wait
-from paramserver.wire.job.length import steps_per_epoch, total_steps
+from paramserver.wire.job.length import steps_per_epoch, total_epochs, total_steps
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import Cause, Ending
@@ -100,6 +100,7 @@ class Engine:
         self.total_steps = 0
         #: 0 until the statistics of all shards have arrived.
         self.steps_per_epoch = 0.0
+        self.total_epochs = 0.0
         self._finished_steps = 0
         self.staleness: Counter[int] = Counter()
         self.samples = 0
@@ -348,7 +349,8 @@ class Engine:
             rows = [shard.rows for shard in self.shards]
             self.total_steps = total_steps(self.job, rows)
             self.steps_per_epoch = steps_per_epoch(self.job, rows)
-            self._scorer = Scorer(Validation(self.job, self.steps_per_epoch))
+            self.total_epochs = total_epochs(self.job, rows)
+            self._scorer = Scorer(Validation(self.job, self.steps_per_epoch, total_epochs=self.total_epochs))
             self._begin_phase("initialise")
             self._balance.choose_fastest_link(effects, now)
             effects.append(ev.CombineStats())
@@ -501,7 +503,8 @@ class Engine:
         engine.staleness = Counter(state.staleness)
         engine._stop_rule = StopRule(job.stop, state.flat_losses, state.small_gradients)
         engine.steps_per_epoch = steps_per_epoch(job, [shard.rows for shard in state.shards])
-        engine._scorer = Scorer(Validation(job, engine.steps_per_epoch, state.validation))
+        engine.total_epochs = total_epochs(job, [shard.rows for shard in state.shards])
+        engine._scorer = Scorer(Validation(job, engine.steps_per_epoch, state.validation, engine.total_epochs))
         engine.sites = Sites(job, engine.leases, state.sites)
         engine.train_started = now - state.elapsed_s
         engine.ended_at = now if engine.ended else math.nan

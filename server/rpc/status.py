@@ -205,6 +205,7 @@ def _add_platforms(status: pb.StatusResponse, platforms: Sequence[Platform], job
 def _add_training(status: pb.StatusResponse, engine: Engine, history: History) -> None:
     """Add what only a training job has: epochs, scores, sites, and the reasons why its policy lets workers wait."""
     status.steps_per_epoch = engine.steps_per_epoch
+    status.total_epochs = engine.total_epochs
     if history.validations:
         status.validation.CopyFrom(history.validations[-1])
     if (best := history.find_validation(engine.validation.state.best_version)) is not None:

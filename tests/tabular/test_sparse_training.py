@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -19,12 +20,20 @@ VISITS = pd.DataFrame({"city": RNG.choice(["Graz", "Oslo"], 200), "age": RNG.int
 VISITS["buys"] = np.where(VISITS["city"] == "Oslo", "yes", "no")
 
 
-def test_an_epoch_is_one_pass_even_over_a_small_data_set() -> None:
-    # The 600 rows are one batch.
-    one = ps.train(LINEAR, (X, Y), epochs=3, batch_size=1000, workers=0)
-    assert (one.job.train.local_steps, one.steps) == (1, 3)
-    assert ps.train(LINEAR, (X, Y), epochs=3, batch_size=200, workers=0).job.train.local_steps == 3
-    assert ps.train(LINEAR, (X, Y), epochs=3, batch_size=1000, local_steps=2, workers=0).steps == 2
+@pytest.mark.parametrize(
+    "settings", [{}, {"batch_size": 1000}, {"batch_size": 90, "local_steps": 3}, {"shards": 32, "batch_size": 32}]
+)
+def test_an_epoch_is_one_pass_even_over_a_small_data_set(settings: dict[str, Any]) -> None:
+    result = ps.train(LINEAR, (X, Y), epochs=3, workers=0, **settings)
+    assert result.history[-1].samples == 3 * len(Y)
+    assert result.history[-1].epoch == 3
+
+
+def test_an_extended_run_has_the_bits_of_a_longer_one(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"batch_size": 90, "local_steps": 3, "workers": 0}
+    ps.train(LINEAR, (X, Y), epochs=1, run=tmp_path, **settings)
+    extended = ps.train(LINEAR, (X, Y), epochs=2, run=tmp_path, **settings)
+    assert extended.theta_sha256 == ps.train(LINEAR, (X, Y), epochs=2, **settings).theta_sha256
 
 
 def test_new_rows_of_hashed_columns_are_predicted() -> None:

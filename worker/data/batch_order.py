@@ -74,6 +74,10 @@ class StepBatches(NamedTuple):
         start = min(self._before(position), self.rows - 1)
         return start, max(self._before(position + 1), start + 1)
 
+    def is_repeat(self, position: int) -> bool:
+        """Return whether the shard's share of a step rounds to no row, so that `part` takes that of another step."""
+        return self._before(position) == self._before(position + 1)
+
     def _before(self, position: int) -> int:
         """Return the number of the shard's rows in the first `position` steps of an epoch."""
         if position in (0, self.per_epoch):
@@ -122,9 +126,16 @@ class BatchOrder:
         """Whether every batch is the whole shard."""
         return self._per_epoch == 1
 
-    def rows_to_learn(self, step: int, batches: int) -> NDArray[np.int64]:
-        """Return the shuffled rows, relative to the shard, of `batches` batches starting at batch step · batches."""
-        return np.concatenate([self._rows_of(number) for number in range(step * batches, (step + 1) * batches)])
+    def without_repeats(self, batches: range) -> list[int]:
+        """Leave out the batches that repeat a row only to avoid being empty. At least one batch remains."""
+        if isinstance(self._batches, ShardBatches):
+            return [*batches]
+        kept = [number for number in batches if not self._batches.is_repeat(number % self._per_epoch)]
+        return kept or [batches[0]]
+
+    def rows_to_learn(self, batches: Sequence[int]) -> NDArray[np.int64]:
+        """Return the shuffled rows of some batches, counted from the start of the shard."""
+        return np.concatenate([self._rows_of(number) for number in batches])
 
     def rows_of(self, step: int) -> slice | NDArray[np.int64]:
         """Return the rows of a batch, counted from the start of the shard, in ascending order.

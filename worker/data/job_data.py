@@ -27,6 +27,7 @@ from paramserver.models.loading.file_versions import (
 from paramserver.models.model import Model
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, JobError, ModelError
+from paramserver.wire.job.length import StepSchedule
 from paramserver.wire.job.schema import HELD_OUT, HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.worker.data.dataset import Dataset, EarlierModel, OpenShard
@@ -142,6 +143,11 @@ class JobData:
         # Check before reading, not only afterwards in `in_step`: reading a truncated mapped file kills the process.
         self._shards[shard].check_unchanged()
         return self._shards[shard]
+
+    def local_batches(self, shard: int, step: int) -> list[int]:
+        """Return the numbers of the batches on which a shard takes the local steps of `step`."""
+        schedule = StepSchedule(self.job, self.stats.rows, self.stats.largest_shard_rows)
+        return self.shard(shard).order.without_repeats(schedule.batches(step))
 
     def batch(self, shard: int, step: int) -> Batch:
         """Return the batch of (shard, step)."""

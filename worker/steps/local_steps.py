@@ -18,11 +18,11 @@ BatchGradient = Callable[[Params, Batch, int, int], tuple[float, Params]]
 def local_steps(
     model: Model, data: JobData, gradient_of: BatchGradient, theta: Params, shard: int, step: int
 ) -> tuple[float, Params, int]:
-    """Take the job's `local_steps` = H steps of gradient descent on a local copy of θ, and return what to push.
+    """Take up to `local_steps` = H steps of gradient descent on a local copy of θ, and return what to push.
 
     That is the mean loss, the arrays and the number of samples.
 
-    The steps use the batches H·step … H·step + H − 1 of the shard and `local_learning_rate`, or the optimizer's rate if
+    The steps use the batches that `StepSchedule` assigns, and `local_learning_rate`, or the optimizer's rate if
     that is not set. `local_update` defines what is pushed:
 
         gradient      the mean gradient over the samples of all batches, each at the local θ of its step
@@ -53,7 +53,7 @@ def local_steps(
     gradients = {name: np.zeros_like(values) for name, values in theta.items()}
     loss_sum = 0.0
     samples = 0
-    for number in range(step * train.local_steps, (step + 1) * train.local_steps):
+    for number in data.local_batches(shard, step):
         batch = data.batch(shard, number)
         loss, arrays = gradient_of(readonly, batch, shard, number)
         loss_sum += batch.n * loss

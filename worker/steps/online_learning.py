@@ -53,7 +53,7 @@ class OnlineLearning:
     def batch(self, shard: int, step: int) -> Batch:
         """Return the examples of all local steps of (shard, step)."""
         shard_data = self._data.shard(shard)
-        return shard_data.batch_of(shard_data.order.rows_to_learn(step, self._data.job.train.local_steps), step)
+        return shard_data.batch_of(shard_data.order.rows_to_learn(self._data.local_batches(shard, step)), step)
 
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         """Return the distinct keys of the rows that (shard, step) needs, by table."""

@@ -291,6 +291,7 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
             by_column[categories.column].append(categories)
     return pb.DatasetStats(
         rows=sum(shard.rows for shard in shards),
+        largest_shard_rows=max(shard.rows for shard in shards),
         features=max(shard.features for shard in shards),
         classes=len(names or labels),
         columns=next((shard.columns for shard in shards if shard.columns), ()),

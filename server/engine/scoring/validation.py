@@ -36,12 +36,15 @@ def scoring_shards(job: Job) -> range:
 class Validation:
     """The validations of one job, which may have none; `steps_per_epoch` may be a fraction."""
 
-    def __init__(self, job: Job, steps_per_epoch: float, state: ValidationState | None = None) -> None:
+    def __init__(
+        self, job: Job, steps_per_epoch: float, state: ValidationState | None = None, total_epochs: float = math.inf
+    ) -> None:
         self._is_wanted = job.is_scored_by_workers
         self._interval = job.data.validate_every * steps_per_epoch if job.data.validation else math.inf
         self.shards = scoring_shards(job)
         self._patience = job.stop.early_stopping
         self._steps_per_epoch = steps_per_epoch
+        self._total_epochs = total_epochs
         self._watched = Watched.parse(job.stop.watch)
         self.state = state or ValidationState()
 
@@ -60,7 +63,7 @@ class Validation:
 
     def epochs(self, step: int) -> float:
         """Return the number of epochs before a step."""
-        return step / self._steps_per_epoch
+        return min(step / self._steps_per_epoch, self._total_epochs)
 
     def why_incomplete(self, scored: Scored) -> str:
         """Return an error that lists the available scores if the watched score is missing; empty otherwise."""

@@ -21,7 +21,7 @@ from paramserver.snapshots.parameters import Parameters
 from paramserver.snapshots.snapshot import Snapshot, new_secret
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.identity import differences, identity_of
-from paramserver.wire.job.length import steps_per_epoch, total_steps
+from paramserver.wire.job.length import schedule_of, steps_per_epoch, total_steps
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import LENGTH_KEYS, Job, TrainSection
 from paramserver.wire.job.section import is_custom
@@ -37,13 +37,14 @@ def continued_snapshot(snapshot: Snapshot, job: Job) -> Snapshot:
     With several servers, pass the coordinator's snapshot. Followers learn of the changes when the job begins.
 
     Raises:
-        RequestError: if `job` is shorter.
+        RequestError: if `job` is shorter, or would skip or repeat batches.
     """
     state = snapshot.engine
     parameters = snapshot.parameters
     train = None if snapshot.train is None else _policy_for(job, snapshot.train, snapshot.job)
     if (job, job.project, train) != (snapshot.job, snapshot.job.project, snapshot.train):
         _check_length(snapshot, job)
+        _check_local_steps(snapshot, job)
         snapshot = replace(snapshot, job=job, train=train)
     if state is None:
         return snapshot
@@ -150,6 +151,23 @@ def _check_length(snapshot: Snapshot, job: Job) -> None:
             f"{_describe_length(requested)} is shorter than {_describe_length(saved)}, with which job "
             f"{snapshot.job_id} was started: a job can continue only with the same or a greater length. For a "
             "shorter one, choose a new run directory"
+        )
+
+
+def _check_local_steps(snapshot: Snapshot, job: Job) -> None:
+    """Refuse a new length that gives other batches to the steps that are already taken."""
+    state = snapshot.engine
+    if state is None or snapshot.parameters is None or job.train.local_steps == 1:
+        return
+    rows = [shard.rows for shard in state.shards]
+    steps = max(shard.clock for shard in state.shards)
+    trained = schedule_of(snapshot.job, rows).epochs_after(steps)
+    expected = schedule_of(job, rows).epochs_after(steps)
+    if trained != expected:
+        raise RequestError(
+            f"job {snapshot.job_id} cannot continue with {_describe_length(job.train)}: its last exchange was after "
+            f"{trained:g} epochs, but with this length and train.local_steps = {job.train.local_steps} it would be "
+            f"after {expected:g}. Choose a new run directory; to keep what was learnt, name this run as task.start"
         )
 
 

@@ -348,9 +348,8 @@ class SimulatedClient(InProcessClient):
                 flat = np.empty(layout.size, layout.dtype)
                 pack(gradient.arrays, layout.views(flat))
                 gradient = replace(gradient, arrays=layout.views(worker.alter(flat, shard, step)))
-            await self._time.sleep(
-                sum(_sample_duration(worker.seconds, random) for _ in range(computation.job.train.local_steps))
-            )
+            batches = computation.data.local_batches(shard, step)
+            await self._time.sleep(sum(_sample_duration(worker.seconds, random) for _ in batches))
             return gradient
 
         return compute

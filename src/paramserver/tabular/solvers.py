@@ -49,15 +49,9 @@ LINEAR_STEPS = 500
 #: Maximum number of epochs for a network with early stopping.
 MAX_EPOCHS = 1000
 
-#: Epochs for small datasets, where one epoch is not enough.
-_SMALL_DATA_EPOCHS = 10
-#: Models with embedding tables, with their number of epochs for large data, and the learning rate for one shard.
-#: With n shards, their changes are averaged, so the rate can be √n times as large.
-_SPARSE_MODEL_DEFAULTS = {
-    "sparse_logistic_regression": (1, 0.2),
-    "factorization_machine": (1, 0.2),
-    "matrix_factorization": (20, 0.07),
-}
+#: Models with embedding tables, and their learning rate for one shard. With n shards, their changes are averaged, so
+#: the rate can be √n times as large. The server chooses their epochs, see `wire.job.length`.
+_SPARSE_MODEL_RATES = {"sparse_logistic_regression": 0.2, "factorization_machine": 0.2, "matrix_factorization": 0.07}
 #: Keys of the section `train` that can be set without turning off local SGD.
 _LOCAL_SGD_COMPATIBLE_KEYS = frozenset({"epochs", "steps", "seed", "dtype", "local_steps", "local_learning_rate"})
 #: Examples per shard between two exchanges in local SGD. A larger number is faster, but each shard then learns
@@ -84,7 +78,7 @@ def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, ea
     if use == "logistic_regression" and (data.get("hash") or is_large):
         # Switch to the sparse variant, which handles any number of features and data that does not fit in memory.
         use = sections["task"]["use"] = "sparse_logistic_regression"
-    if sections.get("privacy") is not None and use in _SPARSE_MODEL_DEFAULTS:
+    if sections.get("privacy") is not None and use in _SPARSE_MODEL_RATES:
         raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
     apply_recipe(sections, use, is_sparse, earlier or _read_warm_start_job(_earlier_model(sections), base))
     if _uses_lbfgs(use, sections, base):
@@ -97,11 +91,10 @@ def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, ea
 def choose_steps(sections: Sections, use: str, rows: int, base: Path) -> None:
     """Choose the epochs and the local steps of a built-in model, once its shards and batches are chosen."""
     takes_steps = use in DENSE_MODELS and sections["optimizer"].get("name") != "lbfgs"
-    if use in _SPARSE_MODEL_DEFAULTS or takes_steps:
-        rows = _count_rows(sections["data"], base) or rows
     if takes_steps:
+        rows = _count_rows(sections["data"], base) or rows
         _choose_epochs(sections, rows, has_layers=use == "mlp")
-    for section, chosen in _local_sgd_settings(use, sections, rows).items():
+    for section, chosen in _local_sgd_settings(use, sections).items():
         sections.setdefault(section, {}).update(chosen)
 
 
@@ -229,13 +222,13 @@ def _count_rows(data: Mapping[str, Any], base: Path) -> int:
     return 0
 
 
-def _local_sgd_settings(use: str, sections: Sections, rows: int) -> Sections:
+def _local_sgd_settings(use: str, sections: Sections) -> Sections:
     """Return the settings for local SGD, with which a sparse model learns one example at a time.
 
     The result is {} for other models, and if the user has chosen another way of learning.
     """
     data, train, optimizer = (sections.get(section, {}) for section in ("data", "train", "optimizer"))
-    if use not in _SPARSE_MODEL_DEFAULTS or "local_update" in train:
+    if use not in _SPARSE_MODEL_RATES or "local_update" in train:
         return {}
     if any(train[key] != TrainSection.default_of(key) for key in train.keys() - _LOCAL_SGD_COMPATIBLE_KEYS):
         return {}
@@ -247,22 +240,12 @@ def _local_sgd_settings(use: str, sections: Sections, rows: int) -> Sections:
     if not batch or not isinstance(rate, int | float) or not rate > 0:
         # A batch size of 0 means all rows. Invalid values are reported when the job is created.
         return {}
-    batches = max(1, _LOCAL_EXAMPLES * shards // batch)
-    epochs, usual_rate = _SPARSE_MODEL_DEFAULTS[use]
-    if rows:
-        epoch = math.ceil(rows / batch)
-        if epoch <= batches:
-            epochs = max(epochs, _SMALL_DATA_EPOCHS)
-        # Training ends with an exchange, so an epoch is divided into equal parts.
-        batches = math.ceil(epoch / math.ceil(epoch / batches))
     chosen = {
-        "local_steps": batches,
+        "local_steps": max(1, _LOCAL_EXAMPLES * shards // max(batch, shards)),
         "local_update": "difference",
-        "local_learning_rate": optimizer.get("learning_rate", usual_rate * math.sqrt(shards)),
+        "local_learning_rate": optimizer.get("learning_rate", _SPARSE_MODEL_RATES[use] * math.sqrt(shards)),
     }
     chosen |= {key: train[key] for key in chosen if key in train}
-    if not {"epochs", "steps"} & set(train):
-        chosen["epochs"] = epochs
     return {"train": chosen, "optimizer": {"name": "sgd", "learning_rate": 1.0}}
 
 

@@ -158,7 +158,7 @@ class StatusRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., without_data: bool = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "validation", "best", "test", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck", "name", "key", "waiting_jobs", "snapshot_age_s", "disk_error", "platforms", "unrepeatable")
+    __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "total_epochs", "validation", "best", "test", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck", "name", "key", "waiting_jobs", "snapshot_age_s", "disk_error", "platforms", "unrepeatable")
     class StalenessEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -209,6 +209,7 @@ class StatusResponse(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     STEPS_PER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_EPOCHS_FIELD_NUMBER: _ClassVar[int]
     VALIDATION_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
     TEST_FIELD_NUMBER: _ClassVar[int]
@@ -253,6 +254,7 @@ class StatusResponse(_message.Message):
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionStatus]
     failure: _common_pb2.FailureKind
     steps_per_epoch: float
+    total_epochs: float
     validation: Validation
     best: Validation
     test: _containers.RepeatedCompositeFieldContainer[_common_pb2.Metric]
@@ -268,7 +270,7 @@ class StatusResponse(_message.Message):
     disk_error: str
     platforms: _containers.RepeatedCompositeFieldContainer[_common_pb2.Platform]
     unrepeatable: str
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., cause: _Optional[_Union[_common_pb2.Cause, str]] = ..., refusals: _Optional[_Iterable[str]] = ..., fallbacks: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[_common_pb2.DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., removed_rows: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[_Union[_common_pb2.FailureKind, str]] = ..., steps_per_epoch: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., test: _Optional[_Iterable[_Union[_common_pb2.Metric, _Mapping]]] = ..., submitted_by: _Optional[str] = ..., bytes_shared: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., lacks_state: bool = ..., bottleneck: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., waiting_jobs: _Optional[int] = ..., snapshot_age_s: _Optional[float] = ..., disk_error: _Optional[str] = ..., platforms: _Optional[_Iterable[_Union[_common_pb2.Platform, _Mapping]]] = ..., unrepeatable: _Optional[str] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., cause: _Optional[_Union[_common_pb2.Cause, str]] = ..., refusals: _Optional[_Iterable[str]] = ..., fallbacks: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[_common_pb2.DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., removed_rows: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[_Union[_common_pb2.FailureKind, str]] = ..., steps_per_epoch: _Optional[float] = ..., total_epochs: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., test: _Optional[_Iterable[_Union[_common_pb2.Metric, _Mapping]]] = ..., submitted_by: _Optional[str] = ..., bytes_shared: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., lacks_state: bool = ..., bottleneck: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., waiting_jobs: _Optional[int] = ..., snapshot_age_s: _Optional[float] = ..., disk_error: _Optional[str] = ..., platforms: _Optional[_Iterable[_Union[_common_pb2.Platform, _Mapping]]] = ..., unrepeatable: _Optional[str] = ...) -> None: ...
 
 class PartitionStatus(_message.Message):
     __slots__ = ("partition", "address", "state", "ready", "version", "start", "elements", "bytes_received", "bytes_sent")

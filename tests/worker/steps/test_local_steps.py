@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,7 @@ import pytest
 
 import paramserver as ps
 from paramserver.tabular.models.linear import LinearRegression
-from paramserver.wire.errors import JobError, ModelError
+from paramserver.wire.errors import JobError, ModelError, RequestError
 from paramserver.wire.job.schema import Job
 from tests.support import jobs
 from tests.support.server.in_process import Training, at_once, initialise
@@ -150,6 +151,30 @@ def test_an_epoch_has_fewer_steps_and_the_same_batches() -> None:
     plain, local = after_one_epoch(1), after_one_epoch(2)
     assert (plain.controller.engine.total_steps, local.controller.engine.total_steps) == (4, 2)
     assert plain.controller.engine.samples == local.controller.engine.samples == 1000
+
+
+def train_on_ten_batches(**settings: Any) -> ps.Result:
+    x = np.linspace(-1, 1, 200)[:, None]
+    settings = {"batch_size": 20, "workers": 0, "validation": (x[:9], x[:9, 0])} | settings
+    return ps.train("linear_regression", (x, x[:, 0]), **settings)
+
+
+@pytest.mark.parametrize("batches", [{}, {"batch_of": "shard", "batch_size": 5}])
+@pytest.mark.parametrize(("local_steps", "epochs", "steps"), [(4, 2, 6), (4, 1.5, 5), (25, 1, 1), (25, 6, 3)])
+def test_epochs_are_trained_and_reported_exactly(
+    local_steps: int, epochs: float, steps: int, batches: dict[str, Any]
+) -> None:
+    result = train_on_ten_batches(local_steps=local_steps, epochs=epochs, **batches)
+    assert result.steps == steps
+    assert result.history[-1].samples == 200 * epochs
+    assert result.history[-1].epoch == result.validations[-1].epoch == epochs
+
+
+def test_a_run_is_not_extended_past_a_shortened_step(tmp_path: Path) -> None:
+    first = train_on_ten_batches(local_steps=25, epochs=1, run=tmp_path)
+    with pytest.raises(RequestError, match=r"last exchange was after 1 epochs, .* would be after 2\."):
+        train_on_ten_batches(local_steps=25, epochs=2, run=tmp_path)
+    assert train_on_ten_batches(local_steps=25, epochs=1, run=tmp_path).theta_sha256 == first.theta_sha256
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from fractions import Fraction
 
 from paramserver.wire.job.schema import DEFAULT_STEPS, MAX_STEPS, Job
 
@@ -15,31 +16,94 @@ MAX_DEFAULT_EPOCHS = 100
 #: Step limit for an optimizer that stops by itself, if neither `train.epochs` nor `train.steps` is set.
 MAX_LINE_SEARCH_STEPS = 1000
 
+#: The built-in models that can learn example by example, and their default epochs when they do.
+ONLINE_EPOCHS = {"sparse_logistic_regression": 1, "factorization_machine": 1, "matrix_factorization": 20}
+#: With at most this many rows per shard, these models take at least `DEFAULT_EPOCHS` by default.
+FEW_ONLINE_ROWS = 25_000
+
+
+class StepSchedule:
+    """Divides a shard's batches into steps. Servers and workers derive the same schedule from the job and its rows.
+
+    A step has at most `local_steps` batches. Where possible, an epoch is divided into steps of nearly equal length, so
+    that a job of five epochs is the beginning of a job of ten. If `train.epochs` ends within a step, that step is
+    shortened.
+
+    Args:
+        job: the job.
+        rows: the number of rows of all shards.
+        largest_shard_rows: the number of rows of the largest shard.
+    """
+
+    def __init__(self, job: Job, rows: int, largest_shard_rows: int) -> None:
+        train = job.train
+        epoch_rows = rows if job.data.batch_of == "step" else largest_shard_rows
+        per_epoch = max(1, math.ceil(epoch_rows / job.data.batch_size)) if job.data.batch_size else 1
+        self.batches_per_epoch = per_epoch
+        #: The mean over the steps that are not shortened.
+        self.batches_per_step = Fraction(train.local_steps)
+        if _learns_online(job) or (train.steps is None and train.local_steps <= per_epoch):
+            self.batches_per_step = Fraction(per_epoch, math.ceil(per_epoch / train.local_steps))
+        self._total_batches = None if train.epochs is None else math.ceil(train.epochs * per_epoch)
+
+    def batches(self, step: int) -> range:
+        """Return the numbers of the batches of a step. There is at least one."""
+        start = math.floor(step * self.batches_per_step)
+        stop = math.floor((step + 1) * self.batches_per_step)
+        if self._total_batches is not None and start < self._total_batches:
+            stop = min(stop, self._total_batches)
+        return range(start, stop)
+
+    def epochs_after(self, steps: int) -> float:
+        """Return the number of passes over the data that the first `steps` steps make."""
+        return self.batches(steps - 1).stop / self.batches_per_epoch
+
+
+def schedule_of(job: Job, rows: Sequence[int]) -> StepSchedule:
+    """Return the schedule of a job, given each shard's row count."""
+    return StepSchedule(job, sum(rows), max(rows))
+
 
 def total_steps(job: Job, rows: Sequence[int]) -> int:
-    """Return the number of steps per shard, given each shard's row count. A step is `local_steps` batches."""
+    """Return the number of steps per shard, given each shard's row count."""
     if job.train.steps is not None:
         return job.train.steps
     if job.optimizer.uses_line_search and job.train.epochs is None:
         return MAX_LINE_SEARCH_STEPS
-    epochs = DEFAULT_EPOCHS if job.train.epochs is None else job.train.epochs
-    steps = math.ceil(epochs * _batches_per_epoch(job, rows) / job.train.local_steps)
+    schedule = schedule_of(job, rows)
     if job.train.epochs is None:
-        # Enforce a minimum: on a small dataset, the default epochs give too few steps to learn anything.
-        batches = min(job.train.min_steps, max(DEFAULT_STEPS, MAX_DEFAULT_EPOCHS * _batches_per_epoch(job, rows)))
-        steps = max(steps, math.ceil(batches / job.train.local_steps))
-    return min(MAX_STEPS, steps)
+        batches = _default_batches(job, sum(rows), schedule.batches_per_epoch)
+    else:
+        batches = math.ceil(job.train.epochs * schedule.batches_per_epoch)
+    return min(MAX_STEPS, math.ceil(batches / schedule.batches_per_step))
 
 
 def steps_per_epoch(job: Job, rows: Sequence[int]) -> float:
     """Return the number of steps per epoch, given each shard's row count. With local steps it may be a fraction."""
     if job.program is not None:
         return 0.0
-    return _batches_per_epoch(job, rows) / job.train.local_steps
+    schedule = schedule_of(job, rows)
+    return float(schedule.batches_per_epoch / schedule.batches_per_step)
 
 
-def _batches_per_epoch(job: Job, rows: Sequence[int]) -> int:
-    """Return the number of batches per epoch. `batch_of` decides whether all rows count, or the largest shard."""
-    batch = job.data.batch_size
-    largest = sum(rows) if job.data.batch_of == "step" else max(rows)
-    return math.ceil(largest / batch) if batch else 1
+def total_epochs(job: Job, rows: Sequence[int]) -> float:
+    """Return the number of passes over the data that all steps make, given each shard's row count."""
+    if job.program is not None:
+        return 0.0
+    return schedule_of(job, rows).epochs_after(total_steps(job, rows))
+
+
+def _learns_online(job: Job) -> bool:
+    return job.task.use in ONLINE_EPOCHS and job.train.uses_local_steps
+
+
+def _default_batches(job: Job, rows: int, per_epoch: int) -> int:
+    """Return the number of batches of a job that sets neither `train.epochs` nor `train.steps`."""
+    if _learns_online(job) and job.train.min_steps == DEFAULT_STEPS:
+        epochs = ONLINE_EPOCHS[job.task.use]
+        if rows <= FEW_ONLINE_ROWS * job.data.shards:
+            epochs = max(epochs, DEFAULT_EPOCHS)
+        return epochs * per_epoch
+    # Enforce a minimum: on a small dataset, the default epochs give too few steps to learn anything.
+    minimum = min(job.train.min_steps, max(DEFAULT_STEPS, MAX_DEFAULT_EPOCHS * per_epoch))
+    return max(DEFAULT_EPOCHS * per_epoch, minimum)

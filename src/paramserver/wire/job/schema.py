@@ -259,7 +259,7 @@ class TrainSection(Section):
     aggregate: Annotated[Literal["mean", "median"], *OR_CUSTOM] = "mean"
     #: A gradient with a larger norm is refused; 0: no limit.
     refuse_norm: float = Field(default=0.0, ge=0)
-    #: Number of batches that a worker computes, updating its own copy of θ, before it pushes once.
+    #: Maximum number of batches that a worker computes, updating its own copy of θ, before it pushes once.
     local_steps: int = Field(default=1, ge=1, le=65536)
     #: What the worker then pushes: the mean gradient of these batches, or the change of its copy of θ.
     local_update: Literal["gradient", "difference"] = "gradient"
