@@ -11,13 +11,12 @@ from scipy.sparse import csr_array
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.tabular.readers.formats import open_data
-from paramserver.tabular.shards.scoring import open_test
 from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.training_data import TrainingData
-from paramserver.training.results.evaluate import evaluate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job
+from tests.support.held_out import held_out_scores, only_block
 from tests.support.oracles.shard_rows import rows_of_shard
 from tests.support.server.in_process import Training, at_once
 
@@ -57,7 +56,7 @@ def test_categories_and_means_are_computed_over_all_shards(trained: Any, tmp_pat
     described, _, encoding = trained(weight="weight", test="table.csv")
     assert encoding.feature_names() == ["age", "city=", "city=Bari", "city=Graz", "city=Oslo"]
     assert list(encoding.stats.names) == ["apple", "fig", "pear"]
-    batch = open_test(described, encoding, Access.unrestricted(tmp_path))
+    batch = only_block(described, encoding, Access.unrestricted(tmp_path))
     mean = (20 + 3 * 40 + 60 + 2 * 30 + 2 * 50) / 9
     assert batch.x[:, 0] == pytest.approx([20, mean, 40, 60, 30, 50])
     assert batch.x[:, 1:].tolist() == np.eye(4)[[2, 3, 2, 0, 1, 1]].tolist()
@@ -66,7 +65,7 @@ def test_categories_and_means_are_computed_over_all_shards(trained: Any, tmp_pat
 
 def test_a_row_has_the_same_features_in_every_shard_and_as_test_data(trained: Any, tmp_path: Any) -> None:
     described, _, encoding = trained(standardize=True, ignore=["weight"], test="table.csv")
-    whole = open_test(described, encoding, Access.unrestricted(tmp_path))
+    whole = only_block(described, encoding, Access.unrestricted(tmp_path))
     parts = [Shard(described, number, open_data(described, Access.unrestricted(tmp_path))) for number in range(3)]
     for part in parts:
         part.prepare(encoding)
@@ -85,12 +84,15 @@ def test_rows_with_missing_values_can_be_dropped(trained: Any) -> None:
 def test_an_unseen_category_is_ignored_but_an_unseen_class_is_refused(trained: Any, tmp_path: Any) -> None:
     described, training, encoding = trained(test="new.csv", ignore=["weight"])
     (tmp_path / "new.csv").write_text("fruit,city,age\npear,Rome,20\n")
-    batch = open_test(described, encoding, Access.unrestricted(tmp_path))
+    batch = only_block(described, encoding, Access.unrestricted(tmp_path))
     assert batch.x.tolist() == [[20, 0, 0, 0, 0]]
-    assert evaluate(described, training.theta, batch, Access.unrestricted(tmp_path))["test_accuracy"] in (0, 1)
+    assert held_out_scores(described, training.theta, encoding, Access.unrestricted(tmp_path))["test_accuracy"] in (
+        0,
+        1,
+    )
     (tmp_path / "new.csv").write_text("fruit,city,age\nkiwi,Graz,20\n")
     with pytest.raises(DataError, match=r"classes 'apple', 'fig', 'pear', but 1 rows have others, such as 'kiwi'"):
-        open_test(described, encoding, Access.unrestricted(tmp_path))
+        only_block(described, encoding, Access.unrestricted(tmp_path))
 
 
 @pytest.mark.parametrize(("repeated", "note"), [(130, "the 130 most frequent have a feature"), (0, "has no effect")])
@@ -103,7 +105,7 @@ def test_among_many_categories_only_repeated_ones_get_a_feature(
     described, training, encoding = trained(source="names.csv", test="new.csv")
     assert encoding.feature_names() == [*sorted(f"name=name {each}" for each in range(repeated)), "name: other"]
     other = [repeated] * 2
-    assert open_test(described, encoding, Access.unrestricted(tmp_path)).x.argmax(axis=1).tolist() == [0, *other]
+    assert only_block(described, encoding, Access.unrestricted(tmp_path)).x.argmax(axis=1).tolist() == [0, *other]
     status = pb.StatusResponse(job_json=described.to_json(), stats=training.controller.statistics.stats)
     assert any(
         "'name' has many different categories" in text and note in text for text in TrainingData.of(status).notes

@@ -12,12 +12,12 @@ from safetensors.numpy import load_file
 
 import paramserver as ps
 from paramserver.models.loading.access import Access
-from paramserver.tabular.training_data import TrainingData
+from paramserver.tabular.training_data import TrainingData, encoding_of
 from paramserver.training.directory.run_directory import RunDirectory
-from paramserver.training.results.evaluate import evaluate, open_test
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import Job
+from tests.support.held_out import held_out_scores, only_block
 from tests.support.server.in_process import Training, at_once
 
 
@@ -53,9 +53,7 @@ def test_theta_and_its_companion_files_predict_raw_rows_after_a_standardised_run
     write(tmp_path / "train.csv", x[:60], y[:60])
     write(tmp_path / "test.csv", x[60:], y[60:])
     job, theta, status = train(tmp_path, "linear_regression", standardize=True)
-    reported = evaluate(
-        job, theta, open_test(job, status, Access.unrestricted(tmp_path)), Access.unrestricted(tmp_path)
-    )
+    reported = held_out_scores(job, theta, encoding_of(job, status), Access.unrestricted(tmp_path))
 
     with RunDirectory(tmp_path / "run") as directory:
         directory.write_data(TrainingData.of(status))
@@ -91,7 +89,7 @@ def test_the_data_summary_describes_the_labels_correctly(
     data = TrainingData.of(status)
     assert str(data) == line
     assert not data.notes
-    metrics = evaluate(job, theta, open_test(job, status, Access.unrestricted(tmp_path)), Access.unrestricted(tmp_path))
+    metrics = held_out_scores(job, theta, encoding_of(job, status), Access.unrestricted(tmp_path))
     assert metrics[metric] > 0.6
 
 
@@ -112,10 +110,10 @@ def test_test_labels_that_training_never_saw_matter_to_classifiers_only(tmp_path
     write(tmp_path / "train.csv", x, np.resize([1, 2, 3], 12))
     write(tmp_path / "test.csv", x, np.resize([1, 2, 3, 4], 12))
     job, _, status = train(tmp_path, "linear_regression")
-    assert open_test(job, status, Access.unrestricted(tmp_path)).n == 12
+    assert only_block(job, encoding_of(job, status), Access.unrestricted(tmp_path)).n == 12
     job, _, status = train(tmp_path, "softmax_regression")
     with pytest.raises(DataError, match=r"classes 1 to 3, but 3 rows have others, such as 4"):
-        open_test(job, status, Access.unrestricted(tmp_path))
+        only_block(job, encoding_of(job, status), Access.unrestricted(tmp_path))
 
 
 def test_hashed_categories_keep_their_names(tmp_path: Path) -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import csv
 import io
 import sys
+from collections.abc import Iterable
+from itertools import chain
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any, TextIO
 
 import typer
 
@@ -55,20 +57,34 @@ def predict(
     from paramserver.training.results.trained_model import load
 
     model = load(run, server=server, base=base)
-    predicted = model.predict_proba(data) if probabilities else model.predict(data)
+    blocks = model.predict_blocks(data, probabilities)
+    # Most mistakes show in the first block, so predict it before anything is written.
+    blocks = chain([next(blocks)], blocks)
     header = model.classes.tolist() if probabilities else [model.label or "prediction"]
-    # If a prediction has several values, each gets its own cell.
-    rows = [[*each] if each.ndim else [each.item()] for each in predicted]
     if out is None:
         print_data_as_utf8()
-        csv.writer(sys.stdout, lineterminator="\n").writerows([header, *rows] if probabilities else rows)
+        _write_csv(sys.stdout, header if probabilities else None, blocks, "\n")
         return
     try:
         with atomically(out) as file, io.TextIOWrapper(file, encoding="utf-8", newline="") as text:
-            csv.writer(text).writerows([header, *rows])
+            count = _write_csv(text, header, blocks, "\r\n")
     except OSError as error:
         raise RequestError(f"{out}: cannot be written: {error.strerror}") from None
-    print(f"{out}: {len(rows)} predictions")
+    print(f"{out}: {count} predictions")
+
+
+def _write_csv(file: TextIO, header: list[Any] | None, blocks: Iterable[Any], line_end: str) -> int:
+    """Write each array of predictions as soon as it is computed. Return the number of predictions."""
+    writer = csv.writer(file, lineterminator=line_end)
+    if header is not None:
+        writer.writerow(header)
+    count = 0
+    for block in blocks:
+        # If a prediction has several values, each gets its own cell.
+        writer.writerows(block if block.ndim > 1 else block[:, None].tolist())
+        file.flush()
+        count += len(block)
+    return count
 
 
 def evaluate(

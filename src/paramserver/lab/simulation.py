@@ -18,18 +18,15 @@ from typing import Any, TypeAlias, Unpack
 
 import numpy as np
 
-from paramserver.models.batches import Batch
-from paramserver.models.embeddings import with_rows
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
-from paramserver.models.model import Model, evaluate
+from paramserver.models.model import Model
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.deadlines import HEALTH_CHECK_INTERVAL_S
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.tabular.shards.scoring import open_test
-from paramserver.tabular.training_data import encoding_of
 from paramserver.training.in_process.client import InProcessClient, LocalStream, Training
 from paramserver.training.progress.callbacks import ProgressArgument, asks_to_stop, progress_function
+from paramserver.training.results.evaluate import HeldOutData, score
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.settings.arguments import Arguments
@@ -276,20 +273,16 @@ class SimulatedClient(InProcessClient):
         )
 
     def _scores(self) -> dict[str, float]:
-        model, batch = self._validation
+        model, blocks = self._validation
         theta, _ = self._pull()
         with np.errstate(all="ignore"):
-            loss, metrics = evaluate(
-                model, with_rows(model, theta, batch, self._training.controller.job.train.seed), batch
-            )
-        return {"loss": loss, **metrics}
+            return score(model, theta, blocks, self._training.controller.job.train.seed, with_loss=True)
 
     @cached_property
-    def _validation(self) -> tuple[Model, Batch]:
+    def _validation(self) -> tuple[Model, HeldOutData]:
         job = self._training.controller.job
         model = load_model(job.task.use, job.task.options, self._access)
-        encoding = encoding_of(job, self._status())
-        return model, open_test(job, encoding, self._access, "validation", model)
+        return model, HeldOutData(job, self._status(), self._access, model, "validation")
 
     async def _train(self, training: Training, workers: Sequence[SimulatedWorker]) -> None:
         seeds = np.random.SeedSequence(training.controller.job.train.seed).spawn(len(workers))

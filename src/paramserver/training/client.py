@@ -116,7 +116,8 @@ class Client(ControlClient):
             RequestError: if the job has no test data, or the data or the model are not found on this machine.
             NotReady: if the parameters are not initialised yet.
         """
-        from paramserver.training.results.evaluate import evaluate, open_test, scores_of_sites
+        from paramserver.models.loading.model_names import load_model
+        from paramserver.training.results.evaluate import HeldOutData, evaluate, scores_of_sites
 
         status = self._status(self._job_id, self._retry(self.absent_s))
         if not status.job_id:
@@ -133,4 +134,5 @@ class Client(ControlClient):
             return scores_of_sites(status)
         theta, _, status = self._pull(status.job_id, best=True)
         access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
-        return evaluate(job, theta, open_test(job, status, access), access)
+        model = load_model(job.task.use, job.task.options, access)
+        return evaluate(job, theta, HeldOutData(job, status, access, model), model)

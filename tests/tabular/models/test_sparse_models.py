@@ -17,13 +17,12 @@ from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import loss_and_gradient, metrics
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.models.sparse import sum_rows
-from paramserver.tabular.shards.scoring import open_test
-from paramserver.training.results.evaluate import evaluate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import initial_rows, tensor_names
 from paramserver.worker.compute import GradientComputation
+from tests.support.held_out import held_out_scores
 from tests.support.server.in_process import Training, at_once
 
 #: Public data sets that may be present next to the project. The other tests use generated data.
@@ -211,8 +210,7 @@ def train(use: str, options: dict[str, Any], data: dict[str, Any], **sections: A
     theta = training.theta
     for name, contents in training.controller.store.tables.contents().items():
         theta |= dict(zip(tensor_names(name), contents.in_order()[:2], strict=True))
-    batch = open_test(job, Encoding(job.data, training.controller.statistics.stats))
-    return evaluate(job, theta, batch, Access.unrestricted()), theta
+    return held_out_scores(job, theta, Encoding(job.data, training.controller.statistics.stats)), theta
 
 
 @pytest.mark.long

@@ -8,7 +8,6 @@ from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.tabular.readers.formats import open_data, open_source
 from paramserver.tabular.readers.tables import csv_file, svmlight_file
-from paramserver.tabular.shards.scoring import open_test
 from paramserver.tabular.shards.shard import Shard
 from paramserver.tabular.source import Source
 from paramserver.v1 import paramserver_pb2 as pb
@@ -17,6 +16,7 @@ from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.statistics.moments import combine
 from paramserver.worker.compute import GradientComputation
 from paramserver.worker.data.batch_order import select_shard_rows
+from tests.support.held_out import only_block
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(5, 3, (31, 4))
@@ -28,7 +28,7 @@ PLAIN = Encoding(PLAIN_DATA, THREE)
 
 
 def scored(job, stats, base, standardizer=None):
-    return open_test(job, Encoding(job.data, stats, standardizer), Access.unrestricted(base))
+    return only_block(job, Encoding(job.data, stats, standardizer), Access.unrestricted(base))
 
 
 def job(source, dtype="float32", **data):

@@ -18,7 +18,7 @@ from paramserver.models.loading.access import ANY_FILE, Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, classifies, has_custom_scores
 from paramserver.tabular.encoding import Encoding, add_unknown_categories, warn_of_unknown_categories
-from paramserver.tabular.readers.formats import known_columns, open_source
+from paramserver.tabular.readers.formats import known_columns, open_source, stream_source
 from paramserver.tabular.shards.block_size import row_blocks
 from paramserver.tabular.shards.conversion import (
     RowFilter,
@@ -74,6 +74,12 @@ class ScoringReader:
         #: Number of rows whose class the training data did not have, and the first such label.
         self._unseen_rows = 0
         self._unseen_label = ""
+
+    def read_all(self, sources: Iterable[Source]) -> Iterator[Batch]:
+        """Yield the blocks of all sources, and then `finish`."""
+        for source in sources:
+            yield from self.blocks(source)
+        self.finish()
 
     def blocks(self, source: Source, rows: NDArray[np.int64] | None = None) -> Iterator[Batch]:
         """Yield ascending `rows` of a source, by default all, in blocks of bounded size. No block is empty.
@@ -215,6 +221,32 @@ def read_test(
     notes = reader.finish()
     assert batch is not None
     return replace(batch, notes=notes)
+
+
+def held_out_blocks(
+    job: Job, encoding: Encoding, access: Access, model: Model, key: HeldOut = "test"
+) -> Iterator[Batch]:
+    """Yield `data.test` or `data.validation` in blocks. Examples that the model reads itself are one batch of indices.
+
+    Raises:
+        DataError: if the job has no such data, or they do not match the training data.
+    """
+    name = job.data.file_of(key)
+    if not name:
+        raise DataError(f"the job has no data.{key} to evaluate on")
+    if are_read_by_model(encoding.stats):
+        yield all_examples(job, name, model, access)
+        return
+    sources = sources_to_score(model, name, _test_label(job, key), access, **known_columns(job, encoding.stats))
+    reader = ScoringReader(job, name.removeprefix(session_objects.PREFIX), encoding, model, key)
+    yield from reader.read_all(sources)
+
+
+def sources_to_score(model: Model, name: str, label: str, access: Access, **choice: Any) -> Iterable[Source]:
+    """Stream the data, unless the model needs all rows at once. The other arguments are those of `open_source`."""
+    if has_custom_scores(model):
+        return [open_source(name, label, access, **choice)]
+    return stream_source(name, label, access, **choice)
 
 
 def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: Job, name: str) -> Batch:

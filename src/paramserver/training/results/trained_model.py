@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, replace
@@ -32,9 +32,9 @@ from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, call
 from paramserver.system.new_files import write_text
 from paramserver.tabular.columns.column_roles import ALL_FEATURES
-from paramserver.tabular.encoding import Encoding, warn_of_unknown_categories
+from paramserver.tabular.encoding import Encoding, add_unknown_categories, warn_of_unknown_categories
 from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
-from paramserver.tabular.readers.formats import known_columns, open_source
+from paramserver.tabular.readers.formats import known_columns, stream_source
 from paramserver.tabular.readers.memory import open_table
 from paramserver.tabular.saved_model import (
     DATA_FILE,
@@ -45,7 +45,8 @@ from paramserver.tabular.saved_model import (
     redact_private_model,
     write_theta,
 )
-from paramserver.tabular.shards.scoring import batch_without_labels, read_test
+from paramserver.tabular.shards.block_size import row_blocks
+from paramserver.tabular.shards.scoring import ScoringReader, batch_without_labels, sources_to_score
 from paramserver.tabular.source import EmptyCell, Source
 from paramserver.tabular.sparse import hash_categories
 from paramserver.tabular.training_data import encoding_of, predicts_classes
@@ -65,8 +66,6 @@ from paramserver.worker.data.examples import are_read_by_model, batch_of
 
 log = logging.getLogger(__name__)
 
-#: Number of rows that are predicted at once. This limits the memory for their features.
-BLOCK_ROWS = 1 << 14
 #: `recommend` ranks an item as if it had this many more ratings at the mean.
 PRIOR_RATING_COUNT = 20
 #: Records a private model's privacy guarantee in a form that can be read without paramserver.
@@ -176,7 +175,15 @@ class TrainedModel:
             DataError: if the data do not fit the model.
             ModelError: if the model has no method `predict`, or it fails.
         """
-        predicted = np.concatenate([*self._call("predict", x)])
+        return np.concatenate([*self.predict_blocks(x)])
+
+    def predict_blocks(self, x: Any, probabilities: bool = False) -> Iterator[NDArray[Any]]:
+        """Yield the result of `predict` or `predict_proba` in blocks of rows, for files that are larger than memory."""
+        if probabilities:
+            return self._call("predict_proba", x)
+        return map(self._as_labels, self._call("predict", x))
+
+    def _as_labels(self, predicted: NDArray[Any]) -> NDArray[Any]:
         if self._encoding.stats.label_is_column and predicted.ndim == 1:
             # Return a column, like the labels. Otherwise `y - predicted` would broadcast to an (n, n) matrix.
             predicted = predicted[:, None]
@@ -196,7 +203,7 @@ class TrainedModel:
             DataError: if the data do not fit the model.
             ModelError: if the model has no method `predict_proba`.
         """
-        return np.concatenate([*self._call("predict_proba", x)])
+        return np.concatenate([*self.predict_blocks(x, probabilities=True)])
 
     def recommend(self, user: Any, n: int = 10, exclude: Collection[Any] = ()) -> NDArray[Any]:
         """Return the items that a matrix factorization rates highest for a user, the best first.
@@ -291,12 +298,14 @@ class TrainedModel:
         Raises:
             DataError: if the data do not fit the model.
         """
+        blocks: Iterable[Batch]
         if are_read_by_model(self._encoding.stats) and reads_examples(self.model):
             examples = self.model.examples(data)
-            batch = batch_of(examples, np.arange(len(examples)), self.job)
+            blocks = [batch_of(examples, np.arange(len(examples)), self.job)]
         else:
-            batch = read_test(self.job, self._open(data, has_label=True), "the data", self._encoding, self.model)
-        return score(self.model, self._training_theta, batch, self.job.train.seed)
+            reader = ScoringReader(self.job, "the data", self._encoding, self.model)
+            blocks = reader.read_all(self._open(data, has_label=True))
+        return score(self.model, self._training_theta, blocks, self.job.train.seed)
 
     def save(self, folder: str | Path) -> None:
         """Write the model to a directory, from which `load` reads it. An earlier saved model there is replaced.
@@ -345,38 +354,39 @@ class TrainedModel:
         """Yield what a method of the model returns for the rows, block by block."""
         if not hasattr(self.model, method):
             raise ModelError(f"{type(self.model).__name__} has no method {method!r}")
+        theta = self._training_theta
+        for batch in self._blocks_without_labels(x):
+            params = with_rows(self.model, theta, batch, self.job.train.seed)
+            output = np.asarray(call(self.model, method, params, batch))
+            if batch.examples is None and output.shape[:1] != (batch.n,):
+                raise ModelError(f"{method} returned shape {output.shape} for {batch.n} rows")
+            yield output
+
+    def _blocks_without_labels(self, x: Any) -> Iterator[Batch]:
         stats = self._encoding.stats
-        data = self.job.data
         if are_read_by_model(stats) and reads_examples(self.model):
             examples = self.model.examples(x, has_targets=False)
             batch = batch_of(examples, np.arange(len(examples)), self.job)
-            yield self._call_on(replace(batch, kind="values" if stats.label_type == "float" else "classes"), method)
+            yield replace(batch, kind="values" if stats.label_type == "float" else "classes")
             return
-        source = self._open(x, has_label=False)
         unknown = Counter[tuple[str, str]]()
-        for start in range(0, source.rows, BLOCK_ROWS):
-            try:
-                rows, _ = source.read(start, min(start + BLOCK_ROWS, source.rows))
-            except EmptyCell as error:
-                ways = "or leave the row out" if data.hash else "leave the row out, or train again with missing='mean'"
-                raise EmptyCell(error.cell, f"The model has learnt nothing about such cells: fill it, {ways}") from None
-            unknown += self._encoding.unknown(rows, source.categories)
-            batch = batch_without_labels(rows, source, self._encoding, self.job, "the new data")
-            output = self._call_on(batch, method)
-            if output.shape[:1] != (batch.n,):
-                raise ModelError(f"{method} returned shape {output.shape} for {batch.n} rows")
-            yield output
+        try:
+            for source in self._open(x, has_label=False):
+                for block in row_blocks(source, self._encoding, self.model):
+                    rows, _ = source.read(block[0], block[-1] + 1)
+                    add_unknown_categories(unknown, self._encoding.unknown(rows, source.categories))
+                    yield batch_without_labels(rows, source, self._encoding, self.job, "the new data")
+        except EmptyCell as error:
+            is_hashed = bool(self.job.data.hash)
+            ways = "or leave the row out" if is_hashed else "leave the row out, or train again with missing='mean'"
+            raise EmptyCell(error.cell, f"The model has learnt nothing about such cells: fill it, {ways}") from None
         warn_of_unknown_categories(unknown)
 
     @property
     def _training_theta(self) -> dict[str, Array]:
         return to_training_units(self.job, self._encoding, self.theta)
 
-    def _call_on(self, batch: Batch, method: str) -> NDArray[Any]:
-        params = with_rows(self.model, self._training_theta, batch, self.job.train.seed)
-        return np.asarray(call(self.model, method, params, batch))
-
-    def _open(self, data: Any, has_label: bool) -> Source:
+    def _open(self, data: Any, has_label: bool) -> Iterable[Source]:
         is_row = isinstance(data, dict) and not any(map(np.ndim, data.values()))
         if is_row or (not has_label and getattr(data, "ndim", 2) == 1):
             raise DataError(
@@ -385,9 +395,11 @@ class TrainedModel:
         known: dict[str, Any] = known_columns(self.job, self._encoding.stats) | {"has_label": has_label}
         if not has_label:
             known["allow_missing"] = self.job.data.missing == "mean"
-        if isinstance(data, str | Path):
-            return open_source(str(data), "", Access.unrestricted(), **known)
-        return open_table("the data", data, **known)
+        if not isinstance(data, str | Path):
+            return [open_table("the data", data, **known)]
+        if has_label:
+            return sources_to_score(self.model, str(data), "", Access.unrestricted(), **known)
+        return stream_source(str(data), "", Access.unrestricted(), **known)
 
 
 def _id_text(item: Any) -> str:

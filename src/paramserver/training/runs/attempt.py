@@ -19,7 +19,6 @@ from paramserver.client.progress.words import platform_text
 from paramserver.dashboard.process import run_dashboard
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.launch.local.processes import START_TIMEOUT_S
-from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import check_code
@@ -41,7 +40,7 @@ from paramserver.training.in_process.client import InProcessClient
 from paramserver.training.progress.callbacks import asks_to_stop
 from paramserver.training.progress.stderr import WithNotes
 from paramserver.training.results import learning_checks
-from paramserver.training.results.evaluate import evaluate, open_test, scores_of_sites
+from paramserver.training.results.evaluate import HeldOutData, evaluate, scores_of_sites
 from paramserver.training.results.result import Result, read_result
 from paramserver.training.results.trained_model import TrainedModel
 from paramserver.wire.errors import (
@@ -98,7 +97,7 @@ class TrainingAttempt:
         self._has_failed = False
         #: The step at which this attempt continued the job.
         self._resumed_step: int | None = None
-        self._test: Batch | None = None
+        self._test: HeldOutData | None = None
         #: Workers whose refusal of the job has been logged.
         self._refusing_workers: set[str] = set()
 
@@ -277,26 +276,36 @@ class TrainingAttempt:
         test = self._open_test(status)
         encoding = encoding_of(job, status)
         training_theta = to_training_units(job, encoding, theta)
-        metrics = scores_of_sites(status) if test is None else evaluate(job, training_theta, test, self._access, model)
+        metrics = scores_of_sites(status)
+        notes = {}
+        if test is not None:
+            try:
+                metrics = evaluate(job, training_theta, test, model)
+            except (ParamserverError, OSError, MemoryError) as error:
+                # Raising would cost the caller the trained model.
+                notes["no_test_scores"] = (
+                    "the model is trained, but there are no test scores. Use `evaluate` to get them once this is "
+                    f"fixed: {str(error) or type(error).__name__}"
+                )
         if (data := self._result.data) is not None:
             history = self._result.history
             best = self._result.best
-            notes = learning_checks.after_training(job, status, history, best, model, training_theta, self._access)
+            notes |= learning_checks.after_training(job, status, history, best, model, training_theta, self._access)
             if job.data.sites and job.data.test and not metrics:
                 notes["no_test_scores"] = (
                     "there are no test scores, because the job was stopped before the sites had computed them"
                 )
             self._update_result(data=replace(data, notes=(*data.notes, *notes.values())))
-            for topic, note in notes.items():
-                warn_once(log, note, topic)
+        for topic, note in notes.items():
+            warn_once(log, note, topic)
         if reads_examples(model):
             theta = model.whole_theta(theta, self._result.steps)
         trained = TrainedModel(self._model, job, encoding, theta)
         return replace(self._result, theta=theta, metrics=metrics, model=trained)
 
-    def _open_test(self, status: Status) -> Batch | None:
+    def _open_test(self, status: Status) -> HeldOutData | None:
         if self._test is None and self._job.data.test and not self._job.data.sites:
-            self._test = open_test(self._job, status, self._access, self._model)
+            self._test = HeldOutData(self._job, status, self._access, self._model)
         return self._test
 
     def _pull(self, client: Client | InProcessClient) -> None:
