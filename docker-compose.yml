@@ -27,7 +27,7 @@ x-paramserver: &paramserver
     - -ec
     - |
       user=$$(stat -c %u owner) group=$$(stat -c %g owner)
-      for volume in state key; do [ ! -w $$volume ] || chown -R $$user:$$group $$volume; done
+      for volume in state key cache; do [ ! -w $$volume ] || chown -R $$user:$$group $$volume; done
       if [ -w runs ] && [ -O runs ]; then chown $$user:$$group runs; fi
       exec setpriv --reuid $$user --regid $$group --clear-groups --bounding-set -all "$$@"
     - entrypoint
@@ -35,7 +35,7 @@ x-paramserver: &paramserver
   cap_add: [CHOWN, DAC_OVERRIDE, KILL, SETGID, SETPCAP, SETUID]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  environment:
+  environment: &environment
     # The server makes the key when it starts for the first time.
     PARAMSERVER_KEY_FILE: /job/key/key
     # The image has no account for the user.
@@ -74,7 +74,9 @@ services:
     restart: unless-stopped
     depends_on:
       worker-key: { condition: service_completed_successfully }
-    volumes: [*owner, "worker-key:/job/key:ro", *folder]
+    # Each worker caches its shards in a volume of its own. In /tmp, they would take up memory.
+    environment: { <<: *environment, XDG_CACHE_HOME: /job/cache }
+    volumes: [*owner, "worker-key:/job/key:ro", *folder, /job/cache]
 
   # The code of a job can read its worker's key. This service creates a key that can only compute, and then exits.
   worker-key: &new-key

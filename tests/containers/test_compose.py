@@ -195,6 +195,12 @@ def test_the_code_of_a_job_finds_no_key_that_can_do_more_than_compute(clone: She
     assert clone.run(f"{in_worker} cat key/key") == before
 
 
+def test_a_worker_can_write_its_cache_to_a_disk(clone: Shell) -> None:
+    clone.run("docker compose build server")
+    script = "touch ${XDG_CACHE_HOME:?}/file && stat --file-system --format %T $XDG_CACHE_HOME"
+    assert "tmpfs" not in clone.run(f"docker compose run --rm -T --no-deps worker sh -c '{script}'")
+
+
 def test_the_file_for_two_servers_trains_the_same_model(clone: Shell) -> None:
     page = (ROOT / "docs/containers.md").read_text(encoding="utf-8")
     ((text, name),) = re.findall(r"```yaml\n(# (\S+)\n.*?)```", page, re.DOTALL)
