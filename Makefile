@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows bench proto clean
+.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows bench large-data proto clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -110,6 +110,9 @@ windows: .venv-windows/.ready ## smoke tests on Python for Windows; needs Wine, 
 
 bench: $(VENV)/.with-peers ## time the rounds and update the docs; NAME=network, memory, clicks or durability measures that instead
 	$(BIN)/python -m benchmarks$(NAME:%=.%) --write
+
+large-data: $(READY) ## train on 4 GB from S3 in containers of 750 MB, and kill one; needs Docker and SeaweedFS; see OPTIONS=--help
+	$(BIN)/python -m benchmarks.large_data.containers $(OPTIONS)
 
 # The oldest supported protobuf generates the stubs, so that old and new runtimes both accept them.
 proto: ## generate the stubs from the .proto; needs Python 3.11 to 3.13

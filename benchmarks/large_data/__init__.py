@@ -1,0 +1,1 @@
+"""Benchmarks of data and models that are too large for one process. They need Linux."""
