@@ -34,6 +34,7 @@ from paramserver.worker.data.job_data import JobData
 from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.first_parameters import first_parameters
 from paramserver.worker.steps.denominators import check_additive, last_denominator
+from paramserver.worker.steps.full_batch import mean_over_blocks
 from paramserver.worker.steps.local_steps import local_steps
 from paramserver.worker.steps.online_learning import OnlineLearning
 from paramserver.worker.steps.private import private_gradient
@@ -83,25 +84,32 @@ def shard_gradient(
         return Gradient(*online.learn(theta, shard, step))
     if job.train.uses_local_steps:
         return Gradient(*local_steps(model, data, computation.gradient, theta, shard, step))
-    batch = computation.batch(shard, step)
+    shard_data = data.shard(shard)
+    if blocks := shard_data.full_batch_blocks:
+        samples = shard_data.rows
+        batches = (shard_data.batch_of(rows, step) for rows in blocks)
+        compute = partial(
+            mean_over_blocks, batches, partial(computation.gradient, theta, shard=shard, step=step), samples
+        )
+    else:
+        batch = computation.batch(shard, step)
+        samples = batch.n
+        compute = partial(computation.gradient, theta, batch, shard, step, out)
     try:
-        loss, arrays = computation.gradient(theta, batch, shard, step, out)
+        loss, arrays = compute()
     except NotFinite:
         if step == 0 or not job.optimizer.uses_line_search:
             raise
         # The line search has overshot. Return a huge loss to make it backtrack.
-        return Gradient(sys.float_info.max, {name: np.zeros_like(values) for name, values in theta.items()}, batch.n)
-    if step == 0 and job.optimizer.curvature:
-        with data.in_step(shard, step):
-            return Gradient(loss, curvature(model, theta, batch), batch.n)
-    if not reads_examples(model):
-        return Gradient(loss, arrays, batch.n)
-    gradient = Gradient(loss, arrays, batch.n, last_denominator(job, model, batch.n))
+        return Gradient(sys.float_info.max, {name: np.zeros_like(values) for name, values in theta.items()}, samples)
+    if not reads_examples(model) or (step == 0 and job.optimizer.curvature):
+        return Gradient(loss, arrays, samples)
+    gradient = Gradient(loss, arrays, samples, last_denominator(job, model, samples))
     if gradient.denominator is not None:
         # Weight running statistics by the sample count, not the denominator: they are means over all examples.
         for name in job.optimizer.averaged(arrays):
             arrays[name] *= gradient.samples / gradient.scale
-    check_additive(model, data, theta, shard, step, batch.n)
+    check_additive(model, data, theta, shard, step, samples)
     return gradient
 
 
@@ -181,7 +189,11 @@ class GradientComputation:
         """Return the job's initial parameters; see `first_parameters`."""
         if self.job.data.validation:
             self.read_held_out("validation")
-        return first_parameters(self.model, self.tables, self.data, self.batch(shard, 0))
+        shard_data = self.data.shard(shard)
+        blocks = shard_data.full_batch_blocks
+        # Use evenly spaced rows instead of a batch that is too large, since the first block may be unlike the rest.
+        batch = shard_data.batch_of(np.arange(0, shard_data.rows, len(blocks)), 0) if blocks else self.batch(shard, 0)
+        return first_parameters(self.model, self.tables, self.data, batch)
 
     def batch(self, shard: int, step: int) -> Batch:
         """Return the batch of (shard, step)."""
@@ -214,7 +226,7 @@ class GradientComputation:
         """Return the checked mean loss and gradient of a batch, written to `out` if the model supports that.
 
         The loss has the unit of the labels. The gradient is that of the standardised labels, so the same learning rate
-        suits all units.
+        suits all units. With `optimizer.curvature`, step 0 returns the second derivatives instead.
 
         Raises:
             ModelError: with the shard and the step, if the model fails or returns something wrong.
@@ -224,6 +236,8 @@ class GradientComputation:
                 self.model, theta, batch, out if out and self._has_out_parameter else None
             )
             unit = loss_unit(self.model, batch)
+            if step == 0 and self.job.optimizer.curvature:
+                return unit * loss, curvature(self.model, theta, batch)
         if unit != 1 and self.job.optimizer.uses_line_search:
             # Scale the gradient to the unit of the loss, because a line search compares the two.
             gradient = {name: values * unit for name, values in gradient.items()}

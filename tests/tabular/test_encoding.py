@@ -10,8 +10,8 @@ from scipy.sparse import csr_array
 
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding, Standardizer
-from paramserver.tabular.readers.formats import open_data
-from paramserver.tabular.shards.shard import Shard
+from paramserver.tabular.readers.formats import open_data, training_reader
+from paramserver.tabular.shards.shard import Shard, read_shard
 from paramserver.tabular.training_data import TrainingData
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
@@ -67,6 +67,10 @@ def test_a_row_has_the_same_features_in_every_shard_and_as_test_data(trained: An
     described, _, encoding = trained(standardize=True, ignore=["weight"], test="table.csv")
     whole = only_block(described, encoding, Access.unrestricted(tmp_path))
     parts = [Shard(described, number, open_data(described, Access.unrestricted(tmp_path))) for number in range(3)]
+    whole = open_test(described, encoding, Access.unrestricted(tmp_path))
+    parts = [
+        read_shard(described, training_reader(described, Access.unrestricted(tmp_path)), number) for number in range(3)
+    ]
     for part in parts:
         part.prepare(encoding)
     for number, part in enumerate(parts):

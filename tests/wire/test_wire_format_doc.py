@@ -11,7 +11,8 @@ import pytest
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import DataSection
 from paramserver.wire.transport.framing import encode
-from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, epoch_order, select_shard_rows
+from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, select_shard_rows
+from paramserver.worker.data.shuffle import epoch_order
 from tests.support.protocol import FILES
 
 DOCS = Path(__file__).parents[2] / "docs"

@@ -1,15 +1,10 @@
-"""Which rows of the data belong to which shard, and to which of its batches.
-
-The order of rows comes from the raw words of the generator Philox4x64-10. numpy guarantees that these never change,
-but not that `Generator.permutation` stays the same. So all versions of numpy, and workers in other languages, have the
-same batches.
-"""
+"""Which rows of the data belong to which shard, and to which of its batches. The module `shuffle` orders them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from fractions import Fraction
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 import numpy as np
@@ -17,6 +12,7 @@ from numpy.typing import NDArray
 
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import HELD_OUT, DataSection
+from paramserver.worker.data.shuffle import EpochShuffle, epoch_order
 
 #: Reserved epoch numbers that no training run reaches, so their permutations are independent of any batch order.
 _SHARDING_EPOCH = 2**64 - 1
@@ -98,28 +94,22 @@ def batches_of(data: DataSection, shard: int, rows: int, total: int) -> ShardBat
     return StepBatches(rows, data.batch_size, total, shard, data.shards)
 
 
-def epoch_order(seed: int, shard: int, epoch: int, rows: int) -> NDArray[np.int64]:
-    """Return the order of a shard's rows in an epoch: a permutation, shape (rows,).
-
-    It is the stable argsort of the first `rows` words of Philox4x64-10 with the 128-bit key
-    (seed · 2³² + shard, epoch), lower word first. Source: Salmon et al., "Parallel random numbers: as easy
-    as 1, 2, 3" (SC 2011).
-    """
-    key = np.array([(seed << 32) | shard, epoch], dtype=np.uint64)
-    words = np.random.Philox(key=key).random_raw(rows)
-    return np.argsort(words, kind="stable")
-
-
 class BatchOrder:
-    """The rows of every batch of one shard."""
+    """The rows of every batch of one shard; `windows` and `read_ahead` as in `EpochShuffle`."""
 
-    def __init__(self, seed: int, shard: int, batches: ShardBatches | StepBatches) -> None:
-        self._seed = seed
-        self._shard = shard
+    def __init__(
+        self,
+        seed: int,
+        shard: int,
+        batches: ShardBatches | StepBatches,
+        windows: int = 1,
+        read_ahead: Callable[[slice], None] | None = None,
+    ) -> None:
         self._batches = batches
         self._per_epoch = batches.per_epoch
-        #: Caches the last epoch and its row order, which is slow to compute.
-        self._order = -1, np.empty(0, dtype=np.int64)
+        self._shuffle_of = partial(EpochShuffle, seed, shard, rows=batches.rows, windows=windows, read_ahead=read_ahead)
+        #: The order of the last epoch, which is slow to compute.
+        self._shuffle = self._shuffle_of(0)
 
     @property
     def is_whole(self) -> bool:
@@ -151,15 +141,11 @@ class BatchOrder:
         """Return the rows of a batch in the order of the epoch."""
         epoch, position = divmod(step, self._per_epoch)
         start, stop = self._batches.part(position)
-        return self._order_of(epoch)[start:stop]
-
-    def _order_of(self, epoch: int) -> NDArray[np.int64]:
-        # Two threads may read different epochs, so epoch and order are stored as one tuple.
-        cached_epoch, order = self._order
-        if epoch != cached_epoch:
-            order = epoch_order(self._seed, self._shard, epoch, self._batches.rows)
-            self._order = epoch, order
-        return order
+        # Use a local name, because another thread may read a different epoch.
+        shuffle = self._shuffle
+        if shuffle.epoch != epoch:
+            shuffle = self._shuffle = self._shuffle_of(epoch)
+        return shuffle.rows(start, stop)
 
 
 def select_shard_rows(data: DataSection, seed: int, shard: int, rows: int) -> NDArray[np.int64]:

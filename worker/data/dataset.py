@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
@@ -25,6 +26,8 @@ class OpenShard(Protocol):
     rows: int
     #: Set by `Dataset.prepare`, since it may depend on the number of rows in all shards.
     order: BatchOrder
+    #: If every batch is the whole shard and too large to compute at once, the rows of its blocks. Otherwise empty.
+    full_batch_blocks: Sequence[slice]
 
     def batch_of(self, rows: slice | NDArray[np.int64], step: int) -> Batch:
         """Return these rows of the shard as the batch of a step."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,6 +31,7 @@ class ExampleShard:
     """The examples of one shard, see `OpenShard`."""
 
     order: BatchOrder
+    full_batch_blocks: Sequence[slice] = ()
 
     def __init__(self, job: Job, shard: int, examples: Examples) -> None:
         if job.privacy is not None and examples.has_repeats:

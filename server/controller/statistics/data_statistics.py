@@ -12,10 +12,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paramserver.server.controller.statistics.shard_differences import sorted_files_notes
 from paramserver.server.controller.statistics.site_differences import SiteStats, notes_on_differences
 from paramserver.server.engine import events as ev
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ParamserverError, TensorError, how_to_set
+from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.labels import (
     FEW_CATEGORIES,
     FEW_TEXTS,
@@ -73,6 +75,11 @@ class CollectedStats:
             self.hold(stats, moments, worker)
         return ev.StatsReceived(worker, stats.shard, stats.term, stats.rows)
 
+    def notes_on_order(self, job: Job) -> list[str]:
+        """Return a warning if sorted files may harm the model. Call this before `combine`."""
+        reports = [self._reports[shard] for shard in sorted(self._reports)]
+        return sorted_files_notes(job, [report.stats for report in reports], [report.moments for report in reports])
+
     def combine(
         self, needs_moments: bool, max_categories: int = FEW_CATEGORIES, sites: Sequence[str] = ()
     ) -> tuple[pb.DatasetStats, Moments | None]:
@@ -89,6 +96,8 @@ class CollectedStats:
         self._reports.clear()
         if sites:
             reports = [report._replace(site=sites[i * len(sites) // len(reports)]) for i, report in enumerate(reports)]
+        elif any(_first_index(report.stats) == "0" for report in reports):
+            reports = [*map(_counted_from_0, reports)]
         reports = [reports[0], *(_reorder_columns(report, reports[0].stats.columns) for report in reports[1:])]
         for other in reports[1:]:
             _check_same_dataset(reports[0], other)
@@ -229,6 +238,25 @@ def _check_same_dataset(one: _ShardReport, other: _ShardReport) -> None:
             f"the workers' data differ: {one} has another version of the files than {other}. Give all workers the same "
             f"data. {OWN_DATA_ADVICE}"
         )
+
+
+def _first_index(stats: pb.ShardStats) -> str:
+    """Return the index from which a shard of svmlight files counts its features; empty for other data."""
+    return stats.columns[0] if stats.sparse and stats.features and stats.columns else ""
+
+
+def _counted_from_0(report: _ShardReport) -> _ShardReport:
+    """Add the feature 0 to a shard of svmlight files in which it does not occur."""
+    if _first_index(report.stats) != "1" or report.stats.counts:
+        return report
+    stats = pb.ShardStats()
+    stats.CopyFrom(report.stats)
+    stats.columns[:] = ["0"]
+    stats.features += 1
+    moments = report.moments
+    if moments is not None:
+        moments = Moments(moments.count, np.insert(moments.mean, 0, 0), np.insert(moments.m2, 0, 0))
+    return report._replace(stats=stats, moments=moments)
 
 
 def _reorder_columns(report: _ShardReport, names: Sequence[str]) -> _ShardReport:

@@ -40,6 +40,8 @@ class JobStatistics:
     def combine(self, job: Job, engine: Engine, sessions: Mapping[str, Session]) -> ev.Broken | None:
         """Combine the statistics of all shards and send them to the workers; return an event if they do not match."""
         sites = [site.name for site in engine.sites.chosen]
+        for note in self._collected.notes_on_order(job):
+            self.add_note(note)
         try:
             stats, self.moments = self._collected.combine(job.data.needs_moments, job.data.max_categories, sites)
         except DataError as error:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.models.files.progress import reading
+from paramserver.system.read_ahead import read_ahead
 from paramserver.tabular.sparse import Features, copy_rows, row_range, rows_in_block
 
 #: Number of values in a block. It limits the memory for a memory-mapped matrix.
@@ -30,6 +31,11 @@ class Selection:
     def is_dense(self) -> bool:
         """Whether the matrix is an ndarray."""
         return isinstance(self.matrix, np.ndarray)
+
+    @property
+    def stored_values(self) -> int:
+        """The number of stored values. For some rows of a csr matrix, it is their share of all values."""
+        return int(self.matrix.size) * len(self) // int(self.matrix.shape[0])
 
     def only(self, rows: NDArray[np.int64]) -> Selection:
         """Return a selection of these ascending rows."""
@@ -54,6 +60,31 @@ class Selection:
         for start in range(0, len(self), step):
             yield slice(start, start + step), self.read(start, start + step)
 
-    def column(self, column: int) -> NDArray[Any]:
-        """Return a column of a dense matrix, shape (len(self),)."""
-        return np.asarray(self.matrix[slice(None) if self.rows is None else self.rows, column])
+    def scan(self) -> Iterator[tuple[slice, Features]]:
+        """Like `blocks`, but report the progress: a pass over rows that do not fit in memory takes long."""
+        nbytes = self.stored_values * self.matrix.dtype.itemsize
+        with reading(nbytes) as report:
+            for rows, block in self.blocks():
+                report(nbytes * rows.start // len(self))
+                yield rows, block
+
+    def read_ahead(self, rows: slice) -> None:
+        """Start to read a range of rows from the disk, if the matrix is memory-mapped."""
+        ranges = [(rows.start, rows.stop)]
+        if self.rows is not None:
+            chosen = self.rows[rows]
+            # Do not read across large gaps, which hold the rows of other shards.
+            runs = np.split(chosen, np.flatnonzero(np.diff(chosen) > len(chosen)) + 1)
+            ranges = [(run[0], run[-1] + 1) for run in runs]
+        for start, stop in ranges:
+            if self.is_dense:
+                read_ahead(self.matrix[start:stop])
+            else:
+                entries = slice(self.matrix.indptr[start], self.matrix.indptr[stop])
+                read_ahead(self.matrix.data[entries])
+                read_ahead(self.matrix.indices[entries])
+
+
+def label_blocks(rows: int) -> list[slice]:
+    """Return ranges of limited size that cover this many labels or weights."""
+    return [slice(start, start + BLOCK_VALUES) for start in range(0, rows, BLOCK_VALUES)]

@@ -194,11 +194,14 @@ class Source:
         """Return all rows with their weights, checked as in `read`."""
         return Rows(*self.read(0, self.rows), self._weights)
 
-    def select(self, rows: NDArray[np.int64]) -> SelectedRows:
-        """Return these ascending rows without copying their features, checked as in `read`."""
-        selected = SelectedRows(Selection(self._x), self._y, self._weights).only(rows)
-        for part, block in selected.x.blocks():
-            self._check_finite(block, selected.y[part], rows[part])
+    def select(self, rows: NDArray[np.int64] | None = None) -> SelectedRows:
+        """Return these ascending rows, or all, without copying their features, checked as in `read`."""
+        selected = SelectedRows(Selection(self._x), self._y, self._weights)
+        if rows is not None:
+            selected = selected.only(rows)
+        row_numbers = range(self.rows) if rows is None else rows
+        for part, block in selected.x.scan():
+            self._check_finite(block, selected.y[part], row_numbers[part])
         return selected
 
     @property

@@ -19,8 +19,8 @@ from paramserver.models.model import classifies
 from paramserver.server.controller.statistics.data_statistics import CollectedStats
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import needs_unit_conversion
-from paramserver.tabular.readers.formats import open_data
-from paramserver.tabular.shards.shard import Shard
+from paramserver.tabular.readers.formats import training_reader
+from paramserver.tabular.shards.shard import read_shard
 from paramserver.tabular.sparse import hash_categories
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
@@ -238,10 +238,10 @@ def read_encoding(job: Job, access: Access) -> Encoding:
     Raises:
         DataError: if the data are malformed.
     """
-    source = open_data(job, access)
+    reader = training_reader(job, access)
     collected = CollectedStats()
     for number in range(job.data.shards):
-        collected.hold(*Shard(job, number, source).stats())
+        collected.hold(*read_shard(job, reader, number).stats())
     stats, moments = collected.combine(job.data.needs_moments, job.data.max_categories)
     return Encoding.from_moments(job.data, stats, moments)
 

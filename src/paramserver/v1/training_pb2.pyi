@@ -255,7 +255,7 @@ class Assignment(_message.Message):
     def __init__(self, kind: _Optional[_Union[Assignment.Kind, str]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
 
 class ShardStats(_message.Message):
-    __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "source_rows", "categories", "names", "weight", "counts", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_variance", "class_sizes")
+    __slots__ = ("shard", "term", "rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "source_rows", "categories", "names", "weight", "counts", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_variance", "class_sizes", "label_summary")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -279,6 +279,7 @@ class ShardStats(_message.Message):
     LABEL_MEAN_FIELD_NUMBER: _ClassVar[int]
     LABEL_VARIANCE_FIELD_NUMBER: _ClassVar[int]
     CLASS_SIZES_FIELD_NUMBER: _ClassVar[int]
+    LABEL_SUMMARY_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     rows: int
@@ -302,7 +303,27 @@ class ShardStats(_message.Message):
     label_mean: float
     label_variance: float
     class_sizes: _containers.RepeatedCompositeFieldContainer[_common_pb2.ClassSize]
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., categories: _Optional[_Iterable[_Union[_common_pb2.Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_variance: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[_common_pb2.ClassSize, _Mapping]]] = ...) -> None: ...
+    label_summary: LabelSummary
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., source_rows: _Optional[int] = ..., categories: _Optional[_Iterable[_Union[_common_pb2.Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., counts: _Optional[_Iterable[float]] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_variance: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[_common_pb2.ClassSize, _Mapping]]] = ..., label_summary: _Optional[_Union[LabelSummary, _Mapping]] = ...) -> None: ...
+
+class LabelSummary(_message.Message):
+    __slots__ = ("rows", "mean", "variance", "class_rows")
+    class ClassRowsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    MEAN_FIELD_NUMBER: _ClassVar[int]
+    VARIANCE_FIELD_NUMBER: _ClassVar[int]
+    CLASS_ROWS_FIELD_NUMBER: _ClassVar[int]
+    rows: int
+    mean: float
+    variance: float
+    class_rows: _containers.ScalarMap[int, int]
+    def __init__(self, rows: _Optional[int] = ..., mean: _Optional[float] = ..., variance: _Optional[float] = ..., class_rows: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Initial(_message.Message):
     __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions")

@@ -1,5 +1,6 @@
 from pathlib import Path
 
+import numpy as np
 import pytest
 from pyarrow import fs
 
@@ -32,14 +33,15 @@ def test_files_folders_and_patterns_are_read_from_a_url(bucket, url, labels):
     assert source.read(0, source.rows)[1].tolist() == labels
 
 
-def test_a_file_is_downloaded_once_until_it_changes(bucket, monkeypatch):
+def test_a_file_of_arrays_is_downloaded_once_until_it_changes(bucket, monkeypatch):
+    np.save(bucket / "train.npy", np.ones((1, 2)))
     copies, original = [], fs.copy_files
     monkeypatch.setattr(fs, "copy_files", lambda *files, **how: [copies.append(files), original(*files, **how)])
     for _ in range(2):
-        assert open_source("s3://bucket/train.csv", access=Access.unrestricted()).rows == 1
+        assert open_source("s3://bucket/train.npy", access=Access.unrestricted()).rows == 1
     assert len(copies) == 1
-    (bucket / "train.csv").write_text("a,y\n1,2\n3,4\n")
-    assert open_source("s3://bucket/train.csv", access=Access.unrestricted()).rows == 2
+    np.save(bucket / "train.npy", np.ones((2, 2)))
+    assert open_source("s3://bucket/train.npy", access=Access.unrestricted()).rows == 2
 
 
 @pytest.mark.usefixtures("bucket")

@@ -139,14 +139,14 @@ def test_after_an_error_only_one_process_at_a_time_rebuilds_the_entry(tmp_path, 
 
 
 @pytest.mark.usefixtures("parsed")
-def test_a_full_disk_keeps_the_table_in_memory(tmp_path, monkeypatch):
-    def full(*_):
+def test_a_full_disk_is_an_error_and_leaves_nothing_behind(tmp_path, monkeypatch):
+    def full(folder, *_):
+        (folder / "x.npy").write_bytes(b"half")
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(npy_folder, "save", full)
-    source = open_source("data.csv", access=Access.unrestricted(tmp_path))
-    assert source.rows == ROWS
-    assert "No space left on device. Set XDG_CACHE_HOME" in "".join(source.notes)
+    with pytest.raises(DataError, match=r"data\.csv: the cache in .*tables is full .*Set XDG_CACHE_HOME"):
+        open_source("data.csv", access=Access.unrestricted(tmp_path))
     assert entries(tmp_path) == []
 
 

@@ -6,10 +6,10 @@ from scipy.sparse import csr_array
 
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding, Standardizer
-from paramserver.tabular.readers.formats import open_data, open_source
+from paramserver.tabular.readers.formats import open_source, training_reader
 from paramserver.tabular.readers.tables import csv_file, svmlight_file
-from paramserver.tabular.shards.shard import Shard
-from paramserver.tabular.source import Source
+from paramserver.tabular.shards.shard import Shard, read_shard
+from paramserver.tabular.source import SharedSource, Source
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job
@@ -52,7 +52,7 @@ def source(tmp_path, request):
 
 
 def open_shard(work, number, base=Path()):
-    return Shard(work, number, open_data(work, Access.unrestricted(base)))
+    return read_shard(work, training_reader(work, Access.unrestricted(base)), number)
 
 
 def batch_at(shard, step):
@@ -253,7 +253,7 @@ def test_integer_labels_stay_exact_for_framework_modules(tmp_path):
 def test_a_value_beyond_float32_is_refused(kind, wrong):
     x, y = np.ones((4, 2)), np.ones(4)
     (x if wrong == "x" else y)[3] = -1e39
-    shard = Shard(job("data", shards=1), 0, Source("data", kind(x), y))
+    shard = Shard(job("data", shards=1), 0, SharedSource(Source("data", kind(x), y), 0, 1))
     with pytest.raises(DataError, match=r"the value 1e\+39, which is too large for float32"):
         shard.prepare(Encoding(PLAIN_DATA, pb.DatasetStats(rows=4, features=2, sparse=kind is csr_array)))
 

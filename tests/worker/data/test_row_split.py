@@ -16,9 +16,9 @@ from paramserver.models.array_examples import ArrayExamples
 from paramserver.models.files import data_file
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding
-from paramserver.tabular.readers.formats import open_data
+from paramserver.tabular.readers.formats import training_reader
 from paramserver.tabular.readers.tables import arrow_files
-from paramserver.tabular.shards.shard import Shard
+from paramserver.tabular.shards.shard import Shard, read_shard
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.schema import DataSection, Job
@@ -107,13 +107,14 @@ def shard_of(table: Any, folder: Path, source: str, shard: int) -> tuple[Job, Sh
     frame = pd.DataFrame(table, columns=["a", "b", "y"])
     np.save(folder / "data.npy", table)
     frame.to_csv(folder / "data.csv", index=False)
-    frame.to_parquet(folder / "data.parquet", row_group_size=500)
+    # A large file with several row groups would be dealt out in pieces.
+    frame.to_parquet(folder / "data.parquet", row_group_size=500 if data_file.LARGE_BYTES else ROWS)
     frame.to_feather(folder / "data.feather", chunksize=500)
     (folder / "data.svm").write_text("".join(f"{y} 1:{a} 2:{b}\n" for a, b, y in table))
     (folder / "rows.py").write_text(FUNCTION)
     data = {"source": source, "shards": 2, "batch_size": 100}
     job = Job.from_dict({"task": {"use": "any"}, "data": data, "train": {"seed": 7}})
-    return job, Shard(job, shard, open_data(job, Access.unrestricted(folder)))
+    return job, read_shard(job, training_reader(job, Access.unrestricted(folder)), shard)
 
 
 @pytest.mark.parametrize("source", SOURCES)

@@ -54,7 +54,7 @@ class DataFile:
         """The `parts` as text, which is the same on every machine."""
         return "/".join(self.parts)
 
-    def open(self) -> Any:
+    def open_binary(self) -> Any:
         """Open the file for pyarrow, without a buffer: in an object store, every read is a request.
 
         Raises:

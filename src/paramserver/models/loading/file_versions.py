@@ -169,7 +169,7 @@ def _sampled_digest(files: list[DataFile]) -> str:
         block_bytes = min(_BLOCK_BYTES, MAX_FULL_HASH_BYTES // (2 * len(files)))
     blocks = max(_SAMPLED_BLOCKS // len(files), 2)
     for file in files:
-        with file.open() as opened:
+        with file.open_binary() as opened:
             if file.size <= blocks * block_bytes:
                 content = _with_lf(opened.read())
                 hasher.update(f"{len(content)}\0".encode() + content)
@@ -196,7 +196,7 @@ def _line_endings_hint(name: str, access: Access) -> str:
     """Return a line-endings hint for the data mismatch error; empty unless the data is text."""
     with (
         suppress(RequestError, OSError, ValueError, IndexError),
-        list_data(name, access)[0].open() as file,
+        list_data(name, access)[0].open_binary() as file,
     ):
         if _is_text(file.read(_BLOCK_BYTES)):
             return _LINE_ENDINGS_HINT

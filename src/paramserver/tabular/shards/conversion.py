@@ -47,7 +47,7 @@ class RowFilter:
         is_left_out = np.isnan(rows.y.reshape(len(rows.y), -1)).any(axis=1)
         self._without_label += int(is_left_out.sum())
         if self._missing == "drop":
-            is_left_out |= np.concatenate([have_missing_values(block) for _, block in rows.x.blocks()])
+            is_left_out |= np.concatenate([have_missing_values(block) for _, block in rows.x.scan()])
         self.left_out += int(is_left_out.sum())
         return rows.only(np.flatnonzero(~is_left_out)) if is_left_out.any() else rows
 

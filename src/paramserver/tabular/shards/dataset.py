@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -15,16 +16,16 @@ from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.model import Model, Params, classifies, initial_parameters
 from paramserver.tabular.encoding import Encoding
-from paramserver.tabular.readers.formats import open_data
+from paramserver.tabular.readers.formats import training_reader
 from paramserver.tabular.selection import Selection
 from paramserver.tabular.shards.privacy import check_and_hide_labels, privacy_aware_errors
 from paramserver.tabular.shards.scoring import open_test, read_test
-from paramserver.tabular.shards.shard import Shard
+from paramserver.tabular.shards.shard import Shard, read_shard
 from paramserver.tabular.source import Source
 from paramserver.tabular.sparse import HASHED_FEATURES, copy_rows
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
-from paramserver.wire.job.schema import HeldOut, Job
+from paramserver.wire.job.schema import DataSection, HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.source_version import sketch, sums_of
 from paramserver.worker.data.batch_order import split_rows
@@ -50,19 +51,27 @@ class TableDataset:
         self._model = model
         self._access = access
         with privacy_aware_errors(job):
-            self._source = open_data(job, access, earlier)
+            self._reader = training_reader(job, access, earlier)
         self._encoding: Encoding | None = None
+
+    @cached_property
+    def _source(self) -> Source:
+        """All rows. Only sites, private jobs and data without files need them."""
+        with privacy_aware_errors(self._job):
+            return self._reader.open_all()
 
     def open_shard(self, number: int) -> Shard:
         """Read a shard."""
         with privacy_aware_errors(self._job):
-            return Shard(self._job, number, self._source)
+            return read_shard(self._job, self._reader, number)
 
     def stats_of(self, shard: Shard) -> tuple[pb.ShardStats, Moments | None]:
         """Return the statistics of a shard, and the moments of its features if the job needs them."""
         stats, moments = shard.stats(reads_examples(self._model))
         if self._job.privacy is not None:
             check_and_hide_labels(self._job, stats, self._model)
+        elif self._reader.is_large_table and shard.sharers > 1 and not self._job.data.sites:
+            stats.notes.append(_shared_reading_note(self._job.data))
         return stats, moments
 
     def prepare(self, shard: Shard, stats: pb.DatasetStats, moments: Moments | None) -> None:
@@ -119,6 +128,16 @@ class TableDataset:
         x, y, _ = self._source.unchecked
         x = copy_rows(x, row)
         return [x, y[row]] if isinstance(x, np.ndarray) else [x.indices, x.data, y[row]]
+
+
+def _shared_reading_note(data: DataSection) -> str:
+    if data.shard_weights:
+        return "with shard_weights, every worker reads all the data. Without them, it could read only its own files"
+    return (
+        f"the data has too few files to give each of the {data.shards} shards its own, so different machines "
+        f"read the same rows. Several files would be faster: {data.shards} or more of similar size, or as many Parquet "
+        "row groups"
+    )
 
 
 def _check_shapes(model: Model, batch: Batch) -> None:

@@ -40,7 +40,7 @@ def moments(x: Features | Selection, weights: NDArray[Any] | None = None, column
     """
     total = None
     with np.errstate(invalid="ignore", over="ignore"):
-        for rows, block in (x if isinstance(x, Selection) else Selection(x)).blocks():
+        for rows, block in (x if isinstance(x, Selection) else Selection(x)).scan():
             wanted = block if columns is None else block[:, :columns]
             part = _block_moments(wanted, None if weights is None else weights[rows])
             total = part if total is None else combine([total, part])

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.tabular.selection import label_blocks
 from paramserver.tabular.shards.feature_moments import moments
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
@@ -40,10 +42,15 @@ def label_scaling(stats: pb.DatasetStats) -> tuple[float, float] | None:
 
 def class_sizes(y: NDArray[Any], weights: NDArray[Any] | None, names: Sequence[str] | None) -> list[pb.ClassSize]:
     """Return the size of each class in labels of shape (n,). With `names`, the labels are indices into it."""
-    labels, class_indices = np.unique(y, return_inverse=True)
+    sizes = defaultdict[float, float](float)
+    for rows in label_blocks(len(y)):
+        labels, class_indices = np.unique(y[rows], return_inverse=True)
+        block_sizes = np.bincount(class_indices, None if weights is None else weights[rows])
+        for label, size in zip(labels.tolist(), block_sizes.tolist(), strict=True):
+            sizes[label] += size
     return [
         pb.ClassSize(label=label_text(label) if names is None else names[int(label)], weight=size)
-        for label, size in zip(labels.tolist(), np.bincount(class_indices, weights).tolist(), strict=True)
+        for label, size in sorted(sizes.items())
     ]
 
 

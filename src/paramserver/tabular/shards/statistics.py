@@ -6,6 +6,7 @@ import numpy as np
 
 from paramserver.tabular.columns.reader import is_mostly_unique_text
 from paramserver.tabular.encoding import count_categories
+from paramserver.tabular.selection import label_blocks
 from paramserver.tabular.shards.feature_moments import LARGE_SCALE, find_large_feature, moments
 from paramserver.tabular.shards.label_statistics import add_label_moments, class_sizes
 from paramserver.tabular.source import SelectedRows, Source
@@ -18,6 +19,7 @@ from paramserver.wire.statistics.labels import (
     MAX_CLASSES,
     distinct_labels,
     labels_field,
+    merge_labels,
 )
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.notes import MAX_NOTES
@@ -55,7 +57,7 @@ def statistics_of(
         )
     names = _class_names(source, rows)
     label_type = source.label_type
-    labels = () if names else distinct_labels(rows.y)
+    labels = () if names else merge_labels(distinct_labels(rows.y[block]) for block in label_blocks(len(rows.y)))
     if is_for_framework:
         label_type = "float" if label_type == "float" else "whole"
         labels = ()
@@ -77,7 +79,6 @@ def statistics_of(
             *(() if has_classes else _label_scale_notes(job, source, rows)),
         )[:MAX_NOTES],
         sparse=not rows.x.is_dense,
-        source_rows=0 if job.data.sites else source.rows,
         categories=_category_stats(job, source, rows),
         dates=source.dates,
         label_type="" if names else label_type,
@@ -95,7 +96,8 @@ def _class_names(source: Source, rows: SelectedRows) -> list[str]:
     """Return the names of the classes in these rows, if the label is text."""
     if source.label_categories is None:
         return []
-    names = [*count_categories(rows.y, source.label_categories)]
+    blocks = (rows.y[block] for block in label_blocks(len(rows.y)))
+    names = sorted({name for y in blocks for name in count_categories(y, source.label_categories)})
     if len(names) > MAX_CLASSES:
         raise DataError(
             f"the label {source.label!r} is text with {len(names):,} different values; up to {MAX_CLASSES:,} "
@@ -107,6 +109,7 @@ def _class_names(source: Source, rows: SelectedRows) -> list[str]:
 def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Categories]:
     by_column = []
     x = rows.x
+    row_counts = _rows_by_category(source, rows) if x.is_dense and source.categories else {}
     for column, categories in sorted(source.categories.items()):
         is_withheld = _identifies_rows(job, source, column)
         if not x.is_dense:
@@ -116,10 +119,23 @@ def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Cat
                 pb.Categories(column=column, values=() if many else sorted(categories), many=many, whole=whole)
             )
             continue
-        counts = {} if is_withheld else count_categories(x.column(column), categories)
+        counts = {} if is_withheld else row_counts[column]
         if rest := len(counts) > MAX_CATEGORIES:
             counts = dict(sorted(sorted(counts.items(), key=lambda each: -each[1])[:MAX_CATEGORIES]))
         by_column.append(pb.Categories(column=column, values=counts, counts=counts.values(), rest=rest or is_withheld))
+    return by_column
+
+
+def _rows_by_category(source: Source, rows: SelectedRows) -> dict[int, dict[str, int]]:
+    """Count the rows of each category that occurs, for all text columns in one pass. An empty cell counts as ""."""
+    counts = {column: np.zeros(len(names) + 1, np.int64) for column, names in source.categories.items()}
+    for _, block in rows.x.scan():
+        for column, column_counts in counts.items():
+            np.add.at(column_counts, np.nan_to_num(block[:, column], nan=-1).astype(np.int64), 1)
+    by_column = {}
+    for column, names in source.categories.items():
+        pairs = zip([*names, ""], counts[column].tolist(), strict=True)
+        by_column[column] = dict(sorted((name, count) for name, count in pairs if count))
     return by_column
 
 
@@ -173,7 +189,8 @@ def _label_scale_notes(job: Job, source: Source, rows: SelectedRows) -> tuple[st
         is_large = not job.privacy.classes and np.abs(rows.y).mean() > LARGE_PRIVATE_LABEL
         note = "the label has large values, which clipped gradients learn slowly: scale it with public numbers"
         return (note,) if is_large else ()
-    deviation = float(np.std(rows.y, dtype=np.float64))
+    sample = rows.y[:: len(label_blocks(len(rows.y)))]
+    deviation = float(np.std(sample, dtype=np.float64))
     if not _needs_scaled_labels(job, source.label_type) or not deviation or 1 / LARGE_SCALE < deviation <= LARGE_SCALE:
         return ()
     size = "large" if deviation > 1 else "small"

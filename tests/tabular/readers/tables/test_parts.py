@@ -38,9 +38,7 @@ def test_a_folder_of_other_files_is_refused(parts):
 
 def test_incompatible_parts_are_refused(parts):
     (parts / "part-3.csv").write_text("a,c,y\n1,2,3\n")
-    with pytest.raises(
-        DataError, match=r"part-3\.csv: the columns differ from those of .*part-0\.csv, for example 'b'"
-    ):
+    with pytest.raises(DataError, match=r"part-3\.csv: column 'b' is missing, which .*part-0\.csv has"):
         open_source("parts", access=Access.unrestricted(parts.parent))
     with pytest.raises(DataError, match="no such data file"):
         open_source("parts/*.txt", access=Access.unrestricted(parts.parent))

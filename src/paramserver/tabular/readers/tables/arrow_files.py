@@ -156,7 +156,7 @@ def _row_ranges(metadata: Any) -> dict[int, range]:
 def _opened(file: DataFile) -> Iterator[Any]:
     """Open a file for pyarrow, and turn its errors into a `DataError`."""
     try:
-        with file.open() as content:
+        with file.open_binary() as content:
             yield content
     except (pa.ArrowException, OSError) as error:
         raise DataError(f"{file}: not a readable Parquet or Feather file: {safe_error_text(error)}") from None

@@ -79,7 +79,7 @@ def open_content(file: DataFile, buffer_bytes: int = _BUFFER_BYTES) -> Iterator[
         DataError: if the file is damaged, also while it is read.
     """
     try:
-        with io.BufferedReader(file.open(), buffer_bytes) as stored:
+        with io.BufferedReader(file.open_binary(), buffer_bytes) as stored:
             yield Content(stored, file.size)
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
         raise DataError(f"{file}: cannot be read: {error}") from None
