@@ -10,8 +10,8 @@ from scipy.sparse import csr_array
 
 from paramserver.models.loading.access import Access
 from paramserver.tabular.encoding import Encoding, Standardizer
-from paramserver.tabular.readers.formats import open_data, training_reader
-from paramserver.tabular.shards.shard import Shard, read_shard
+from paramserver.tabular.readers.formats import training_reader
+from paramserver.tabular.shards.shard import read_shard
 from paramserver.tabular.training_data import TrainingData
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
@@ -66,8 +66,6 @@ def test_categories_and_means_are_computed_over_all_shards(trained: Any, tmp_pat
 def test_a_row_has_the_same_features_in_every_shard_and_as_test_data(trained: Any, tmp_path: Any) -> None:
     described, _, encoding = trained(standardize=True, ignore=["weight"], test="table.csv")
     whole = only_block(described, encoding, Access.unrestricted(tmp_path))
-    parts = [Shard(described, number, open_data(described, Access.unrestricted(tmp_path))) for number in range(3)]
-    whole = open_test(described, encoding, Access.unrestricted(tmp_path))
     parts = [
         read_shard(described, training_reader(described, Access.unrestricted(tmp_path)), number) for number in range(3)
     ]

@@ -33,9 +33,9 @@ DEFAULTS = {
 }
 
 
-def philox(key, block):
+def philox(key, block, stream=0):
     """Philox4x64-10: the four words of a block, which counts from 1."""
-    c0, c1, c2, c3 = block, 0, 0, 0
+    c0, c1, c2, c3 = block, stream, 0, 0
     k0, k1 = key
     for _ in range(10):
         low, high = 0xD2E7470EE14C6C93 * c0, 0xCA5A826395121157 * c2
@@ -44,9 +44,24 @@ def philox(key, block):
     return c0, c1, c2, c3
 
 
-def permutation(key, count):
-    words = [word for block in range(1, -(-count // 4) + 1) for word in philox(key, block)]
-    return sorted(range(count), key=words.__getitem__)
+def draw(key, count, stream):
+    return [word for block in range(1, -(-count // 4) + 1) for word in philox(key, block, stream)]
+
+
+def permutation(key, count, stream=0):
+    return sorted(range(count), key=draw(key, count, stream).__getitem__)
+
+
+def epoch_rows(key, rows, features):
+    windows = max(1, min(math.ceil(rows * (features + 4) / 2**23), rows // 512))
+    blocks = 512 * windows
+    words = draw(key, blocks, windows)
+    stretches = [sorted(range(first, first + windows), key=words.__getitem__) for first in range(0, blocks, windows)]
+    order = []
+    for window, chosen in enumerate(zip(*stretches, strict=True)):
+        inside = [row for block in chosen for row in range(block * rows // blocks, (block + 1) * rows // blocks)]
+        order += [inside[place] for place in permutation(key, len(inside), window)]
+    return order
 
 
 def rows_of_shard(seed, total, shards, shard):
@@ -88,7 +103,7 @@ class Shard:
         if per_epoch == 1:
             return list(range(rows))
         epoch, position = divmod(step, per_epoch)
-        order = permutation(((self._seed << 32) | self._shard, epoch), rows)
+        order = epoch_rows(((self._seed << 32) | self._shard, epoch), rows, self.features)
         if not self._of_step:
             return sorted(order[position * self._batch : (position + 1) * self._batch])
         start = min(self._used(position, per_epoch, total), rows - 1)
