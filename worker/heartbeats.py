@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from paramserver.system.linux.progress import Meter
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.data.reading_monitor import ReadingMonitor
 from paramserver.worker.exchange.stream import Stream, start_task
 
 T = TypeVar("T")
@@ -27,12 +28,14 @@ class Heartbeats:
     """Sends a heartbeat on a stream whenever nothing else was sent for half the interval.
 
     Normally the event loop sends them. While a model step blocks the loop (see `run_step`), a thread takes over the
-    stream and sends them instead. If `meter` shows that tensors are travelling, heartbeats say so.
+    stream and sends them instead. If `meter` shows that tensors are travelling, heartbeats say so. They also carry
+    the progress of `reading`.
     """
 
-    def __init__(self, stream: Stream, meter: Meter | None = None) -> None:
+    def __init__(self, stream: Stream, meter: Meter | None = None, reading: ReadingMonitor | None = None) -> None:
         self._stream = stream
         self._meter = meter
+        self._reading = reading or ReadingMonitor()
         #: How long the worker may be silent before a heartbeat is due. None without a job, when the server expects no
         #: heartbeats.
         self._max_silence_s: float | None = None
@@ -63,15 +66,17 @@ class Heartbeats:
             while True:
                 self._changed.clear()
                 pause_s = self._max_silence_s
-                if pause_s is not None and self._meter is not None:
+                if pause_s is not None and (self._meter is not None or self._reading.is_reading):
                     pause_s = min(pause_s, TRANSFER_HEARTBEAT_INTERVAL_S)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
                         await self._changed.wait()
                     continue
                 is_transferring = self._is_transferring()
-                if is_transferring or self._is_due():
-                    await self._stream.send(pb.TrainRequest(heartbeat=pb.Heartbeat(transfers=is_transferring)))
+                reading = self._reading.pop_report()
+                if is_transferring or reading is not None or self._is_due():
+                    heartbeat = pb.Heartbeat(transfers=is_transferring, reading=reading)
+                    await self._stream.send(pb.TrainRequest(heartbeat=heartbeat))
         finally:
             self._ended.set()
 

@@ -44,6 +44,9 @@ class Reporter:
     async def _send_statistics(self, assignments: Sequence[pb.Assignment]) -> None:
         calls = [self.runner.in_thread(self.computation.shard_stats, assignment.shard) for assignment in assignments]
         results = await self.stopwatch.gather(calls)
+        # The server must know what the shards have cost before it may move them.
+        if (reading := self.runner.reading.pop_report()) is not None:
+            await self.servers.send(pb.TrainRequest(heartbeat=pb.Heartbeat(reading=reading)))
         for assignment, (stats, moments) in zip(assignments, results, strict=True):
             stats.term = assignment.term
             flat = None if moments is None else moments.to_flat()

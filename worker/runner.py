@@ -15,6 +15,7 @@ from paramserver.models.loading.access import Access
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.compute import Gradient, GradientComputation, shard_gradient
+from paramserver.worker.data.reading_monitor import ReadingMonitor
 from paramserver.worker.exchange.servers import gather_all
 from paramserver.worker.heartbeats import Heartbeats
 
@@ -45,6 +46,7 @@ class Runner:
     def __init__(self, executor: Executor | None = None) -> None:
         self._executor = executor or ThreadPoolExecutor(max_workers=1, thread_name_prefix="compute")
         self.last_step_s = math.inf
+        self.reading = ReadingMonitor()
         #: Measures the computing time that is reported to the server.
         self.clock: Callable[[], float] = time.perf_counter
 
@@ -62,7 +64,7 @@ class Runner:
 
     async def in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run the user's code or read data, while the event loop sends heartbeats."""
-        # Copy the context, which tells the thread whether error messages must be redacted.
+        # Copy the context, which tells the thread whether error messages must be redacted, and who observes reading.
         run_in_context = partial(copy_context().run, function, *arguments)
         return await asyncio.get_running_loop().run_in_executor(self._executor, run_in_context)
 

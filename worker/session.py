@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
+from paramserver.models.files.progress import observing
 from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.models.loading.error_text import describe_error, exception_to_log, redact_errors
 from paramserver.system.linux.malloc import release_free_memory
@@ -126,9 +127,17 @@ class WorkerSession:
         self.joined = False
         self._exchange = None
         self.servers = Servers(streams, self.on_message)
-        await self.servers.join(self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s))
-        self.runner.heartbeats = Heartbeats(streams[0], self.link.meter)
-        with self.runner.heartbeats.running(), redact_errors(self._access.is_restricted, self._access.shows_errors):
+        reading = self.runner.reading
+        join = self._identity.join(self._job_id, self.runner.processes, self.link.bytes_per_s)
+        join.read_shards.extend(self._last_steps)
+        join.reading_s = reading.longest_s
+        await self.servers.join(join)
+        self.runner.heartbeats = Heartbeats(streams[0], self.link.meter, reading)
+        with (
+            self.runner.heartbeats.running(),
+            observing(reading.observe),
+            redact_errors(self._access.is_restricted, self._access.shows_errors),
+        ):
             await train(self._pull, self._on_error)
 
     async def _pull(self) -> Turn | None:
@@ -178,6 +187,7 @@ class WorkerSession:
         exchange = self._exchange
         stopwatch = Stopwatch(self.runner.clock)
         self._forget_shards(work)
+        self.runner.reading.begin_turn()
         if exchange is not None:
             exchange.check_theta()
             if exchange.receives_large_messages:
@@ -253,6 +263,7 @@ class WorkerSession:
             if computation is None or (started.job_id, job) != (last_id, computation.job):
                 computation = await self._begin_job(started.job_id, job)
                 self._last_steps = {}
+            self.runner.reading.discloses_sizes = not self._identity.site and job.privacy is None
             computation.sampling_key = started.sampling_key
             self._computation = computation
             log.info("job %s: %s on %s", started.job_id, job.task.use, job.data.source)

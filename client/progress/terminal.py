@@ -20,6 +20,7 @@ _MIN_LINE_INTERVAL_S = 1.0
 _MAX_LINE_INTERVAL_S = 10.0
 #: Shorter waits are not reported.
 _NOTABLE_WAIT_S = 2.0
+_MAX_LISTED_READERS = 8
 
 
 class PlainLines:
@@ -28,6 +29,7 @@ class PlainLines:
     def __init__(self, server: str = "") -> None:
         self._view = View(server=server)
         self._has_reported_idle = False
+        self._has_reported_reading = False
         #: When the last line was written, and how much of the job was done then.
         self._last_s = float("-inf")
         self._last_share = 0.0
@@ -52,12 +54,17 @@ class PlainLines:
         pause_s = monotonic() - self._last_s
         share = view.share_done or 0.0
         has_advanced = pause_s >= _MIN_LINE_INTERVAL_S and round(share - self._last_share, 9) >= _PROGRESS_PER_LINE
-        if status.state != before.status.state or pause_s >= _MAX_LINE_INTERVAL_S or has_advanced:
+        readers = {worker.name: worker.reading for worker in status.workers if worker.reading}
+        is_first_reading = bool(readers) and not self._has_reported_reading
+        if status.state != before.status.state or is_first_reading or pause_s >= _MAX_LINE_INTERVAL_S or has_advanced:
             self._last_s = monotonic()
             self._last_share = share
             _print(f"{status.state:<10} {'  '.join(phrases(view))}")
+            for name in sorted(readers)[:_MAX_LISTED_READERS]:
+                self._has_reported_reading = True
+                _print(f"  worker {name} is {readers[name]}")
             for wait in status.waiting_for:
-                if wait.since_s >= _NOTABLE_WAIT_S:
+                if wait.since_s >= _NOTABLE_WAIT_S and wait.worker not in readers:
                     _print(f"  {wait.reason}")
 
 

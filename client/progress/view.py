@@ -78,6 +78,8 @@ class Row(NamedTuple):
         """What the worker does, or why it does nothing, in a few words."""
         awaited = self.worker.waits_for
         match self.worker.state, self.worker.activity:
+            case "ready", _ if self.worker.reading:
+                return self.worker.reading
             case "ready", "computes":
                 return f"computes {self.worker.work}"
             case "ready", "waits":

@@ -233,6 +233,8 @@ class Controller:
         kind = message.WhichOneof("kind")
         if kind == "heartbeat" and message.heartbeat.transfers:
             self.feed(ev.Transferred(session.name, self.clock()))
+        if kind == "heartbeat" and message.heartbeat.HasField("reading"):
+            self.feed(messages.read_progress(session.name, message.heartbeat.reading))
         if not session.has_begun:
             # Until the worker pulls for this job, its messages are about the previous job.
             session.has_begun = message.pull.job_id == self.job_id
@@ -469,8 +471,12 @@ class Controller:
             delivery.send_end(session, self.job_id, self.engine.phase, self.engine.reason, durable=True)
 
     def on_process_report(self, report: pb.ReportRequest, answer: pb.ReportResponse) -> None:
-        """Tell a worker to restart its process if that hangs. The report may be about another job."""
-        if self.inbox.closed_by is None and (reason := self.engine.why_hanging(report.worker, self.clock())):
+        """Note a worker that has yet to join, or restart a process that hangs. The report may be about another job."""
+        if self.inbox.closed_by is not None:
+            return
+        if report.worker and report.worker not in self.engine.workers:
+            self.feed(ev.Starting(report.worker))
+        elif reason := self.engine.why_hanging(report.worker, self.clock()):
             answer.restart[report.worker] = reason
 
     def waits(self, now: float) -> list[pb.Wait]:

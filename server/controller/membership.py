@@ -35,7 +35,11 @@ def introduce(session: Session, job: Job, started: pb.JobStarted, has_tables: bo
     if join.accepts:
         existing = [shard for shard in join.accepts if shard < job.data.shards]
         accepted_shards = frozenset(existing or join.accepts[:1])
-    return ev.Joined(session.name, accepted_shards, printable(join.site), failure, join.processes, join.bytes_per_s)
+    joined = ev.Joined(session.name, accepted_shards, printable(join.site), failure, join.processes, join.bytes_per_s)
+    if join.job_id != started.job_id:
+        return joined
+    read_shards = frozenset(shard for shard in join.read_shards if shard < job.data.shards)
+    return joined._replace(read_shards=read_shards, reading_s=join.reading_s)
 
 
 def why_ineligible(join: pb.Join, job: Job, has_tables: bool) -> str:

@@ -29,6 +29,12 @@ def read_scores(worker: str, scores: pb.Scores) -> ev.Scored:
     )
 
 
+def read_progress(worker: str, reading: pb.Reading) -> ev.ReadAdvanced:
+    """Return the event for a worker's progress in reading data."""
+    done_bytes = min(reading.done_bytes, reading.total_bytes)
+    return ev.ReadAdvanced(worker, reading.reading_s, reading.finished, done_bytes, reading.total_bytes)
+
+
 def read_failure(worker: str, failure: pb.Failure) -> ev.Failed:
     """Return the event for a worker that cannot take part in the job."""
     return ev.Failed(worker, failure.reason[:MAX_TEXT_CHARS], enum_name(pb.FailureKind, failure.kind))

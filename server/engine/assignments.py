@@ -6,7 +6,7 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from paramserver.server.engine.events import Assignment, Grant, Kind
 from paramserver.server.engine.leases import WorkerState
@@ -14,26 +14,44 @@ from paramserver.server.engine.placement import ranks
 from paramserver.server.engine.view import TrainingView
 
 
-def next_work(engine: TrainingView, worker: WorkerState) -> list[Assignment]:
+def next_work(engine: TrainingView, name: str, now: float) -> list[Assignment]:
     """Return a worker's next assignments, apart from scoring; empty if it has to wait."""
     shards = engine.leases.shards
+    worker = engine.leases.workers[name]
+    available = _available_shards(engine, name, now)
     if engine.phase == "train":
-        return _next_steps(engine, worker)
+        return _next_steps(engine, worker, available)
     if engine.phase == "statistics":
-        unknown = [shard for shard in sorted(worker.shards) if not shards[shard].rows]
+        unknown = [shard for shard in sorted(available) if not shards[shard].rows]
         return [Assignment(Kind.STATISTICS, shard, shards[shard].term, 0) for shard in unknown[: worker.processes]]
     shard = ranks.initialising_shard(engine.job, engine.leases, worker)
-    if shard is None:
+    if shard is None or shard not in available:
         return []
     return [Assignment(Kind.INITIAL, shard, shards[shard].term, 0)]
 
 
-def _next_steps(engine: TrainingView, worker: WorkerState) -> list[Assignment]:
+def _available_shards(engine: TrainingView, name: str, now: float) -> Collection[int]:
+    """Return a worker's shards, without those that it should leave unread for workers that are about to join."""
+    leases = engine.leases
+    held = leases.workers[name].shards
+    # The cost is unknown until the first statistics have arrived.
+    is_cheap = not leases.reading.is_expensive and (
+        engine.phase != "statistics" or any(shard.rows for shard in leases.shards)
+    )
+    if is_cheap or not (expected := leases.reading.expected_count(now)):
+        return held
+    if read := [shard for shard in held if leases.has_read(name, shard)]:
+        return read
+    share = math.ceil(len(leases.shards) / (len(leases.workers) + expected))
+    return sorted(held)[:share]
+
+
+def _next_steps(engine: TrainingView, worker: WorkerState, available: Collection[int]) -> list[Assignment]:
     if engine.is_finishing or engine.sites_are_scoring:
         return []
     shards, clocks = engine.leases.shards, engine.clocks
     ready = []
-    for shard in worker.shards:
+    for shard in available:
         # In sync, `may_start` is `Barrier.may_start`. In ssp it is the staleness bound, and in async it is always true.
         if clocks[shard] < engine.total_steps and engine.policy.may_start(shard, clocks, engine.slowest_clock):
             ready.append(shard)
@@ -59,6 +77,9 @@ def grant(engine: TrainingView, name: str, work: Sequence[Assignment], now: floa
     for assignment in work:
         shards[assignment.shard].assign(assignment.step)
     heartbeat_s = engine.deadlines.heartbeat_interval_s(worker)
+    if worker.loads_data and engine.leases.reading.is_expensive:
+        # Parsing a large block can delay a heartbeat for much longer than a step does.
+        heartbeat_s = engine.deadlines.longest_heartbeat_s
     new_heartbeat_s = None if heartbeat_s == worker.heartbeat_s else heartbeat_s
     worker.heartbeat_s = heartbeat_s
     return Grant(name, engine.version, tuple(work), new_heartbeat_s, engine.policy.allows_sums)

@@ -9,6 +9,7 @@ A worker loses its shards to other workers when
 
 A job fails if a shard has had no worker for `server.absent_s`, or if its worker has been late for that long and no
 other worker could replace it. A worker whose tensors are in transit is neither silent nor late, however slow its link.
+A worker that reads data is late only if its reading stops advancing.
 Rules 2 and 3 do not apply to a program, whose steps may take any time.
 
 This module imports no grpc, no threading, no time and no random. A worker's step time is measured from the answer to a
@@ -88,7 +89,7 @@ class Deadlines:
 
     def measure_turn(self, worker: WorkerState, now: float) -> None:
         """Record how long a worker took for its assignments. Called at its next pull, even if it counted as stuck."""
-        turn_s = now - worker.assigned_at
+        turn_s = now - max(worker.assigned_at, worker.read_at)
         if worker.validates:
             self.validation_s = max(self.validation_s, turn_s)
         else:
@@ -128,7 +129,7 @@ class Deadlines:
 
     def overdue_s(self, worker: WorkerState, now: float) -> float:
         """Return how late a worker is, in seconds; negative if it still has time."""
-        since = max(worker.assigned_at, worker.transferred_at)
+        since = max(worker.assigned_at, worker.transferred_at, worker.read_at)
         return -math.inf if worker.is_waiting else now - since - self.compute_timeout_s(worker)
 
     def on_time_workers(self, workers: Mapping[str, WorkerState], now: float) -> list[str]:
@@ -151,6 +152,8 @@ class Deadlines:
         replacements = (other for shard in worker.shards for other in leases.candidates(shard, on_time))
         if next(replacements, None) is None:
             return ""
+        if worker.reading is not None:
+            return f"worker {name} is stuck: its reading has not advanced for {now - worker.read_at:.1f} s"
         took_s = now - worker.assigned_at
         work = "validation" if worker.validates else "step"
         usual_s = self.validation_s if worker.validates else self.step_s

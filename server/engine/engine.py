@@ -19,6 +19,7 @@ from paramserver.server.engine.deadlines import Deadlines
 from paramserver.server.engine.events import Code, Effect, GradientHeader
 from paramserver.server.engine.health import failures, no_progress, waiting
 from paramserver.server.engine.leases import Leases, ShardState, WorkerState
+from paramserver.server.engine.placement import payback
 from paramserver.server.engine.placement.balance import Balance
 from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.scoring.scorer import Scorer
@@ -35,7 +36,7 @@ from paramserver.wire.job.states import Cause, Ending
 from paramserver.wire.job.timing import Seconds
 
 #: Events that usually unblock no other worker. Trying every open pull after each would make a round quadratic.
-_AFFECTS_ONLY_SENDER = (ev.Pushed, ev.Pulled, ev.Heartbeat, ev.Transferred, ev.Scored)
+_AFFECTS_ONLY_SENDER = (ev.Pushed, ev.Pulled, ev.Heartbeat, ev.Transferred, ev.ReadAdvanced, ev.Scored)
 
 
 class Engine:
@@ -153,7 +154,7 @@ class Engine:
             if self.barrier.is_complete(header.step, self.policy.quorum, self.policy.shards_per_site):
                 self._emit_apply(self.barrier.close_round(header.step), effects)
                 if self.policy.allows_sums:
-                    self._balance.plan(effects, now)
+                    self._balance.plan(self, effects, now)
         else:
             # In async and ssp, the gradient is applied at once.
             self._emit_apply((header,), effects)
@@ -184,7 +185,7 @@ class Engine:
             return
         # The barrier is consulted here: `next_work` calls `policy.may_start` for each of the worker's shards.
         # In sync that function is `Barrier.may_start`; in ssp it checks the staleness bound.
-        work = assignments.next_work(self, worker)
+        work = assignments.next_work(self, name, now)
         self._scorer.add_assignment(self, worker, work)
         if not work:
             # Block the worker by leaving its pull unanswered. `_give_work` retries after later events.
@@ -238,6 +239,10 @@ class Engine:
                     self._end_if(failures.record_death(self, worker, reason), effects, now)
                 self.leases.leave(worker, reason, effects, now, died)
                 self.sites.leave(worker)
+            case ev.Starting(worker) if worker not in self.workers:
+                self.leases.reading.expect_start(worker, now)
+            case ev.ReadAdvanced():
+                self.leases.mark_reading(event, now)
             case ev.Transferred(worker, until):
                 self.leases.mark_transfer(worker, until)
             case ev.StatsReceived(worker, shard, term) | ev.Initialised(worker, shard, term):
@@ -301,7 +306,9 @@ class Engine:
             self._fail(broken.reason, broken.kind, effects, now)
         if self.policy.allows_sums and self.phase == "train" and not self.is_finishing:
             self._balance.preempt_stragglers(self.version, effects, now)
-            self._balance.plan(effects, now)
+            self._balance.plan(self, effects, now)
+        if self.phase == "train" and not self.is_finishing:
+            payback.review_moves(self, effects, now)
         if not self.ended:
             self._end_if(no_progress.why_give_up(self, now), effects, now)
 

@@ -106,6 +106,15 @@ class Joined(NamedTuple):
     processes: int = 1
     #: The speed of the worker's link; 0 if it is unknown.
     bytes_per_s: float = 0.0
+    #: The shards of this job that it has read on an earlier connection, and the longest time that one took.
+    read_shards: frozenset[int] = frozenset()
+    reading_s: float = 0.0
+
+
+class Starting(NamedTuple):
+    """A worker is starting its process, which will join soon."""
+
+    worker: str
 
 
 class Identified(NamedTuple):
@@ -136,6 +145,16 @@ class Transferred(NamedTuple):
 
     worker: str
     until: float
+
+
+class ReadAdvanced(NamedTuple):
+    """A worker has made progress in reading data. For the fields, see `Reading` in the protocol."""
+
+    worker: str
+    reading_s: float
+    finished: bool = False
+    done_bytes: int = 0
+    total_bytes: int = 0
 
 
 class Pulled(NamedTuple):
@@ -273,6 +292,8 @@ Event = (
     | Left
     | Heartbeat
     | Transferred
+    | Starting
+    | ReadAdvanced
     | Pulled
     | StatsReceived
     | Initialised

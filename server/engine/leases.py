@@ -1,7 +1,7 @@
 """Leases: which worker holds which data shard, in proportion to the weights of the workers that can read it.
 
-`deadlines` decides when a worker is dead, and `balance` sets the weights. This module imports no grpc, no threading, no
-time and no random.
+`deadlines` decides when a worker is dead, and `balance` sets the weights. `reading_cost` has the rules for shards that
+are expensive to read. This module imports no grpc, no threading, no time and no random.
 """
 
 from __future__ import annotations
@@ -9,10 +9,11 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
+from paramserver.server.engine.placement.reading_cost import UNKNOWN_WORKERS, ReadingCost
 from paramserver.server.engine.times import TURN_DECAY
 from paramserver.wire.job.timing import Seconds
 
@@ -114,6 +115,16 @@ class WorkerState:
     bytes_per_s: float = 0.0
     #: When its tensors were last in transit. Time before this does not count as computing.
     transferred_at: float = -math.inf
+    #: When its reading last advanced. Time before this does not count as computing either.
+    read_at: float = -math.inf
+    #: Its last report while it reads data; otherwise None.
+    reading: ev.ReadAdvanced | None = None
+    #: The shards that it has read under earlier leases, and so has in its cache.
+    cached_shards: set[int] = field(default_factory=set)
+    #: It has joined or lost its leases, and has not been offered its cached shards since.
+    may_reclaim: bool = True
+    #: The user was told that a shard for this worker is not worth its reading.
+    was_reported_idle: bool = False
     #: Connected and not silent.
     alive: bool = True
     #: The worker computed for too long and was replaced. Its next pull makes it usable again.
@@ -209,6 +220,9 @@ class Leases:
         self._joined = 0
         #: `distribute` may have something to do: shards or workers have changed, or a busy shard has to move.
         self.unbalanced = True
+        self.reading = ReadingCost()
+        #: When reading last advanced on a worker whose site is not known yet.
+        self.site_read_at = -math.inf
 
     def join(self, event: ev.Joined, heartbeat_s: float, effects: list[Effect], now: float) -> None:
         """Add a worker. A returning worker keeps its counters."""
@@ -227,6 +241,14 @@ class Leases:
         if previous is not None:
             state.pushes = previous.pushes
             state.rejected = previous.rejected
+            state.cached_shards = previous.cached_shards
+            state.was_reported_idle = previous.was_reported_idle
+        elif event.read_shards:
+            # The server has restarted, so the other workers are probably reconnecting too.
+            self.reading.record(event.reading_s)
+            self.reading.expect_return(UNKNOWN_WORKERS, now)
+        state.cached_shards |= event.read_shards
+        self.reading.cancel_wait(name)
         self.workers[name] = state
         self.unbalanced = True
 
@@ -247,8 +269,21 @@ class Leases:
             state.last_seen = max(state.last_seen, until)
             state.transferred_at = max(state.transferred_at, until)
 
+    def mark_reading(self, event: ev.ReadAdvanced, now: float) -> None:
+        """Postpone the deadlines of a worker whose reading has advanced, and learn what a shard costs."""
+        worker = self.workers.get(event.worker)
+        if worker is None:
+            return
+        worker.read_at = now
+        worker.reading = None if event.finished else event
+        if worker.allowed_shards == frozenset():
+            self.site_read_at = now
+        if worker.loads_data and not worker.validates:
+            self.reading.record(min(event.reading_s, now - worker.assigned_at))
+
     def mark_waiting(self, worker: WorkerState, now: float) -> None:
         """Note that a worker has pulled. It has pushed or given up its assignments, and waits for new ones."""
+        worker.reading = None
         if worker.stuck:
             worker.stuck = False
             self.unbalanced = True
@@ -269,6 +304,7 @@ class Leases:
         self.revoke_all(name, f"worker {name} failed: {reason}", effects, now)
         self.workers[name].alive = True
         self.workers[name].failure = reason
+        self.reading.cancel_wait(name)
 
     def start_training(self, now: float) -> None:
         """Make all shards ready for their first step."""
@@ -307,14 +343,77 @@ class Leases:
         usable = {name: worker for name, worker in self.workers.items() if worker.usable}
         if not usable:
             return
+        for name, worker in usable.items():
+            if worker.may_reclaim:
+                self._reclaim(name, effects, now)
         if free := [shard for shard, state in enumerate(self.shards) if state.holder is None]:
             unrestricted, by_shard = _readers(usable)
             for shard in free:
                 if readers := unrestricted + by_shard.get(shard, []):
-                    self._lease(shard, min(readers, key=self._load), now)
+                    self._lease(shard, min(self._with_cached(shard, readers) or readers, key=self._load), now)
         for shard, recipient in self._moves(usable, busy=False):
             self.move(shard, recipient, "which has fewer shards", effects, now)
         self.unbalanced = any(self._moves(usable, busy=True))
+        if not self.unbalanced:
+            self.reading.is_approved = False
+
+    def _reclaim(self, name: str, effects: list[Effect], now: float) -> None:
+        """Give a worker that has returned its cached shards, unless their holders have read them too."""
+        worker = self.workers[name]
+        worker.may_reclaim = False
+        self.reading.cancel_wait(name)
+        if not self.reading.is_expensive or worker.is_excluded:
+            return
+        for shard in sorted(worker.cached_shards):
+            holder = self.shards[shard].holder
+            if holder is None or self.has_read(holder, shard) or not self.may_read(name, shard):
+                continue
+            # Reading cannot be interrupted, so the job would wait for the holder's other shards anyway.
+            if not (self.shards[shard].busy and self.has_read_any(holder)):
+                self.move(shard, name, "which has read it", effects, now)
+
+    def approve_moves(self) -> None:
+        """Let `distribute` balance the workers once, even if shards have to be read again."""
+        self.reading.is_approved = True
+        self.unbalanced = True
+
+    def balanced_copy(self, now: float) -> Leases:
+        """Return the leases that `approve_moves` would lead to."""
+        copy = Leases(0, self.term)
+        copy.shards = [replace(shard, busy=False) for shard in self.shards]
+        for name, worker in self.workers.items():
+            copy.workers[name] = replace(worker, shards=set(worker.shards), cached_shards=set(worker.cached_shards))
+        copy.reading.record(self.reading.shard_s)
+        copy.approve_moves()
+        copy.distribute([], now)
+        return copy
+
+    def has_read(self, name: str, shard: int) -> bool:
+        """Return whether a worker has a shard in its memory or its cache."""
+        state = self.shards[shard]
+        return (state.holder == name and state.is_loaded) or shard in self.workers[name].cached_shards
+
+    def has_read_any(self, name: str) -> bool:
+        """Return whether a worker has read any of the shards that it holds."""
+        return any(self.has_read(name, shard) for shard in self.workers[name].shards)
+
+    def reading_s(self, name: str, shards: Iterable[int]) -> float:
+        """Return how long a worker would read before it could compute these shards."""
+        unread = sum(not self.has_read(name, shard) for shard in shards)
+        return math.ceil(unread / self.workers[name].processes) * self.reading.shard_s
+
+    def wastes_reading(self, shard: int, recipient: str) -> bool:
+        """Return whether a move would make the recipient read an expensive shard that its holder has read."""
+        holder = self.shards[shard].holder
+        if not self.reading.is_expensive or holder is None:
+            return False
+        return self.has_read(holder, shard) and not self.has_read(recipient, shard)
+
+    def _with_cached(self, shard: int, names: Iterable[str]) -> list[str]:
+        """Return the workers to prefer for a shard, because it is expensive and they have read it."""
+        if not self.reading.is_expensive:
+            return []
+        return [name for name in names if self.has_read(name, shard) and not self.workers[name].is_excluded]
 
     def move(self, shard: int, recipient: str, why: str, effects: list[Effect], now: float) -> None:
         """Lease a shard to another worker; `why` completes the reason, as in "which has fewer shards"."""
@@ -326,6 +425,8 @@ class Leases:
         state = self.shards[shard]
         if state.holder is not None:
             self.workers[state.holder].shards.discard(shard)
+            if state.is_loaded:
+                self.workers[state.holder].cached_shards.add(shard)
             effects.append(ev.Revoke(state.holder, shard, state.term, reason))
         state.holder = None
         state.busy = False
@@ -352,6 +453,9 @@ class Leases:
         if state is None:
             return
         state.alive = False
+        state.may_reclaim = True
+        if self.has_read_any(name):
+            self.reading.expect_return(name, now)
         for shard in sorted(state.shards):
             self.revoke(shard, reason, effects, now)
 
@@ -380,12 +484,33 @@ class Leases:
             if min((len(worker.shards) + 1) / worker.weight for worker in usable.values()) >= max(loads.values()):
                 return
             readers = readers or _readers(usable)
-            if (move := self._next_move(loads, *readers, busy)) is None:
+            move = self._move_to_cache(loads, busy) or self._next_move(loads, *readers, busy, may_reread=False)
+            if move is None and self.reading.is_approved:
+                move = self._next_move(loads, *readers, busy, may_reread=True)
+            if move is None:
                 return
             yield move
 
+    def _move_to_cache(self, loads: dict[str, float], busy: bool) -> tuple[int, str] | None:
+        """Return a move of an expensive shard to a less loaded worker that has read it."""
+        if not self.reading.is_expensive:
+            return None
+        for name in loads:
+            for shard in sorted(self.workers[name].cached_shards):
+                state = self.shards[shard]
+                if state.holder not in loads or (state.busy or state.is_reserved) != busy:
+                    continue
+                if self._load(name)[0] < loads[state.holder] and self.may_read(name, shard):
+                    return shard, name
+        return None
+
     def _next_move(
-        self, loads: dict[str, float], unrestricted: list[str], by_shard: dict[int, list[str]], busy: bool
+        self,
+        loads: dict[str, float],
+        unrestricted: list[str],
+        by_shard: dict[int, list[str]],
+        busy: bool,
+        may_reread: bool,
     ) -> tuple[int, str] | None:
         recipients = sorted(loads, key=self._load)
         rank = {name: place for place, name in enumerate(recipients)}
@@ -397,7 +522,8 @@ class Leases:
                 state = self.shards[shard]
                 if (state.busy or state.is_reserved) == busy:
                     recipient = min(unrestricted + by_shard.get(shard, []), key=lambda name: rank[name])
-                    if self._load(recipient)[0] < loads[holder]:
+                    is_allowed = may_reread or not self.wastes_reading(shard, recipient)
+                    if is_allowed and self._load(recipient)[0] < loads[holder]:
                         return shard, recipient
         return None
 

@@ -14,6 +14,7 @@ from paramserver.server.controller.running_job import JobProgress, RunningJob
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.engine import Engine
 from paramserver.server.engine.health.activities import Activity, activities, why_they_wait
+from paramserver.server.engine.health.waiting import reading_progress
 from paramserver.server.engine.leases import WorkerState
 from paramserver.server.jobs.job_list import with_progress
 from paramserver.server.jobs.job_manager import JobManager
@@ -256,6 +257,7 @@ def _workers(controller: RunningJob, now: float) -> list[pb.WorkerStatus]:
                 activity=to_enum(pb.WorkerActivity, activity.name),
                 activity_s=now - activity.since,
                 work=activity.work,
+                reading="" if engine.ended else reading_progress(worker, now),
                 computes_step=activity.computes_step,
                 waits_for=activity.waits_for,
                 processes=worker.processes,

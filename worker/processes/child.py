@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.models.files.progress import observing
 from paramserver.models.loading.error_text import describe_error, exception_to_log, redact_errors
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
@@ -98,7 +99,7 @@ def _portable_error(error: Exception) -> Exception:
 def _serve(connection: Connection) -> None:
     sys.path[:] = connection.recv()
     callee = Callee()
-    with contextlib.suppress(EOFError, ConnectionError):
+    with contextlib.suppress(EOFError, ConnectionError), observing(connection.send):
         while True:
             connection.send(callee.answer(connection.recv_bytes()))
 

@@ -13,6 +13,7 @@ from functools import cached_property
 from multiprocessing import Pipe
 from typing import Any, cast
 
+from paramserver.models.files.progress import ReadProgress, notify
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.import_path import program_path
 from paramserver.system.linux.malloc import NO_TCACHE_ENVIRONMENT
@@ -91,14 +92,19 @@ class ComputingProcess(Supervised):
         """Return the reply; None if the process has died."""
         try:
             self._connection.send_bytes(dumps(call))
-            # Poll the child instead of waiting for EOF: a process forked by the model can keep the socket open.
-            while not self._connection.poll(1.0):
-                if self.process.poll() is not None:
-                    return None
-            reply: Reply = self._connection.recv()
+            while isinstance(message := self._receive(), ReadProgress):
+                notify(message)
         except (EOFError, OSError):
             return None
-        return reply
+        return message
+
+    def _receive(self) -> Reply | ReadProgress | None:
+        # Poll the child instead of waiting for EOF: a process forked by the model can keep the socket open.
+        while not self._connection.poll(1.0):
+            if self.process.poll() is not None:
+                return None
+        message: Reply | ReadProgress = self._connection.recv()
+        return message
 
     def _restart(self, supervisor: Supervisor, label: str) -> None:
         self.stop()

@@ -49,6 +49,11 @@ def why_give_up(engine: TrainingView, now: float) -> Broken | None:
         missing = waiting.missing_worker(leases, sites, shard)
         return Broken(f"{subject} waited {_waited_s(engine, shard, now):.1f} s for {missing}{outlook.advice}")
     worker = leases.workers[holder]
+    if worker.reading is not None:
+        return Broken(
+            f"worker {holder} has made no progress in reading its data for {now - worker.read_at:.1f} s, and no other "
+            "worker can replace it. Check the disk or the object store that holds the data"
+        )
     activity = "validated" if worker.validates else f"computed shard {shard}"
     return Broken(
         f"worker {holder} has {activity} for {now - worker.assigned_at:.1f} s, and no other worker can replace it: it "
@@ -93,5 +98,6 @@ def _waited_s(engine: TrainingView, shard: int, now: float) -> float:
     """Return how long a shard has had no worker, or how late its worker is; negative if the worker is on time."""
     state = engine.leases.shards[shard]
     if state.holder is None:
-        return now - state.since
+        # A site gets its shards only after it has read its data.
+        return now - max(state.since, engine.leases.site_read_at)
     return engine.deadlines.overdue_s(engine.leases.workers[state.holder], now)

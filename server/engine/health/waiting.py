@@ -10,10 +10,11 @@ from heapq import nsmallest
 from typing import NamedTuple
 
 from paramserver.server.engine.deadlines import Deadlines
-from paramserver.server.engine.leases import Leases, ShardState
+from paramserver.server.engine.leases import Leases, ShardState, WorkerState
 from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.policies import slowest_shards
 from paramserver.v1.paramserver_pb2 import Wait
+from paramserver.wire.job.reading import SHOWN_AFTER_S, describe_reading
 
 #: Maximum number of waits that are explained.
 MAX_WAITS = 8
@@ -119,6 +120,8 @@ def explain_wait(
     reason = f"{work} of {_name_of(sites, shard)} waits for worker {state.holder}"
     if heard_s > worker.heartbeat_s:
         reason += f", which has been silent for {heard_s:.1f} s"
+    elif reading := reading_progress(worker, now):
+        reason += f", which is {reading}"
     elif not worker.is_waiting and worker.assignment_count:
         reason += f", which has computed for {now - worker.assigned_at:.1f} s"
     if due_s is not None and due_s < _COUNTDOWN_THRESHOLD_S:
@@ -126,6 +129,13 @@ def explain_wait(
     return Wait(
         shard=shard, worker=state.holder, since_s=since_s, reason=reason, heard_s=heard_s, then=then, due_s=due_s
     )
+
+
+def reading_progress(worker: WorkerState, now: float) -> str:
+    """Describe how far a worker's reading has come; empty if it is not reading, or has only just begun."""
+    if worker.reading is None or now < worker.assigned_at + SHOWN_AFTER_S:
+        return ""
+    return describe_reading(worker.reading.done_bytes, worker.reading.total_bytes)
 
 
 def _name_of(sites: Sites, shard: int) -> str:

@@ -11,7 +11,7 @@ This module adds four rules:
 A change costs time too, since the new holder has to load the shard. So rules 2 and 3 wait until the present allocation
 has lost as much time as the change would cost, as in the ski rental problem (Karlin et al., "Competitive Snoopy
 Caching", 1988). Rules 2 to 4 need `server.balance = "speed"` and shards of about equal size. Workers that can read only
-certain shards keep them.
+certain shards keep them. Shards that are expensive to read move only if `payback` finds it worthwhile.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -25,6 +25,8 @@ from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Effect
 from paramserver.server.engine.leases import EXCLUDED_WEIGHT, TIMING_WINDOW, Leases, WorkerState
 from paramserver.server.engine.placement.allocation import Speed, fastest_allocation, round_s, with_fewer_sums
+from paramserver.server.engine.placement.payback import is_repaid
+from paramserver.server.engine.view import TrainingView
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Seconds
 from paramserver.wire.tensors.sum_tree import sum_tree
@@ -63,10 +65,12 @@ class Balance:
         self._by_speed = job.server.balance == "speed"
         #: The lease term when the workers last traded shards.
         self._last_trade_term = -1
+        #: The next trade saves enough time to repay reading shards again.
+        self._is_trade_approved = False
         self._planned_at = math.nan
         #: Seconds that the present allocation has lost against a faster one.
         self._lost_s = 0.0
-        #: The shortest time in which a worker has loaded a shard; None before the first.
+        #: The shortest turn that included loading a shard; None before the first. Longer ones may include imports.
         self._load_s: float | None = None
         #: Limits preemption to once per round, because the step may be slow on every worker.
         self._last_preempted_version = -1
@@ -98,7 +102,7 @@ class Balance:
         if not 0 < rate < SLOW_BYTES_PER_S:
             return
         fastest = max(leases.candidates(0), key=lambda name: leases.workers[name].bytes_per_s, default=holder)
-        if leases.workers[fastest].bytes_per_s > FASTER_LINK_FACTOR * rate:
+        if leases.workers[fastest].bytes_per_s > FASTER_LINK_FACTOR * rate and not leases.wastes_reading(0, fastest):
             leases.move(0, fastest, "which has a faster link", effects, now)
             leases.shards[0].is_reserved = True
 
@@ -122,11 +126,13 @@ class Balance:
         if len(allocation) > 1 and any(len(shards) > 1 for shards in allocation.values()):
             better = with_fewer_sums(self._tree, allocation)
             moves = [(shard, name) for name in allocation for shard in better[name] if shard not in allocation[name]]
-            for shard, name in moves:
-                leases.move(shard, name, "which can add it to its other shards", effects, now)
+            if self._is_trade_approved or not any(leases.wastes_reading(*move) for move in moves):
+                for shard, name in moves:
+                    leases.move(shard, name, "which can add it to its other shards", effects, now)
         self._last_trade_term = leases.term
+        self._is_trade_approved = False
 
-    def plan(self, effects: list[Effect], now: float) -> None:
+    def plan(self, engine: TrainingView, effects: list[Effect], now: float) -> None:
         """Adapt the weights to the speeds of the workers (rules 2 and 4). Called after every round and at ticks."""
         if now < self._planned_at + PLAN_INTERVAL_S:
             return
@@ -161,6 +167,10 @@ class Balance:
             self._lost_s = 0.0
             return
         self._lost_s += passed_s * (1 - faster_s / current_s)
+        if self._leases.reading.is_expensive:
+            reading_s = max(self._leases.reading_s(name, shards) for name, shards in faster.items())
+            if not is_repaid(engine, current_s - faster_s, reading_s, now):
+                return
         if self._lost_s >= self._rebalance_cost_s:
             self._adopt({name: len(shards) for name, shards in faster.items()}, now)
             counts = ", ".join(f"{name} {len(shards)}" for name, shards in sorted(faster.items())[:8])
@@ -177,7 +187,11 @@ class Balance:
                 workers[name].retry_at = now + RETRY_FACTOR * (self._lost_s + self._rebalance_cost_s)
             workers[name].weight = count * scale if count else EXCLUDED_WEIGHT
         self._lost_s = 0.0
-        self._leases.unbalanced = True
+        self._leases.approve_moves()
+        if all(len(workers[name].shards) == count for name, count in counts.items()):
+            # The whole gain comes from sending fewer sums.
+            self._is_trade_approved = True
+            self._last_trade_term = -1
 
     def preempt_stragglers(self, version: int, effects: list[Effect], now: float) -> None:
         """Free the shards of workers that are far behind in the round after `version` (rule 3)."""
@@ -192,7 +206,7 @@ class Balance:
         late = {
             name: worker
             for name, worker in workers.items()
-            if not worker.is_waiting and worker.shards and not worker.validates
+            if not worker.is_waiting and worker.shards and not worker.validates and not self._is_reading(worker)
         }
         if not idle or not late:
             return
@@ -203,6 +217,8 @@ class Balance:
         shards = sorted(shard for worker in late.values() for shard in worker.shards)
         others_s = round_s(self._tree, speeds, fastest_allocation(self._tree, speeds, shards))
         limit_s = max(REBALANCE_COST_S, STRAGGLER_FACTOR * others_s) + (self._load_s or 0.0)
+        if self._leases.reading.is_expensive:
+            limit_s += STRAGGLER_FACTOR * self._leases.reading.shard_s * math.ceil(len(shards) / len(idle))
         for name, worker in late.items():
             if (took_s := now - worker.assigned_at) > limit_s:
                 reason = f"worker {name} has taken {took_s:.1f} s for what the others can do in {others_s:.2g} s"
@@ -213,6 +229,10 @@ class Balance:
                 worker.preempted_after_s = took_s
                 self._last_preempted_version = version
                 effects.append(ev.Rebalanced(reason))
+
+    def _is_reading(self, worker: WorkerState) -> bool:
+        """Return whether a worker's turn includes long reading, which another worker would have to repeat."""
+        return worker.read_at > worker.assigned_at or (worker.loads_data and self._leases.reading.is_expensive)
 
     def reset(self) -> None:
         """Restore the initial weights, because the policy has changed."""
@@ -228,7 +248,7 @@ class Balance:
 
     @property
     def _rebalance_cost_s(self) -> float:
-        return REBALANCE_COST_S + (self._load_s or 0.0)
+        return REBALANCE_COST_S + max(self._load_s or 0.0, self._leases.reading.shard_s)
 
     def _balances_by_speed(self) -> bool:
         if not self._by_speed or len(self._leases.workers) < 2:

@@ -28,7 +28,7 @@ def summary(status: Status) -> dict[str, Any]:
     A worker's `activity` is "computes" (`work` says what, such as "step 7"), "waits" (`waits_for` lists the workers it
     waits for, the slowest first) or "finished" (all its steps are done). `activity_s` says for how long.
     `computing_s`, `sending_s`, `receiving_s` and `waiting_s` are its times in this job. `bottleneck` says what has
-    limited the speed of the last steps.
+    limited the speed of the last steps. `reading` describes the progress of a worker that is reading a lot of data.
     """
     view = View(status)
     privacy = view.privacy
@@ -96,7 +96,7 @@ def _fields(message: Any, *optional: str) -> dict[str, Any]:
 
 
 def _present_worker(worker: WorkerStatus) -> dict[str, Any]:
-    fields = _fields(worker, "activity", "work", "waits", "failure")
+    fields = _fields(worker, "activity", "work", "reading", "waits", "failure")
     del fields["computes_step"]
     if not worker.activity:
         fields["activity_s"] = None

@@ -295,7 +295,7 @@ class PartitionStatus(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., ready: bool = ..., version: _Optional[int] = ..., start: _Optional[int] = ..., elements: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ...) -> None: ...
 
 class WorkerStatus(_message.Message):
-    __slots__ = ("name", "host", "pid", "shards", "silent_s", "pushes", "rejected", "lag", "state", "failure", "site", "reasons", "waits", "activity", "activity_s", "work", "computes_step", "waits_for", "processes", "computing_s", "sending_s", "receiving_s", "waiting_s", "platform")
+    __slots__ = ("name", "host", "pid", "shards", "silent_s", "pushes", "rejected", "lag", "state", "failure", "site", "reasons", "waits", "activity", "activity_s", "work", "computes_step", "reading", "waits_for", "processes", "computing_s", "sending_s", "receiving_s", "waiting_s", "platform")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -320,6 +320,7 @@ class WorkerStatus(_message.Message):
     ACTIVITY_S_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
     COMPUTES_STEP_FIELD_NUMBER: _ClassVar[int]
+    READING_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
     PROCESSES_FIELD_NUMBER: _ClassVar[int]
     COMPUTING_S_FIELD_NUMBER: _ClassVar[int]
@@ -344,6 +345,7 @@ class WorkerStatus(_message.Message):
     activity_s: float
     work: str
     computes_step: bool
+    reading: str
     waits_for: _containers.RepeatedScalarFieldContainer[str]
     processes: int
     computing_s: float
@@ -351,7 +353,7 @@ class WorkerStatus(_message.Message):
     receiving_s: float
     waiting_s: float
     platform: _common_pb2.Platform
-    def __init__(self, name: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., silent_s: _Optional[float] = ..., pushes: _Optional[int] = ..., rejected: _Optional[int] = ..., lag: _Optional[int] = ..., state: _Optional[_Union[WorkerState, str]] = ..., failure: _Optional[str] = ..., site: _Optional[str] = ..., reasons: _Optional[_Mapping[str, int]] = ..., waits: _Optional[str] = ..., activity: _Optional[_Union[WorkerActivity, str]] = ..., activity_s: _Optional[float] = ..., work: _Optional[str] = ..., computes_step: bool = ..., waits_for: _Optional[_Iterable[str]] = ..., processes: _Optional[int] = ..., computing_s: _Optional[float] = ..., sending_s: _Optional[float] = ..., receiving_s: _Optional[float] = ..., waiting_s: _Optional[float] = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., silent_s: _Optional[float] = ..., pushes: _Optional[int] = ..., rejected: _Optional[int] = ..., lag: _Optional[int] = ..., state: _Optional[_Union[WorkerState, str]] = ..., failure: _Optional[str] = ..., site: _Optional[str] = ..., reasons: _Optional[_Mapping[str, int]] = ..., waits: _Optional[str] = ..., activity: _Optional[_Union[WorkerActivity, str]] = ..., activity_s: _Optional[float] = ..., work: _Optional[str] = ..., computes_step: bool = ..., reading: _Optional[str] = ..., waits_for: _Optional[_Iterable[str]] = ..., processes: _Optional[int] = ..., computing_s: _Optional[float] = ..., sending_s: _Optional[float] = ..., receiving_s: _Optional[float] = ..., waiting_s: _Optional[float] = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ...) -> None: ...
 
 class ShardStatus(_message.Message):
     __slots__ = ("shard", "clock", "worker", "term", "rows")

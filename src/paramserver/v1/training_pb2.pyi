@@ -93,7 +93,7 @@ class ProbeResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "site", "instance", "acknowledge", "bytes_per_s", "processes", "loop", "program", "partition", "partitions", "features", "job_id", "platform")
+    __slots__ = ("protocol", "worker", "host", "pid", "accepts", "site", "instance", "acknowledge", "bytes_per_s", "processes", "loop", "program", "partition", "partitions", "features", "job_id", "read_shards", "reading_s", "platform")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -110,6 +110,8 @@ class Join(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    READ_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    READING_S_FIELD_NUMBER: _ClassVar[int]
     PLATFORM_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     worker: str
@@ -127,8 +129,10 @@ class Join(_message.Message):
     partitions: int
     features: _containers.RepeatedScalarFieldContainer[str]
     job_id: str
+    read_shards: _containers.RepeatedScalarFieldContainer[int]
+    reading_s: float
     platform: _common_pb2.Platform
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., site: _Optional[str] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., loop: _Optional[_Union[_script_pb2.Loop, _Mapping]] = ..., program: _Optional[str] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., accepts: _Optional[_Iterable[int]] = ..., site: _Optional[str] = ..., instance: _Optional[int] = ..., acknowledge: bool = ..., bytes_per_s: _Optional[float] = ..., processes: _Optional[int] = ..., loop: _Optional[_Union[_script_pb2.Loop, _Mapping]] = ..., program: _Optional[str] = ..., partition: _Optional[int] = ..., partitions: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., job_id: _Optional[str] = ..., read_shards: _Optional[_Iterable[int]] = ..., reading_s: _Optional[float] = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("protocol", "chunk_bytes", "memory_secret", "port", "token", "cluster")
@@ -521,18 +525,32 @@ class Pushes(_message.Message):
     def __init__(self, pushes: _Optional[_Iterable[_Union[Push, _Mapping]]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("transfers", "fallback", "notes", "begins", "platform")
+    __slots__ = ("transfers", "fallback", "notes", "begins", "platform", "reading")
     TRANSFERS_FIELD_NUMBER: _ClassVar[int]
     FALLBACK_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
     BEGINS_FIELD_NUMBER: _ClassVar[int]
     PLATFORM_FIELD_NUMBER: _ClassVar[int]
+    READING_FIELD_NUMBER: _ClassVar[int]
     transfers: bool
     fallback: str
     notes: _containers.RepeatedScalarFieldContainer[str]
     begins: bool
     platform: _common_pb2.Platform
-    def __init__(self, transfers: bool = ..., fallback: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., begins: bool = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ...) -> None: ...
+    reading: Reading
+    def __init__(self, transfers: bool = ..., fallback: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., begins: bool = ..., platform: _Optional[_Union[_common_pb2.Platform, _Mapping]] = ..., reading: _Optional[_Union[Reading, _Mapping]] = ...) -> None: ...
+
+class Reading(_message.Message):
+    __slots__ = ("done_bytes", "total_bytes", "reading_s", "finished")
+    DONE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    READING_S_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    done_bytes: int
+    total_bytes: int
+    reading_s: float
+    finished: bool
+    def __init__(self, done_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., reading_s: _Optional[float] = ..., finished: bool = ...) -> None: ...
 
 class Leave(_message.Message):
     __slots__ = ("reason", "comes_back")

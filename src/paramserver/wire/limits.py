@@ -74,8 +74,9 @@ ENTRY_LIMITS = {
 #: and must not be negative: a loss, for example, may be anything.
 VALUE_LIMITS: dict[str, float] = {
     **dict.fromkeys(("Join.processes", "Loop.shards", "ReportRequest.planned"), MAX_ENTRIES),
-    **dict.fromkeys(("computing_s", "bytes_per_s", "attempt"), MAX_COUNT),
+    **dict.fromkeys(("computing_s", "reading_s", "bytes_per_s", "attempt"), MAX_COUNT),
     **dict.fromkeys(("Progress.sent", "Progress.received", "vector_bytes"), 1 << 40),
+    **dict.fromkeys(("Reading.done_bytes", "Reading.total_bytes"), 2**63 - 1),
     "port": 65535,
     "PushRequest.samples": MAX_PROGRAM_SAMPLES,
     # The column numbers of sparse data may be hashes.

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from paramserver.system import disk
+from paramserver.models.files.cache_lock import locked
 from paramserver.system.temporary import TemporaryFolder
 
 #: Must change when the format of the files or the interpretation of cells changes.
@@ -45,9 +45,8 @@ def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
     # This fails if the cache belongs to another user.
     cache.chmod(0o700)
     folder = cache / f"{file}-{_digest(repr((VERSION, state)))}"
-    # The system releases the lock if this process dies. Several files may share a lock.
-    with (cache.parent / f"lock-{file[:2]}").open("ab") as lock:
-        disk.lock(lock.fileno(), wait=True)
+    # Several files may share a lock.
+    with locked(cache.parent / f"lock-{file[:2]}"):
         if not folder.exists():
             _remove_old(file, cache)
             with TemporaryFolder(cache) as new:

@@ -66,10 +66,12 @@ def notebook_progress() -> Callable[[Update], None] | None:
     def show(update: Update) -> None:
         nonlocal view
         view = view.after(update.status)
-        if update.seconds < _DISPLAY_DELAY_S:
+        reading = [f"{worker.name} is {worker.reading}" for worker in update.status.workers if worker.reading]
+        if update.seconds < _DISPLAY_DELAY_S and not reading and not handles:
             return
         bar = "" if update.state in FINAL_STATES else f'<progress value="{view.share_done or 0:.3f}"></progress> '
-        text = " · ".join([update.state, format_seconds(update.seconds), f"epoch {update.epoch:.3g}", *phrases(view)])
+        parts = [update.state, format_seconds(update.seconds), f"epoch {update.epoch:.3g}", *phrases(view)]
+        text = " · ".join(parts + reading[:1])
         content = display.HTML(f"<div>{bar}{escape(text)}</div>")
         if handles:
             handles[0].update(content)

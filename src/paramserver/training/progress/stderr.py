@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.terminal import PlainLines, Progress
+from paramserver.models.files.progress import ProgressLines, observing
 from paramserver.tabular.training_data import TrainingData
 
 
@@ -23,10 +24,16 @@ def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Itera
 
         from paramserver.client.progress.live import live_view
 
-        with live_view(Console(stderr=True), server or "") as live:
+        with live_view(Console(stderr=True), server or "") as live, reading_on_stderr():
             yield WithNotes(live.show)
     else:
-        yield WithNotes(PlainLines(server=server or "").show)
+        with reading_on_stderr():
+            yield WithNotes(PlainLines(server=server or "").show)
+
+
+def reading_on_stderr() -> AbstractContextManager[None]:
+    """Show long reading in this process, during which a job sends no updates."""
+    return observing(ProgressLines(lambda line: print(line, file=sys.stderr, flush=True)))
 
 
 class WithNotes:

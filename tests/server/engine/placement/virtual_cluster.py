@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count
 from random import Random
 
@@ -35,6 +35,10 @@ class Machine:
     #: Seconds from joining to its first pull, and further seconds for its first gradient.
     start_s: float = 0.001
     compile_s: float = 0.0
+    #: Seconds to read a shard that is not in `cache`. Reading reports its progress unless it hangs.
+    read_s: float = 0.0
+    cache: set[int] = field(default_factory=set)
+    hangs: bool = False
     #: The link speed, processes and computing time that the worker reports. None means the true value.
     bytes_per_s: float = 0.0
     claimed_processes: int | None = None
@@ -42,7 +46,7 @@ class Machine:
 
 
 class VirtualCluster:
-    """A job in plain `sync` that never runs out of steps.
+    """A job in plain `sync`, which must not run out of steps.
 
     Args:
         slowdown: the factor for the computing time of a step, on every machine.
@@ -53,6 +57,7 @@ class VirtualCluster:
         self,
         *machines: Machine,
         shards: int = 12,
+        steps: int = 10**6,
         balance: str = "speed",
         noise: float = 0.0,
         slowdown: Callable[[int], float] = lambda _step: 1.0,
@@ -61,7 +66,7 @@ class VirtualCluster:
             {
                 "task": {"use": "anything"},
                 "data": {"source": "anywhere", "shards": shards},
-                "train": {"steps": 10**6},
+                "train": {"steps": steps},
                 "server": {"balance": balance},
             }
         )
@@ -74,6 +79,7 @@ class VirtualCluster:
         self.rounds: list[float] = []
         self.sums = 0
         self.revoked: list[ev.Revoke] = []
+        self.warnings: list[str] = []
         #: The worker that sent the first θ.
         self.initialiser = ""
         self._feed(ev.Tick())
@@ -85,12 +91,27 @@ class VirtualCluster:
         """The number of shards of each worker."""
         return {name: len(worker.shards) for name, worker in self.engine.workers.items()}
 
-    def join(self, m: Machine) -> None:
+    def join(self, m: Machine, reconnects: bool = False) -> None:
         """Start a worker."""
         self.machines[m.name] = m
         processes = m.processes if m.claimed_processes is None else m.claimed_processes
-        self._feed(ev.Joined(m.name, m.accepts, processes=processes, bytes_per_s=m.bytes_per_s))
+        joined = ev.Joined(m.name, m.accepts, processes=processes, bytes_per_s=m.bytes_per_s)
+        if reconnects:
+            joined = joined._replace(read_shards=frozenset(m.cache), reading_s=m.read_s)
+        self._feed(joined)
         self._start(m.name, self._begin(m))
+
+    def announce(self, name: str) -> None:
+        """Tell the engine that a worker is starting its process."""
+        self._feed(ev.Starting(name))
+
+    def restart_server(self) -> None:
+        """Continue from a snapshot, without workers."""
+        state = self.engine.state(self.now)
+        assert state is not None
+        self.engine = Engine.restored(self.engine.job, BUILT_IN, state, self.engine.term, self.now)
+        self.machines.clear()
+        self._queue.clear()
 
     def kill(self, name: str) -> None:
         """End a worker in the middle of its work."""
@@ -130,10 +151,17 @@ class VirtualCluster:
                     self.sums = len(effect.gradients)
                 case ev.Revoke():
                     self.revoked.append(effect)
+                case ev.Warn(text):
+                    self.warnings.append(text)
 
     def _begin(self, m: Machine) -> Iterator[float]:
         yield m.start_s
         self._feed(ev.Pulled(m.name))
+
+    def _read(self, m: Machine) -> Iterator[float]:
+        for percent in range(1, 101):
+            yield 1e9 if m.hangs else m.read_s / 100
+            self._feed(ev.ReadAdvanced(m.name, m.read_s * percent / 100, percent == 100, percent * 10**6, 10**8))
 
     def _turn(self, m: Machine, grant: ev.Grant) -> Iterator[float]:
         """Do the assignments, and yield the seconds that each part takes."""
@@ -141,6 +169,9 @@ class VirtualCluster:
         if kind is ev.Kind.GRADIENT:
             yield m.transfer_s
         began = self.now
+        if m.read_s and not m.cache.issuperset(assigned):
+            m.cache.update(assigned)
+            yield from self._read(m)
         each_s = m.compute_s * self._slowdown(step) if kind is ev.Kind.GRADIENT else LOAD_S
         yield each_s * -(-len(assigned) // m.processes)
         if kind is ev.Kind.GRADIENT and m.compile_s:

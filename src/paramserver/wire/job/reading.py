@@ -1,0 +1,13 @@
+"""The words for the progress of reading, which are the same in the status and in a worker's log."""
+
+from __future__ import annotations
+
+#: Shorter reading is not displayed.
+SHOWN_AFTER_S = 2.0
+
+
+def describe_reading(done_bytes: int, total_bytes: int) -> str:
+    """Return a phrase such as "reading data: 25% of 1,200 MB". A total of 0 means that the size is not disclosed."""
+    if not total_bytes:
+        return "reading data"
+    return f"reading data: {100 * done_bytes // total_bytes}% of {max(1, round(total_bytes / 1e6)):,} MB"
