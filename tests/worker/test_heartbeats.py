@@ -12,7 +12,9 @@ import pytest
 
 from paramserver import Table
 from paramserver.models.batches import Batch
+from paramserver.models.files.progress import reading
 from paramserver.models.loading.access import Access
+from paramserver.server.engine import events as ev
 from paramserver.wire.job.schema import Job
 from paramserver.worker.data.job_data import JobData
 from tests.support.server.in_process import Training
@@ -98,3 +100,40 @@ def test_heartbeats_continue_while_data_is_read_or_user_code_runs(monkeypatch: p
         "keys": 4,
         "a step": 4,
     }
+
+
+#: Set when the server knows that a worker is reading.
+HEARD_OF_READING = threading.Event()
+
+
+def load_with_progress() -> tuple[Any, Any]:
+    with reading(10**7) as report:
+        report(10**6)
+        assert HEARD_OF_READING.wait(5.0)
+    return np.arange(16.0).reshape(8, 2), np.ones(8)
+
+
+@pytest.mark.parametrize(("is_private", "total_bytes"), [(False, 10**7), (True, 0)])
+def test_the_server_learns_of_reading_but_not_the_size_of_private_data(is_private: bool, total_bytes: int) -> None:
+    reports: list[ev.ReadAdvanced] = []
+
+    def on_message(training: Training) -> None:
+        report = training.controller.engine.workers["w0"].reading
+        if report is not None:
+            reports.append(report)
+            HEARD_OF_READING.set()
+
+    HEARD_OF_READING.clear()
+    job: dict[str, Any] = {
+        "task": {"use": "linear_regression"},
+        "data": {"source": f"{__name__}:load_with_progress", "shards": 1},
+        "train": {"steps": 1},
+        "server": {"lease_s": 0.1},
+    }
+    if is_private:
+        job["privacy"] = {"noise": 1.0, "clip": 1.0}
+    with ThreadPoolExecutor(1) as thread:
+        training = Training(job, on_message=on_message, executor=thread, access=Access.unrestricted()).finish(None)
+    assert reports[0].total_bytes == total_bytes
+    assert reports[0].done_bytes <= total_bytes / 10
+    assert training.controller.engine.leases.reading.shard_s > 0

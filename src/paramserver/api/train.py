@@ -16,6 +16,7 @@ from paramserver.system.signals import exit_on_sigterm
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.system.temporary import remove_abandoned
 from paramserver.training.progress.callbacks import ProgressArgument, progress_function
+from paramserver.training.progress.stderr import reading_on_stderr
 from paramserver.training.results.result import Result
 from paramserver.training.runs.same_job import finished_result, open_run
 from paramserver.training.settings.arguments import Arguments
@@ -116,6 +117,7 @@ def train(
     check_counts(workers or 1, 1 if servers is None else servers)
     check_transport(transport)
     show = progress_function(progress)
+    is_displayed = show is not None and progress in (True, None)
     if servers is not None:
         settings["partitions"] = servers
     sources = {"source": data, "test": test, "validation": validation}
@@ -126,7 +128,8 @@ def train(
             return result
         if server is not None:
             return train_on_server(arguments, directory, server, job_name, show, dashboard)
-        return train_locally(arguments, directory, workers, show, restarts, transport, on_start, dashboard)
+        with reading_on_stderr() if is_displayed else nullcontext():
+            return train_locally(arguments, directory, workers, show, restarts, transport, on_start, dashboard)
 
 
 # Append the settings to the docstring, so that `help(train)` lists them too.

@@ -3,12 +3,11 @@ import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import numpy as np
 import pytest
 
-from paramserver.models.files import data_file
+from paramserver.models.files import cache_lock, data_file
 from paramserver.models.files.cache import MAX_ENTRIES_PER_FILE, entry
 from paramserver.models.loading.access import Access
 from paramserver.tabular.readers import npy_folder
@@ -108,8 +107,17 @@ def test_after_an_error_only_one_process_at_a_time_rebuilds_the_entry(tmp_path, 
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     busy, begun, together = threading.Lock(), threading.Event(), []
 
+    has_lock = {}
+    try_lock = cache_lock._try_lock
+
+    def record_attempt(file):
+        has_lock[file] = try_lock(file)
+        return has_lock[file]
+
+    monkeypatch.setattr(cache_lock, "_try_lock", record_attempt)
+
     def another_waits():
-        return any("->" in line and f" {os.getpid()} " in line for line in Path("/proc/locks").read_text().splitlines())
+        return not all(has_lock.values())
 
     def until(condition):
         deadline = time.monotonic() + 10
