@@ -8,7 +8,8 @@ import os
 from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatch
-from itertools import islice
+from glob import glob
+from itertools import accumulate, islice
 from pathlib import Path
 
 from paramserver.client.gitignore import IgnoreRule, ignored_by_git, is_excluded, read_rules
@@ -24,7 +25,7 @@ from paramserver.wire.security.keys import key_file, old_key_file
 
 log = logging.getLogger(__name__)
 
-#: Files above this size are not sent.
+#: Files above this size are not sent. A folder or pattern that the job names as data counts as one file.
 MAX_FILE_BYTES = 10**7
 _TOO_LARGE_REASON = f"it is larger than {MAX_FILE_BYTES // 10**6} MB"
 
@@ -107,17 +108,40 @@ def _relative_name(folder: Path, path: Path) -> str:
     return path.relative_to(folder).as_posix() if path.is_relative_to(folder) else ""
 
 
+def _matching_names(folder: Path, name: str) -> list[str]:
+    """Return the files and folders of the project that a name or pattern stands for."""
+    name = _relative_name(folder, folder / name)
+    matches = [] if os.path.exists(folder / name) else sorted(glob(name, root_dir=folder, recursive=True))
+    names = [Path(match).as_posix() for match in matches] or [name]
+    return [*filter(is_sendable_path, names)]
+
+
+def _are_too_large(folder: Path, names: list[str]) -> bool:
+    """Return whether files and folders have more than `MAX_FILE_BYTES` in all."""
+    sizes = (file.stat().st_size for name in names for file in _files_at(folder / name))
+    return any(total > MAX_FILE_BYTES for total in accumulate(sizes))
+
+
+def _files_at(path: Path) -> Iterator[Path]:
+    return filter(os.path.isfile, path.rglob("*") if os.path.isdir(path) else [path])
+
+
 def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dict[str, str]]:
     """Return the files to upload, and the reason for excluding each other file or folder."""
-    named = [*filter(is_sendable_path, (_relative_name(folder, folder / name) for name in _data_file_names(job)))]
+    matches = {name: _matching_names(folder, name) for name in _data_file_names(job)}
+    named = [each for names in matches.values() for each in names]
     if job.data.sites or job.privacy is not None:
         return code, dict.fromkeys(named, "a job with sites or privacy never sends data")
+    large: set[str] = set()
+    for name, names in matches.items():
+        if name != job.task.start and _are_too_large(folder, names):
+            large.update(names)
     is_home = Path(os.path.expanduser("~")).resolve().is_relative_to(folder)
     if is_home and job.is_script:
         log.warning("%s is not the folder of one project, so only the script and what it imports are sent", folder)
     # Use the first selection that fits the limits: the whole folder, then only the files that the job names.
     for only in (None, named) if code and not is_home else (named,):
-        reasons = dict(islice(_walk(folder, "", ignored_by_git(folder, only), [], only), 2 * MAX_PROJECT_FILES))
+        reasons = dict(islice(_walk(folder, "", ignored_by_git(folder, only), [], only, large), 2 * MAX_PROJECT_FILES))
         files = code | {name for name, why in reasons.items() if not why}
         sizes = {name: (folder / name).stat().st_size for name in files}
         if (
@@ -156,11 +180,17 @@ def _too_large_message(folder: Path, sizes: dict[str, int]) -> str:
 
 
 def _walk(
-    folder: Path, prefix: str, ignored: set[str] | None, rules: list[IgnoreRule], only: list[str] | None
+    folder: Path,
+    prefix: str,
+    ignored: set[str] | None,
+    rules: list[IgnoreRule],
+    only: list[str] | None,
+    large: set[str],
 ) -> Iterator[tuple[str, str]]:
     """Yield each name under `prefix` with the reason for excluding it, which is empty if the file is uploaded.
 
-    `rules` come from the .gitignore files of the parent folders. They count if `ignored` is None.
+    `rules` come from the .gitignore files of the parent folders. They count if `ignored` is None. `large` has the files
+    and folders of data that is too large as a whole.
     """
     if ignored is None:
         rules = rules + read_rules(folder, prefix)
@@ -173,10 +203,12 @@ def _walk(
             continue
         is_ignored = is_excluded(rules, name, path.is_dir()) if ignored is None else name in ignored
         why = ".gitignore lists it" if is_ignored else _exclusion_reason(path, folder)
+        if not why and name in large:
+            why = _TOO_LARGE_REASON
         if why or not path.is_dir():
             yield name, why
         else:
-            yield from _walk(folder, f"{name}/", ignored, rules, only)
+            yield from _walk(folder, f"{name}/", ignored, rules, only, large)
 
 
 def _exclusion_reason(path: Path, folder: Path) -> str:

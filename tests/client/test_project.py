@@ -48,6 +48,16 @@ def test_secrets_environments_runs_and_large_files_stay(folder: Path, monkeypatc
     assert archive.stayed["big.bin"] == "it is larger than 10 MB"
 
 
+@pytest.mark.parametrize("source", ["day", "day/*.csv"])
+def test_the_parts_of_a_table_are_sent_only_if_they_are_small_together(folder: Path, source: str) -> None:
+    parts = {"day/0.csv", "day/1.csv"}
+    write(folder, dict.fromkeys(parts, "x,y"))
+    job = Job.from_dict({"task": {"use": "mlp"}, "data": {"source": source}}).in_folder(folder)
+    assert sent(job) == parts
+    os.truncate(folder / "day/0.csv", project.MAX_FILE_BYTES)
+    assert sent(job) == set()
+
+
 @pytest.mark.parametrize("has_git", [False, True])
 def test_ignored_files_stay_unless_the_job_imports_them(folder: Path, has_git: bool) -> None:
     if has_git and not shutil.which("git"):

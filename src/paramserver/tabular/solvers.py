@@ -9,18 +9,18 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from paramserver.models.loading.access import ANY_FILE
 from paramserver.tabular.linear_units import LINEAR_MODELS
-from paramserver.tabular.readers.formats import open_source
+from paramserver.tabular.readers.data_profile import DataProfile
 from paramserver.tabular.recipes import DENSE_MODELS, Sections, apply_recipe
 from paramserver.tabular.warm_start import open_start_at
 from paramserver.wire.errors import JobError, ParamserverError
+from paramserver.wire.job.file_names import is_url
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import NEEDED_BY_SEARCH, Job, TrainSection
+from paramserver.wire.job.section import is_custom
 
 #: The learning rate of each optimizer for linear models and for networks. Both assume standardised features, and labels
 #: that are either classes or standardised too.
@@ -29,10 +29,8 @@ NETWORK_RATES = {"sgd": 0.1, "adam": 0.003, "adamw": 0.003, "adagrad": 0.03, "rm
 
 #: Number of rounds that L-BFGS needs to come close to the minimum. Each round is an epoch.
 MIN_LBFGS_ROUNDS = 10
-#: Larger files may not fit in memory, which a full-batch round requires.
-_MAX_IN_MEMORY_BYTES = 1 << 31
-#: Files of sparse data.
-SPARSE_SUFFIXES = frozenset({".svm", ".svmlight", ".libsvm"})
+#: Logistic regression switches to its sparse variant for svmlight files that are larger than this in all.
+_MAX_SPARSE_BYTES = 1 << 31
 
 #: Without early stopping, a network takes about this many steps.
 NETWORK_STEPS = 3000
@@ -58,11 +56,8 @@ _LOCAL_SGD_COMPATIBLE_KEYS = frozenset({"epochs", "steps", "seed", "dtype", "loc
 #: longer without the updates of the others.
 _LOCAL_EXAMPLES = 25_000
 
-#: Rows are counted only in files up to this size. Larger files have enough rows for the usual settings.
-_SMALL_FILE_BYTES = 1 << 24
 
-
-def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, earlier: Job | None) -> str:
+def choose_problem(sections: Sections, use: str, base: Path, profile: DataProfile, earlier: Job | None) -> str:
     """Apply the recipe of a model, choose L-BFGS if it suits, and return the name of the model that is trained.
 
     For the arguments, see `training.settings.defaults.fill_in`.
@@ -73,26 +68,24 @@ def choose_problem(sections: Sections, use: str, base: Path, is_sparse: bool, ea
     """
     data = sections["data"]
     optimizer = sections["optimizer"]
-    is_sparse = is_sparse or not SPARSE_SUFFIXES.isdisjoint(Path(str(data["source"])).suffixes)
-    is_large = is_sparse and _file_size(base / str(data["source"])) > _MAX_IN_MEMORY_BYTES
+    is_large = profile.is_sparse and profile.nbytes > _MAX_SPARSE_BYTES
     if use == "logistic_regression" and (data.get("hash") or is_large):
         # Switch to the sparse variant, which handles any number of features and data that does not fit in memory.
         use = sections["task"]["use"] = "sparse_logistic_regression"
     if sections.get("privacy") is not None and use in _SPARSE_MODEL_RATES:
         raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
-    apply_recipe(sections, use, is_sparse, earlier or _read_warm_start_job(_earlier_model(sections), base))
-    if _uses_lbfgs(use, sections, base):
+    apply_recipe(sections, use, profile.is_sparse, earlier or _read_warm_start_job(_earlier_model(sections), base))
+    if _uses_lbfgs(use, sections):
         optimizer["name"] = "lbfgs"
         if use in LINEAR_MODELS:
             optimizer.setdefault("curvature", True)
     return use
 
 
-def choose_steps(sections: Sections, use: str, rows: int, base: Path) -> None:
+def choose_steps(sections: Sections, use: str, rows: int) -> None:
     """Choose the epochs and the local steps of a built-in model, once its shards and batches are chosen."""
     takes_steps = use in DENSE_MODELS and sections["optimizer"].get("name") != "lbfgs"
     if takes_steps:
-        rows = _count_rows(sections["data"], base) or rows
         _choose_epochs(sections, rows, has_layers=use == "mlp")
     for section, chosen in _local_sgd_settings(use, sections).items():
         sections.setdefault(section, {}).update(chosen)
@@ -124,7 +117,7 @@ def choose_rate(sections: Sections, use: str) -> None:
         optimizer.setdefault("initial_accumulator", 1.0)
 
 
-def _uses_lbfgs(model: str, sections: Sections, base: Path) -> bool:
+def _uses_lbfgs(model: str, sections: Sections) -> bool:
     """Return whether training uses L-BFGS to search for the minimum of the loss.
 
     It does if the user asks for it, and for linear models unless the user's settings imply another method.
@@ -144,9 +137,7 @@ def _uses_lbfgs(model: str, sections: Sections, base: Path) -> bool:
         return False
     keys = (key.split(".") for key in NEEDED_BY_SEARCH)
     settings = {f"{section}.{key}": sections.get(section, {}).get(key) for section, key in keys}
-    if any(value not in (None, NEEDED_BY_SEARCH[key]) for key, value in settings.items()):
-        return False
-    return _file_size(base / str(sections["data"]["source"])) <= _MAX_IN_MEMORY_BYTES
+    return all(value in (None, NEEDED_BY_SEARCH[key]) for key, value in settings.items())
 
 
 def prefers_mini_batches(epochs: Any) -> bool:
@@ -167,32 +158,17 @@ def _read_warm_start_job(start: str, base: Path) -> Job | None:
     return None
 
 
-def _file_size(path: Path) -> int:
-    """Return the number of bytes of a file; 0 if there is none."""
-    with suppress(OSError):
-        return path.expanduser().stat().st_size
-    return 0
-
-
-def count_lines(path: Path) -> int:
-    """Return the number of lines of a small text file; 0 for any other source."""
-    path = path.expanduser()
-    with suppress(OSError):
-        if path.is_file() and path.stat().st_size <= _SMALL_FILE_BYTES:
-            content = path.read_bytes()
-            return 0 if b"\0" in content else content.count(b"\n")
-    return 0
-
-
 def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
     """Choose enough epochs for a model that learns in small steps. Early stopping ends a network when it is trained."""
     train = sections.setdefault("train", {})
     batch = positive_or_zero(sections["data"]["batch_size"])
     if {"epochs", "steps"} & {*train} or sections["data"]["batch_of"] == "shard":
         return
+    # Extra epochs would spend privacy budget, or forget the earlier model.
+    allows_more = sections.get("privacy") is None and not _earlier_model(sections)
     if has_layers and sections.get("stop", {}).get("early_stopping"):
         train["epochs"] = MAX_EPOCHS
-    elif sections["data"].get("sites") and sections.get("privacy") is None and not _earlier_model(sections):
+    elif not rows and allows_more and _has_files_or_sites(sections["data"]):
         # Ask for steps instead of epochs, because only the server will know the total row count.
         train.setdefault("min_steps", NETWORK_STEPS if has_layers else LINEAR_STEPS)
     elif has_layers and rows and batch:
@@ -200,9 +176,7 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
         train["epochs"] = max(min_epochs, min(max_epochs, NETWORK_STEPS * batch // rows))
         if rows <= FEW_ROWS and _is_wide(sections) and sections["optimizer"].get("name", "adam") == "adam":
             sections["optimizer"].setdefault("learning_rate", FEW_ROWS_RATE)
-    elif not has_layers and rows and sections.get("privacy") is None and not _earlier_model(sections):
-        # Private jobs and warm starts get no extra epochs, which would spend privacy budget or forget the earlier
-        # model.
+    elif not has_layers and rows and allows_more:
         train["epochs"] = max(DEFAULT_EPOCH_RANGE[0], LINEAR_STEPS * min(batch or rows, rows) // rows)
 
 
@@ -211,15 +185,9 @@ def _is_wide(sections: Sections) -> bool:
     return isinstance(hidden, list | tuple) and any(positive_or_zero(size) >= WIDE_LAYER_SIZE for size in hidden)
 
 
-def _count_rows(data: Mapping[str, Any], base: Path) -> int:
-    """Return the exact number of rows of a small file; 0 for any other source."""
-    if data.get("sites") or not 0 < _file_size(base / str(data["source"])) <= _SMALL_FILE_BYTES:
-        return 0
-    choice = {key: data[key] for key in ("label", "hash", "features", "ignore", "weight") if key in data}
-    # Ignore errors in the data here; the workers will report them.
-    with suppress(ParamserverError, TypeError):
-        return open_source(str(data["source"]), access=replace(ANY_FILE, base=base), allow_missing=True, **choice).rows
-    return 0
+def _has_files_or_sites(data: Mapping[str, Any]) -> bool:
+    source = str(data["source"])
+    return bool(data.get("sites")) or is_url(source) or not is_custom(source)
 
 
 def _local_sgd_settings(use: str, sections: Sections) -> Sections:

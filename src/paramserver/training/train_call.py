@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -24,6 +23,7 @@ from paramserver.models.loading.model_names import load_model, method_loader
 from paramserver.snapshots.repartition import check_partitionable, with_partitions
 from paramserver.system.cores import usable_cores
 from paramserver.system.temporary import TemporaryFolder
+from paramserver.tabular.readers.data_profile import visible_files
 from paramserver.training.client import Client
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.training.results.result import Result
@@ -77,7 +77,7 @@ def train_locally(
     job = arguments.in_this_process()
     job.check_without_sites("a run on this machine")
     check_model(job, access)
-    if workers is None and (dashboard or needs_workers(job, access.base)):
+    if workers is None and (dashboard or needs_workers(job, access)):
         workers = default_workers(job)
     if not workers:
         if (result := _train_in_process(arguments, job, directory, progress, workers is None)) is not None:
@@ -186,11 +186,12 @@ def default_workers(job: Job) -> int:
     return min(usable_cores(), job.data.shards)
 
 
-def needs_workers(job: Job, base: Path) -> bool:
+def needs_workers(job: Job, access: Access) -> bool:
     """Return whether a job needs worker processes from the start, because of several servers or large data."""
-    path = base / os.path.expanduser(job.data.source)
-    files = path.iterdir() if path.is_dir() else [path]
-    return (
-        job.server.partitions > 1
-        or sum(file.stat().st_size for file in files if file.is_file()) > MAX_IN_PROCESS_DATA_BYTES
-    )
+    return job.server.partitions > 1 or has_large_data(job, access)
+
+
+def has_large_data(job: Job, access: Access) -> bool:
+    """Return whether the training data is too large to be read in the calling process by default."""
+    files = visible_files(job.data.source, access)
+    return files is not None and files.nbytes > MAX_IN_PROCESS_DATA_BYTES

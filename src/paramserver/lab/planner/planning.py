@@ -22,6 +22,7 @@ from paramserver.system.cores import usable_cores
 from paramserver.training.client import Client
 from paramserver.training.settings.defaults import complete
 from paramserver.training.settings.private_calls import refuse_repeats
+from paramserver.training.train_call import has_large_data
 from paramserver.wire.errors import Busy, NotFinite, NotReady, RequestError
 from paramserver.wire.job.schema import Job
 
@@ -132,8 +133,10 @@ def plan(
         counts = _counts_up_to(max_workers)
     else:
         counts = [_count_available_workers(server)]
-    trials = _Trials(job, server, progress)
-    fastest = trials.add(counts[0])
+    # A trial in this process would read all the data.
+    only_on_server = server is not None and has_large_data(job, Access.unrestricted(job.folder))
+    trials = _Trials(job, server, progress, counts[0] if only_on_server else 0)
+    fastest = trials.set_ups[0] if only_on_server else trials.add(counts[0])
     for count in counts[1:]:
         # If more workers do not make a step shorter, even more will not either.
         set_up = trials.add(count)
@@ -141,34 +144,50 @@ def plan(
             break
         fastest = set_up
     for count, recipe in ((0, "twice the batch"), (fastest.workers, "twice the batch"), (fastest.workers, "async")):
+        if only_on_server and not count:
+            continue
         if RECIPES[recipe](with_changes(job, for_workers(job, count))):
             trials.add(count, recipe)
     set_ups = sorted(trials.set_ups, key=lambda each: each.seconds)
-    alone = trials.alone
-    target = f"reach the loss that one process has after {alone.total_steps:,} steps"
-    if len(alone.curve) < alone.total_steps:
-        target += f" (estimated from {len(alone.curve):,} steps)"
-    return Plan(choose(set_ups), set_ups, target, _cpu_contention_warning(alone), server or "")
+    baseline = trials.baseline
+    subject = "the job" if only_on_server else "one process"
+    target = f"reach the loss that {subject} has after {baseline.total_steps:,} steps"
+    if len(baseline.curve) < baseline.total_steps:
+        target += f" (estimated from {len(baseline.curve):,} steps)"
+    warning = "" if only_on_server else _cpu_contention_warning(baseline)
+    return Plan(choose(set_ups), set_ups, target, warning, server or "")
 
 
 class _Trials:
-    """The set-ups that have been tried. The first one is the unchanged job in one process, which sets the target."""
+    """The set-ups that have been tried. The first one sets the target; it has `workers` workers and no recipe."""
 
-    def __init__(self, job: Job, server: str | None, progress: Callable[[str], object]) -> None:
+    def __init__(self, job: Job, server: str | None, progress: Callable[[str], object], workers: int) -> None:
         self._job = job
         self._server = server
         self._progress = progress
-        alone = self.alone = self._run("one process", job, 0, None, BASELINE_TRIAL_S)
-        self._target = target_of(alone.curve)
-        self.set_ups = [SetUp(alone.method, 0, "", {}, alone.total_steps, step_seconds(alone.curve), alone.start_s)]
+        changes = for_workers(job, workers)
+        baseline = self.baseline = self._run(
+            _title(workers), with_changes(job, changes), workers, None, BASELINE_TRIAL_S
+        )
+        self._target = target_of(baseline.curve)
+        self.set_ups = [
+            SetUp(
+                baseline.method,
+                workers,
+                "",
+                changes,
+                baseline.total_steps,
+                step_seconds(baseline.curve),
+                baseline.start_s,
+            )
+        ]
 
     def add(self, workers: int, recipe: str = "") -> SetUp:
         """Try a number of workers with a recipe, and return the set-up."""
         changes = for_workers(self._job, workers)
         if recipe:
             changes = {**changes, **RECIPES[recipe](with_changes(self._job, changes))}
-        noun = "workers" if workers > 1 else "worker"
-        title = f"{workers} {noun}" if workers else "one process"
+        title = _title(workers)
         set_up = SetUp(f"{title}, {recipe}" if recipe else title, workers, recipe, changes)
         try:
             set_up = self._measure(set_up)
@@ -186,7 +205,7 @@ class _Trials:
         target, limit_s = (self._target, TARGET_TRIAL_TIMEOUT_S) if steps is None else (None, SPEED_TRIAL_S)
         trial = self._run(set_up.title, with_changes(self._job, set_up.changes), set_up.workers, target, limit_s)
         if steps is None:
-            steps = self.alone.total_steps * relative_steps(self._target, self.alone.curve, trial.curve)
+            steps = self.baseline.total_steps * relative_steps(self._target, self.baseline.curve, trial.curve)
         start_s = next((each.start_s for each in self.set_ups if each.workers == set_up.workers), trial.start_s)
         return set_up._replace(steps=steps, step_s=step_seconds(trial.curve), start_s=start_s)
 
@@ -199,6 +218,11 @@ class _Trials:
         _count_available_workers(self._server)
         job = with_changes(job, {"stop.max_seconds": SERVER_TRIAL_TIMEOUT_S})
         return run_in_real_time(title, job, target, limit_s, server=self._server)
+
+
+def _title(workers: int) -> str:
+    noun = "workers" if workers > 1 else "worker"
+    return f"{workers} {noun}" if workers else "one process"
 
 
 def _counts_up_to(max_workers: int) -> list[int]:
@@ -219,8 +243,8 @@ def _count_available_workers(server: str) -> int:
     return len(status.workers)
 
 
-def _cpu_contention_warning(alone: Trial) -> str:
-    if alone.running >= MIN_CPU_SHARE:
+def _cpu_contention_warning(baseline: Trial) -> str:
+    if baseline.running >= MIN_CPU_SHARE:
         return ""
-    others = 100 * (1 - alone.running)
+    others = 100 * (1 - baseline.running)
     return f"one process had to wait for a core {others:.0f} % of the time: repeat this when no other program is busy"

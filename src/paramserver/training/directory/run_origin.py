@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.system.new_files import write_text
+from paramserver.tabular.readers.data_profile import DataProfile
 from paramserver.tabular.saved_model import JOB_FILE
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import LENGTH_KEYS, Job
@@ -28,6 +29,8 @@ class RunIdentity(NamedTuple):
     first_length: Mapping[str, float]
     #: The name that the user has given the job on a server; may be empty.
     name: str = ""
+    #: What the first call knew about the data. The run keeps its defaults even if a later call sees more or less.
+    profile: DataProfile = DataProfile()
 
 
 class RunOrigin(NamedTuple):
@@ -76,14 +79,15 @@ def read_origin(run: Path) -> RunOrigin:
     """
     try:
         fields = json.loads((run / ORIGIN_FILE).read_text(encoding="utf-8"))
-        job, objects, length, name = RunIdentity(**fields["identity"])
-        identity = RunIdentity(dict(job), dict(objects), dict(length), str(name))
+        job, objects, length, name, (rows, nbytes, is_sparse) = RunIdentity(**fields["identity"])
+        profile = DataProfile(int(rows), int(nbytes), bool(is_sparse))
+        identity = RunIdentity(dict(job), dict(objects), dict(length), str(name), profile)
         # Accept only the length keys: they are merged into the job even without a valid signature, and other keys could
         # name code.
         if not all(key in LENGTH_KEYS and isinstance(n, int | float) for key, n in identity.first_length.items()):
             raise ValueError("first_length is not a number of epochs or steps")
         return RunOrigin(**fields | {"identity": identity})
-    except (TypeError, KeyError, AttributeError, RecursionError) as error:
+    except (TypeError, KeyError, AttributeError, OverflowError, RecursionError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from None
 
 

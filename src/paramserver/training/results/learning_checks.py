@@ -20,6 +20,7 @@ from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.model import Model, call
 from paramserver.server.engine.stopping import error_feedback_advice
 from paramserver.tabular.linear_units import LINEAR_MODELS
+from paramserver.tabular.readers.data_profile import visible_files
 from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.conversion import have_missing_values
 from paramserver.tabular.shards.scoring import batch_without_labels
@@ -184,15 +185,22 @@ def after_training(
     return {topic: text for topic, text in warnings.items() if text}
 
 
+def _is_cheap_to_open(name: str, access: Access) -> bool:
+    if name.startswith((PREFIX, "builtin:")):
+        return True
+    files = visible_files(name, access)
+    # Large files are not sampled: if they are sorted, a good model predicts the same for all of their first rows.
+    return files is not None and not files.is_large
+
+
 def _sample_predictions(
     job: Job, status: Status, model: Model, theta: Mapping[str, NDArray[Any]], access: Access
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return predictions for evenly spaced training rows, and all labels; both empty if reading would be slow."""
     name = job.data.source
     stats = status.stats
-    is_here = name.startswith((PREFIX, "builtin:")) or (access.base / name).expanduser().exists()
     is_small = 0 < stats.rows * stats.features <= MAX_REREAD_VALUES
-    if job.task.use not in BUILT_IN or job.data.sites or not is_here or not is_small:
+    if job.task.use not in BUILT_IN or job.data.sites or not is_small or not _is_cheap_to_open(name, access):
         return np.empty(0), np.empty(0)
     source = open_data(job, access, stats)
     x, y = source.read(0, source.rows)

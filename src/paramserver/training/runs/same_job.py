@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 
@@ -46,6 +47,9 @@ def open_run(
             raise RequestError(f"{directory.path} has the run of a script: choose another directory")
         if directory.origin is not None:
             before = directory.origin.identity
+            if not directory.has_work:
+                # The first call may have failed because the data was missing.
+                before = before._replace(profile=arguments.profile)
             directory.identity = _identity(arguments, name or before.name, before)
             # A run without a name can get one when it moves to a server.
             if differing := _differences(before._replace(name=before.name or name), directory.identity):
@@ -91,10 +95,12 @@ def numbered_run(first: Path, job: Job, name: str) -> Path:
 def _find_matching_run(paths: Iterable[Path], job: Job, name: str, **settings: Any) -> Path | None:
     """Return the first run that a job can continue. If there is none, log how the job differs from the first run."""
     others = []
+    # Look at the data only once, and only if there is a run.
+    arguments = cache(lambda: Arguments.of_job(job, **settings))
     for path in paths:
         with suppress(OSError, ValueError, RequestError):
             before = read_origin(path).identity
-            if not (differing := _differences(before, _identity(Arguments.of_job(job, **settings), name, before))):
+            if not (differing := _differences(before, _identity(arguments(), name, before))):
                 return path
             others.append((path, "; ".join(differing)))
     if others:
@@ -117,12 +123,13 @@ def is_finished(path: Path, job: Job) -> bool:
 
 
 def _identity(arguments: Arguments, name: str, before: RunIdentity | None = None) -> RunIdentity:
-    """Return the identity of a call. With `before`, the call gets the defaults for the first length of that run."""
+    """Return the identity of a call. With `before`, the call gets the defaults that this run began with."""
     first_length = arguments.length if before is None else before.first_length
-    arguments.use_defaults_for(first_length)
+    profile = arguments.profile if before is None else before.profile
+    arguments.use_defaults_for(first_length, profile)
     objects = {key: [digest] for key, digest in arguments.digests().items()}
     job = with_versions(arguments.in_this_process(), arguments.access)
-    return RunIdentity(job.non_defaults(), objects, first_length, name)
+    return RunIdentity(job.non_defaults(), objects, first_length, name, profile)
 
 
 def _differences(before: RunIdentity, now: RunIdentity) -> list[str]:

@@ -18,18 +18,18 @@ from paramserver.models.examples import Examples
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import with_versions
+from paramserver.tabular.readers.data_profile import DataProfile
 from paramserver.tabular.readers.formats import column_choice
 from paramserver.tabular.readers.memory import open_table, write_table
 from paramserver.tabular.recipes import Sections
 from paramserver.tabular.saved_model import SavedModel, write_theta
-from paramserver.tabular.solvers import count_lines
 from paramserver.tabular.source import Source
 from paramserver.tabular.warm_start import START_FILE
 from paramserver.training.directory.files import DATA_FOLDER
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import TrainedModel, write_saved
 from paramserver.training.settings.custom_code import name_for_remote_workers
-from paramserver.training.settings.defaults import fill_in, fill_in_for_all_modes
+from paramserver.training.settings.defaults import fill_in, fill_in_for_all_modes, profile_of
 from paramserver.training.settings.digests import examples_digest, object_digest, table_digest
 from paramserver.training.settings.framework_names import FAMILIAR_NAMES
 from paramserver.training.settings.given_shards import is_list_of_shards, join_shards, keys_for
@@ -129,38 +129,42 @@ class Arguments:
         if self._shard_sizes:
             self._section("data").update(keys_for(self._shard_sizes, settings))
         x = source[0] if isinstance(source, tuple) and source else source
-        rows = rows_of(x) or count_lines(base / self._section("data")["source"])
+        #: What this call has found out about the data.
+        self.profile = DataProfile(rows_of(x), is_sparse=hasattr(x, "tocsr"))
+        if ("data", "source") not in self._objects:
+            self.profile = profile_of(self._sections, self.access)
         use = self._objects.get(("task", "use"), self._section("task")["use"])
         start = self._objects.get(("task", "start"))
         earlier = start.job if isinstance(start, SavedModel) else None
         fill = fill_in_for_all_modes if for_all_modes else fill_in
-        self._fill_in = partial(
-            fill, model=use, rows=rows, access=self.access, is_sparse=hasattr(x, "tocsr"), earlier=earlier
-        )
+        self._fill_in = partial(fill, model=use, access=self.access, earlier=earlier)
         #: The sections before defaults are filled in.
         self._user_sections = _copy(self._sections)
-        self._fill_in(self._sections)
+        self._fill_in(self._sections, profile=self.profile)
         #: `epochs` or `steps` as given; empty if the call has neither.
         self.length = _length_in(self._user_sections)
-        #: The length that the defaults were chosen for.
-        self._defaults_for = self.length
+        #: The length and the profile that the defaults were chosen for.
+        self._defaults_for = (self.length, self.profile)
 
     @classmethod
     def of_job(cls, job: Job, base: Path | None = None, **settings: Any) -> Self:
         """Return the arguments of a call that gives only a job, and perhaps some settings."""
         return cls(job, dict.fromkeys(("source", "test", "validation")), None, settings, base)
 
-    def use_defaults_for(self, length: Mapping[str, float]) -> None:
-        """Choose defaults, such as the optimizer, as if the call had given `length`. The actual length is unchanged."""
-        if length == self._defaults_for:
+    def use_defaults_for(self, length: Mapping[str, float], profile: DataProfile) -> None:
+        """Choose defaults, such as the optimizer, for another length and profile. The call keeps its own length."""
+        if (length, profile) == self._defaults_for:
             return
+        wanted = _length_in(self._filled_in(self.length, profile))
+        self._sections = self._filled_in(length, profile)
+        _set_length(self._sections, wanted)
+        self._defaults_for = (dict(length), profile)
+
+    def _filled_in(self, length: Mapping[str, float], profile: DataProfile) -> Sections:
         sections = _copy(self._user_sections)
-        wanted = _length_in(self._sections)
         _set_length(sections, length)
-        self._fill_in(sections)
-        _set_length(sections, wanted)
-        self._sections = sections
-        self._defaults_for = dict(length)
+        self._fill_in(sections, profile=profile)
+        return sections
 
     def digests(self) -> dict[str, str]:
         """Return the digest of each object by its key, such as `data.source`.

@@ -22,8 +22,9 @@ from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.tabular import solvers
-from paramserver.tabular.recipes import Sections
-from paramserver.tabular.solvers import count_lines, positive_or_zero
+from paramserver.tabular.readers.data_profile import DataProfile, read_profile
+from paramserver.tabular.recipes import DENSE_MODELS, Sections
+from paramserver.tabular.solvers import positive_or_zero
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.optimizer_section import (
     ADAMW_DECAY,
@@ -65,40 +66,42 @@ def complete(job: Job, access: Access) -> Job:
     if job.data.model_fields_set == {*DataSection.model_fields}:
         return job
     sections = job.model_dump(exclude_unset=True)
-    fill_in(sections, job.task.use, count_lines(access.base / job.data.source), access)
+    fill_in(sections, job.task.use, profile_of(sections, access), access)
     return Job.from_dict(sections).with_all_set()
 
 
+def profile_of(sections: Sections, access: Access) -> DataProfile:
+    """Return the profile of the data that the settings name. Only dense built-in models choose epochs by its rows."""
+    return read_profile(sections["data"], access, needs_rows=sections["task"]["use"] in DENSE_MODELS)
+
+
 def fill_in(
-    sections: Sections, model: Any, rows: int, access: Access, *, is_sparse: bool = False, earlier: Job | None = None
+    sections: Sections, model: Any, profile: DataProfile, access: Access, *, earlier: Job | None = None
 ) -> None:
     """Fill in the keys that the user has not set.
 
     Args:
         sections: the settings of the user.
         model: a name as in `task.use`, a class, or an object.
-        rows: number of rows of the data; 0 if it is not known.
+        profile: what is known about the data.
         access: the code and the data that the job may use.
-        is_sparse: whether the data is a sparse matrix.
         earlier: the job of the model that training starts from, if this model is in memory.
     """
     use = model if isinstance(model, str) and model in BUILT_IN else "own"
     data = sections["data"]
     optimizer = sections.setdefault("optimizer", {})
     data.setdefault("batch_of", "step")
-    # With sites, treat the row count as unknown, because a local file holds at most one site's rows.
-    rows = 0 if data.get("sites") else rows
-    use = solvers.choose_problem(sections, use, access.base, is_sparse, earlier)
+    use = solvers.choose_problem(sections, use, access.base, profile, earlier)
     if optimizer.get("name") == "lbfgs":
         # Every round uses all rows, and training ends at the minimum of the loss.
         data.setdefault("batch_size", 0)
         sections.setdefault("train", {}).setdefault("dtype", "float64")
     custom = _custom_model(model, sections["task"].get("options", {}), access) if use == "own" else None
-    _choose_shards(data, rows, _MIN_MODULE_ROWS if reads_examples(custom) else 1)
+    _choose_shards(data, profile.rows, _MIN_MODULE_ROWS if reads_examples(custom) else 1)
     # Make the batch large enough to give every shard at least one row.
     step_batch_size = max(BATCH_SIZE, positive_or_zero(data["shards"]))
     data.setdefault("batch_size", step_batch_size if data["batch_of"] == "step" else BATCH_SIZE)
-    solvers.choose_steps(sections, use, rows, access.base)
+    solvers.choose_steps(sections, use, profile.rows)
     _choose_optimizer(sections, use, custom)
     _add_averages(optimizer, getattr(custom, "averaged", ()))
 

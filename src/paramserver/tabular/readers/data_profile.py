@@ -1,0 +1,54 @@
+"""What the client finds out about the training data to choose defaults. It reads rows only if the data is small."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import PurePath
+from typing import Any, NamedTuple
+
+from paramserver.models.files.reachability import is_unreachable
+from paramserver.models.loading.access import Access
+from paramserver.tabular.readers.formats import FORMATS, FileSummary, describe_files, open_source
+from paramserver.wire.errors import ParamserverError
+
+#: Larger data is assumed to have a row for each of the default shards.
+_TINY_BYTES = 1 << 20
+
+
+class DataProfile(NamedTuple):
+    """The facts that defaults depend on. They are the same for a file, a folder, a pattern and a URL."""
+
+    #: 0 if the rows were not counted.
+    rows: int = 0
+    #: The size of all files; 0 if there are none on this machine or within its reach.
+    nbytes: int = 0
+    is_sparse: bool = False
+
+
+def visible_files(name: str, access: Access) -> FileSummary | None:
+    """Like `describe_files`, but give up soon on a URL that does not answer."""
+    return None if is_unreachable(name, access) else describe_files(name, access)
+
+
+def read_profile(data: Mapping[str, Any], access: Access, needs_rows: bool) -> DataProfile:
+    """Return the profile of the data that a job names. Errors in the data are left for the workers to report.
+
+    Args:
+        data: the user's settings in the section `data`.
+        access: the code and the data that the job may use.
+        needs_rows: whether to count the rows of all small data, and not only of tiny data.
+    """
+    name = str(data["source"])
+    # With sites, a file on this machine holds at most one site's rows.
+    files = None if data.get("sites") else visible_files(name, access)
+    if files is None:
+        sparse_suffixes = FORMATS["svmlight"][0].split()
+        suffixes = PurePath(name.lower()).suffixes + PurePath(name.lower().partition("?")[0]).suffixes
+        return DataProfile(is_sparse=any(suffix in sparse_suffixes for suffix in suffixes))
+    rows = 0
+    if not files.is_large and (needs_rows or files.nbytes <= _TINY_BYTES):
+        choice = {key: data[key] for key in ("label", "hash", "features", "ignore", "weight") if key in data}
+        with suppress(ParamserverError, TypeError):
+            rows = open_source(name, access=access, allow_missing=True, **choice).rows
+    return DataProfile(rows, files.nbytes, files.format == "svmlight")
