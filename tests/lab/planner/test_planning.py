@@ -120,6 +120,10 @@ def test_the_workers_of_a_server_are_measured_but_no_running_job_is_disturbed(mo
         assert f"Use 2 workers:\n\n    paramserver train JOB.toml --server {cluster.address}" in text
         assert client.status().state == "stopped"
 
+        with monkeypatch.context() as patch:
+            patch.setattr(planning, "has_large_data", lambda *_: True)
+            assert [each.workers for each in ps.plan(long_job(), server=cluster.address).set_ups] == [2, 2, 2]
+
         def submit_theirs(title: str) -> None:
             if title == "2 workers":
                 client.submit(long_job(), name="theirs")

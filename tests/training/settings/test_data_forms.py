@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 from pathlib import Path
 from typing import Any
@@ -74,10 +75,20 @@ def test_a_run_continues_after_its_url_has_stopped_answering_the_client(monkeypa
     longer = ps.train("mlp", "s3://parts", epochs=2, **settings)
     ps.train("mlp", "s3://parts", epochs=1, run="run", **settings)
     answer = threading.Event()
-    monkeypatch.setattr(reachability, "list_data", lambda *_: answer.wait())
+    monkeypatch.setattr(reachability, "_probe", lambda *_: answer.wait())
     monkeypatch.setattr(reachability, "TIMEOUT_S", 0.05)
     try:
         assert completed("mlp", "s3://parts").data.standardize
         assert ps.train("mlp", "s3://parts", epochs=2, run="run", **settings).theta_sha256 == longer.theta_sha256
     finally:
         answer.set()
+
+
+@pytest.mark.long
+def test_an_object_store_that_refuses_connections_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locations, "file_system", fs.FileSystem.from_uri)
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        options = f"scheme=http&region=us-east-1&endpoint_override=127.0.0.1:{closed.getsockname()[1]}"
+        assert not completed("mlp", f"s3://id:secret@bucket/rows.svm?{options}").data.standardize

@@ -112,7 +112,8 @@ def plan(
         workers: the largest number of workers to try on this machine; by default one for each core.
         server: address of a running server. The job trains there for a moment, and the plan compares all workers of the
             server with one process on this machine. Like any job, this replaces the last job of the server: without a
-            state directory, the server then no longer has the parameters of that job.
+            state directory, the server then no longer has the parameters of that job. With more than 100 MB of data,
+            nothing trains on this machine.
         progress: called with the title of the set-up that is tried next.
 
     Raises:

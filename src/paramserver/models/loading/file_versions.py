@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from paramserver.models.files.data_file import DataFile, are_large, spread
 from paramserver.models.files.locations import list_data
+from paramserver.models.files.reachability import is_unreachable
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.imported_files import CodeFile, sources_of
@@ -47,6 +48,8 @@ def with_versions(job: Job, access: Access) -> Job:
     # With `data.sites`, each site has different data, so the data gets no version.
     if not job.data.sites:
         for name in names:
+            if is_unreachable(name, access):
+                continue
             if version := data_version(name, access):
                 versions[name] = version
     return job.model_copy(update={"versions": versions})
