@@ -1,7 +1,7 @@
 """Trains on more data than the workers have memory, in containers that read it from an S3 server.
 
 `make large-data`, or `python -m benchmarks.large_data.containers [--data-mb 4000] [--mini-batches]`. It needs Docker,
-the program `weed` of SeaweedFS, and disk space for five times the data. Four workers train twice, with empty caches.
+the program `weed` of SeaweedFS, and disk space for six times the data. Four workers train twice, with empty caches.
 In the second run, one is killed and not replaced. Exit status 0: the memory limit is enforced, no worker runs out of
 memory, both runs have the same hash, and the model is as good as that of scikit-learn on a sample.
 """
@@ -183,6 +183,8 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     print(environment(), flush=True)
     job = table_job(f"s3://{BUCKET}/train") + f'data.validation = "s3://{BUCKET}/validation"\n'
+    # The names of the folders would become a feature, which scikit-learn does not get.
+    job += 'data.ignore = ["day"]\n'
     if options.mini_batches:
         job += MINI_BATCHES
 

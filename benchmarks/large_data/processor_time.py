@@ -1,6 +1,6 @@
 """Measures the processor time of all workers together, with one worker and with eight.
 
-`python -m benchmarks.large_data.processor_time [--data-mb 600] [--repeats 3]`. The job has eight shards, and every
+`python -m benchmarks.large_data.processor_time [--data-mb 600] [--repeats 5]`. The job has eight shards, and every
 worker begins with an empty cache of its own. A worker starts a new process for each job, which imports the libraries
 again. The same job on a tiny table measures this start-up, which is subtracted. Exit status 0: eight workers need at
 most 1.3 times as much as one.
@@ -71,7 +71,7 @@ def main() -> int:
     """Run the measurements and print them."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--data-mb", type=int, default=600, help="size of the data")
-    parser.add_argument("--repeats", type=int, default=3, help="number of runs for each median")
+    parser.add_argument("--repeats", type=int, default=5, help="number of runs for each median")
     parser.add_argument("--method", choices=METHODS, help="measure only this one; the default job uses L-BFGS")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)

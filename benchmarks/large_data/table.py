@@ -20,7 +20,7 @@ MINI_BATCHES = "data.batch_size = 8192\ntrain.epochs = 1\n"
 
 def table_job(source: str) -> str:
     """Return a job file with default settings, to which lines can be added."""
-    return f'task.use = "logistic_regression"\ndata.source = "{source}"\n'
+    return f'task.use = "logistic_regression"\ndata.source = "{source}"\ndata.label = "y"\n'
 
 
 def write_table(folder: Path, megabytes: float, seed: int = 0, by_day: bool = False) -> None:
