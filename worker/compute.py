@@ -19,8 +19,7 @@ from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.models.loading.error_text import format_exit
 from paramserver.models.loading.file_versions import check_code
 from paramserver.models.loading.model_names import load_model, method_loader
-from paramserver.models.model import Model, curvature, evaluate, has_out_parameter, loss_and_gradient, loss_unit
-from paramserver.models.score_total import ScoreTotal
+from paramserver.models.model import Model, curvature, has_out_parameter, loss_and_gradient, loss_unit
 from paramserver.system.linux.malloc import release_gaps
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError, NotFinite
@@ -33,6 +32,7 @@ from paramserver.worker.arithmetic import describe_platform
 from paramserver.worker.data.job_data import JobData
 from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.first_parameters import first_parameters
+from paramserver.worker.scoring import RowRequest, ScoringPass
 from paramserver.worker.steps.denominators import check_additive, last_denominator
 from paramserver.worker.steps.full_batch import mean_over_blocks
 from paramserver.worker.steps.local_steps import local_steps
@@ -132,6 +132,8 @@ class GradientComputation:
         #: Shard, step and batch from the last call of `keys`, kept for the gradient that is computed next.
         self._batch: tuple[int, int, Batch] | None = None
         self._online: OnlineLearning | None = None
+        #: The scoring passes that wait for embedding rows, by shard.
+        self._scoring: dict[int, ScoringPass] = {}
 
     @cached_property
     def methods(self) -> Methods:
@@ -177,8 +179,8 @@ class GradientComputation:
         return self.data.site_digests
 
     def read_held_out(self, key: HeldOut) -> tuple[str, ...]:
-        """Read the validation or the test data now, to find errors before hours of training. Return notes on them."""
-        return self.data.held_out(key).notes
+        """Read the first part of these data now, to find errors before hours of training. Return notes on it."""
+        return self.data.held_out(key, 0).check()
 
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, Moments | None]:
         """Read a shard and return its statistics and moments. Also load the model, to find its errors early."""
@@ -247,38 +249,36 @@ class GradientComputation:
     def _has_out_parameter(self) -> bool:
         return has_out_parameter(self.model)
 
-    def held_out_keys(self, key: HeldOut) -> dict[str, Keys]:
-        """Return the keys of the rows that the validation or the test data needs, by table."""
-        if reads_examples(self.model):
-            return self.model.all_keys()
-        return keys_of(self.model, self.tables, self.data.held_out(key))
+    def divides_validation(self) -> bool:
+        """Return whether the validation data has a part for each shard."""
+        return self.data.divides_validation
 
-    def scores(self, theta: dict[str, Array], key: HeldOut = "validation") -> bytes:
-        """Score θ on the validation or the test data. Return serialised `Scores`; at a site, they hold only sums.
+    def score(self, theta: dict[str, Array], key: HeldOut, shard: int, block: int | None) -> RowRequest | pb.Scores:
+        """Score θ on a shard's part of the validation or the test data.
+
+        Begin with `block` None. Answer a `RowRequest` with another call, with its block and with its rows in θ. A
+        process that was restarted in between begins again at block 0.
 
         Raises:
             ModelError: if the model fails.
         """
-        if self.online_learning() is not None:
-            theta = theta | {name: theta[name][..., : table.dim - table.memory] for name, table in self.tables.items()}
-        batch = self.data.held_out(key)
-        try:
-            loss, scores = evaluate(self.model, theta, batch)
-        except ModelError as error:
-            raise type(error)(f"{key} data: {error}") from error
-        message = pb.Scores()
-        if self.job.data.sites:
-            total = ScoreTotal()
-            total.add(loss, scores, batch)
-            getattr(message, key).CopyFrom(total.sums())
+        scoring = self._scoring.pop(shard, None)
+        if scoring is not None and scoring.block == block:
+            if self.online_learning() is not None:
+                rows = {name: theta[name][..., : table.dim - table.memory] for name, table in self.tables.items()}
+                theta = theta | rows
+            outcome = scoring.advance(theta, has_rows=True)
         else:
-            message.loss = loss
-            message.metrics.extend(pb.Metric(name=name, value=value) for name, value in scores.items())
-        return message.SerializeToString()
+            scoring = ScoringPass(self.model, self.tables, self.data, key, shard)
+            outcome = scoring.advance(theta, has_rows=False)
+        if isinstance(outcome, RowRequest):
+            self._scoring[shard] = scoring
+        return outcome
 
     def forget(self, shard: int) -> None:
         """Free the memory of a reassigned shard. The shard is read again if needed."""
         self.data.forget(shard)
+        self._scoring.pop(shard, None)
         if self._online is not None:
             self._online.forget(shard)
 

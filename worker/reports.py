@@ -16,6 +16,7 @@ from paramserver.worker.exchange.exchange import Exchange
 from paramserver.worker.exchange.initial import send_initial
 from paramserver.worker.exchange.servers import Servers
 from paramserver.worker.runner import Runner, Stopwatch
+from paramserver.worker.scoring import RowRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +34,12 @@ class Reporter:
         """Compute and send what each assignment asks for, at this version of θ."""
         self.runner.place([assignment.shard for assignment in assignments])
         await self._send_statistics([each for each in assignments if each.kind == pb.Assignment.KIND_STATISTICS])
+        if validations := [each for each in assignments if each.kind == pb.Assignment.KIND_VALIDATION]:
+            await self._send_scores(validations, version)
         for assignment in assignments:
-            if assignment.kind == pb.Assignment.KIND_VALIDATION:
-                await self._send_scores(assignment, version)
-            elif assignment.kind == pb.Assignment.KIND_INITIAL:
+            if assignment.kind == pb.Assignment.KIND_INITIAL:
                 await self._send_first_parameters(assignment)
-            elif assignment.kind != pb.Assignment.KIND_STATISTICS:
+            elif assignment.kind not in (pb.Assignment.KIND_STATISTICS, pb.Assignment.KIND_VALIDATION):
                 raise ProtocolError(f"the server assigned work of an unknown kind {assignment.kind}")
 
     async def _send_statistics(self, assignments: Sequence[pb.Assignment]) -> None:
@@ -54,26 +55,46 @@ class Reporter:
             await self.servers.send(pb.TrainRequest(shard_stats=stats), flat)
 
     async def _send_first_parameters(self, assignment: pb.Assignment) -> None:
-        arrays = await self.runner.in_thread(self.computation.initial, assignment.shard)
-        await send_initial(self.servers, assignment, self.computation.job, self.computation.tables, arrays)
+        computation = self.computation
+        arrays, is_divided = await self.runner.in_thread(
+            lambda: (computation.initial(assignment.shard), computation.divides_validation())
+        )
+        await send_initial(self.servers, assignment, computation.job, computation.tables, arrays, is_divided)
         del arrays
         release_free_memory()
 
-    async def _send_scores(self, assignment: pb.Assignment, version: int) -> None:
+    async def _send_scores(self, assignments: Sequence[pb.Assignment], version: int) -> None:
+        messages = {
+            each.shard: pb.Scores(shard=each.shard, term=each.term, step=each.step, version=version)
+            for each in assignments
+        }
+        for split in scored_splits(self.computation.job):
+            for shard, scores in (await self._score(assignments, split)).items():
+                messages[shard].MergeFrom(scores)
+        await send_warnings(self.servers)
+        for message in messages.values():
+            await self.servers.send(pb.TrainRequest(scores=message))
+
+    async def _score(self, assignments: Sequence[pb.Assignment], split: HeldOut) -> dict[int, pb.Scores]:
+        """Score θ for several shards at the same time, and pull the embedding rows that each block needs."""
         if self.exchange is None:
             raise ProtocolError("the server assigned a validation without parameters")
-        scores = pb.Scores(shard=assignment.shard, term=assignment.term, step=assignment.step)
-        for split in scored_splits(self.computation.job):
-            theta = self.exchange.theta
-            if self.exchange.tables:
-                keys = await self.runner.in_thread(self.computation.held_out_keys, split)
-                theta, _ = await self.exchange.with_rows(assignment, keys)
-            with self.stopwatch:
-                serialised = await self.runner.in_thread(self.computation.scores, theta, split)
-            scores.MergeFromString(serialised)
-        await send_warnings(self.servers)
-        scores.version = version
-        await self.servers.send(pb.TrainRequest(scores=scores))
+        scores: dict[int, pb.Scores] = {}
+        thetas = {each.shard: self.exchange.theta for each in assignments}
+        blocks: dict[int, int] = {}
+        while remaining := [each for each in assignments if each.shard not in scores]:
+            calls = [
+                self.runner.in_thread(self.computation.score, theta, split, shard, blocks.get(shard))
+                for shard, theta in thetas.items()
+            ]
+            thetas = {}
+            for assignment, outcome in zip(remaining, await self.stopwatch.gather(calls), strict=True):
+                if isinstance(outcome, RowRequest):
+                    blocks[assignment.shard] = outcome.block
+                    thetas[assignment.shard], _ = await self.exchange.with_rows(assignment, outcome.keys)
+                else:
+                    scores[assignment.shard] = outcome
+        return scores
 
 
 def scored_splits(job: Job) -> list[HeldOut]:

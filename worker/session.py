@@ -242,7 +242,8 @@ class WorkerSession:
         The server always assigns a worker's slowest shards, so a shard that seems further behind has been reassigned.
         """
         self._last_steps |= {assignment.shard: assignment.step for assignment in work.assignments}
-        slowest = min((assignment.step for assignment in work.assignments), default=0)
+        # Validations are the exception: they are also assigned for shards that are ahead.
+        slowest = min((each.step for each in work.assignments if each.kind != pb.Assignment.KIND_VALIDATION), default=0)
         for shard in [shard for shard, step in self._last_steps.items() if step + 1 < slowest]:
             del self._last_steps[shard]
             self._job_computation.forget(shard)

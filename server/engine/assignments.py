@@ -18,7 +18,7 @@ def next_work(engine: TrainingView, name: str, now: float) -> list[Assignment]:
     """Return a worker's next assignments, apart from scoring; empty if it has to wait."""
     shards = engine.leases.shards
     worker = engine.leases.workers[name]
-    available = _available_shards(engine, name, now)
+    available = available_shards(engine, name, now)
     if engine.phase == "train":
         return _next_steps(engine, worker, available)
     if engine.phase == "statistics":
@@ -30,7 +30,7 @@ def next_work(engine: TrainingView, name: str, now: float) -> list[Assignment]:
     return [Assignment(Kind.INITIAL, shard, shards[shard].term, 0)]
 
 
-def _available_shards(engine: TrainingView, name: str, now: float) -> Collection[int]:
+def available_shards(engine: TrainingView, name: str, now: float) -> Collection[int]:
     """Return a worker's shards, without those that it should leave unread for workers that are about to join."""
     leases = engine.leases
     held = leases.workers[name].shards
@@ -47,7 +47,7 @@ def _available_shards(engine: TrainingView, name: str, now: float) -> Collection
 
 
 def _next_steps(engine: TrainingView, worker: WorkerState, available: Collection[int]) -> list[Assignment]:
-    if engine.is_finishing or engine.sites_are_scoring:
+    if engine.is_finishing or engine.is_paused_for_scores:
         return []
     shards, clocks = engine.leases.shards, engine.clocks
     ready = []

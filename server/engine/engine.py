@@ -186,7 +186,7 @@ class Engine:
         # The barrier is consulted here: `next_work` calls `policy.may_start` for each of the worker's shards.
         # In sync that function is `Barrier.may_start`; in ssp it checks the staleness bound.
         work = assignments.next_work(self, name, now)
-        self._scorer.add_assignment(self, worker, work)
+        self._scorer.add_assignments(self, name, work, now)
         if not work:
             # Block the worker by leaving its pull unanswered. `_give_work` retries after later events.
             return
@@ -200,8 +200,8 @@ class Engine:
         may_trade = self.policy.allows_sums and self.phase != "initialise" and not isinstance(event, ev.Joined)
         leases_changed = self._balance.redistribute(may_trade, effects, now)
         affects_all = leases_changed or self.slowest_clock != previous_slowest or self.policy.compares_all
-        if self.job.data.sites:
-            scoring_changed, verdict = self._scorer.advance_sites(self, effects, now)
+        if self.validation.adds_sums:
+            scoring_changed, verdict = self._scorer.advance_round(self, effects, now)
             self._end_if(verdict, effects, now)
             affects_all = affects_all or scoring_changed
         if isinstance(event, _AFFECTS_ONLY_SENDER) and not affects_all:
@@ -251,9 +251,7 @@ class Engine:
                 elif isinstance(event, ev.StatsReceived) and self.phase == "statistics":
                     self._on_statistics(event, effects, now)
                 elif isinstance(event, ev.Initialised) and self.phase == "initialise":
-                    self._begin_phase("train")
-                    self.train_started = now
-                    self.leases.start_training(now)
+                    self._on_initialised(event, now)
             case ev.Scored(worker, shard, term, step):
                 if self.check(worker, shard, term, step) is None:
                     self._end_if(self._scorer.on_scores(self, event, effects, now), effects, now)
@@ -362,6 +360,12 @@ class Engine:
             self._balance.choose_fastest_link(effects, now)
             effects.append(ev.CombineStats())
 
+    def _on_initialised(self, event: ev.Initialised, now: float) -> None:
+        self._begin_phase("train")
+        self.train_started = now
+        self.leases.start_training(now)
+        self.validation.is_divided = event.divides_validation and not self.job.data.sites
+
     def _begin_phase(self, phase: str) -> None:
         self.phase = phase
         self.deadlines.reset(self.workers.values())
@@ -428,9 +432,9 @@ class Engine:
         return self.phase == "train" and bool(self.reason)
 
     @property
-    def sites_are_scoring(self) -> bool:
-        """Whether training pauses until all sites have scored θ."""
-        return self._scorer.site_scoring is not None
+    def is_paused_for_scores(self) -> bool:
+        """Whether training pauses until θ is scored on all parts of the data."""
+        return self._scorer.round is not None
 
     @property
     def validation(self) -> Validation:
@@ -448,7 +452,7 @@ class Engine:
 
     def late_shards(self) -> list[int]:
         """Return the shards that hold the job up."""
-        if self.sites_are_scoring or self.is_finishing:
+        if self.is_paused_for_scores or self.is_finishing:
             return self._scorer.late_shards()
         return waiting.late_shards(self.phase, self.shards, self.clocks)
 
@@ -487,6 +491,7 @@ class Engine:
             flat_losses=self._stop_rule.flat_losses,
             small_gradients=self._stop_rule.small_gradients,
             validation=self.validation.state,
+            divides_validation=self.validation.is_divided,
             sites=self.sites.chosen,
         )
 
@@ -512,6 +517,7 @@ class Engine:
         engine.steps_per_epoch = steps_per_epoch(job, [shard.rows for shard in state.shards])
         engine.total_epochs = total_epochs(job, [shard.rows for shard in state.shards])
         engine._scorer = Scorer(Validation(job, engine.steps_per_epoch, state.validation, engine.total_epochs))
+        engine.validation.is_divided = state.divides_validation
         engine.sites = Sites(job, engine.leases, state.sites)
         engine.train_started = now - state.elapsed_s
         engine.ended_at = now if engine.ended else math.nan

@@ -179,6 +179,8 @@ class Initialised(NamedTuple):
     worker: str
     shard: int
     term: int
+    #: Whether the validation data has a part for each shard.
+    divides_validation: bool = False
 
 
 class Scored(NamedTuple):
@@ -193,7 +195,7 @@ class Scored(NamedTuple):
     loss: float
     #: Other scores by name.
     metrics: tuple[tuple[str, float], ...] = ()
-    #: A site sends `validation` and `test` instead of `loss` and `metrics`.
+    #: For a site or a part of the data, `validation` and `test` replace `loss` and `metrics`.
     validation: ScoreSums | None = None
     test: ScoreSums | None = None
 

@@ -31,6 +31,10 @@ class SupervisionView(Protocol):
     def is_finishing(self) -> bool:
         """Whether training is over, and the job ends once the last θ is validated."""
 
+    @property
+    def is_paused_for_scores(self) -> bool:
+        """Whether training pauses until θ is scored on all parts of the data."""
+
     def late_shards(self) -> list[int]:
         """Return the shards that hold the job up."""
 
@@ -47,7 +51,3 @@ class TrainingView(SupervisionView, Protocol):
     cause: Cause
     train_started: float
     names_workers: bool
-
-    @property
-    def sites_are_scoring(self) -> bool:
-        """Whether training pauses until all sites have scored θ."""

@@ -91,7 +91,7 @@ class Partition:
         if not isinstance(outcome, Store):
             return outcome
         self.store = outcome
-        return ev.Initialised(session.name, initial.shard, initial.term)
+        return ev.Initialised(session.name, initial.shard, initial.term, initial.divides_validation)
 
     def hold(self, received: Received) -> None:
         """Keep a gradient until an update names it. It replaces an earlier one of the same shards."""

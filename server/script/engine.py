@@ -66,8 +66,9 @@ class ScriptEngine:
 
     #: A placeholder, because only the script knows how many steps it will take.
     total_steps = MAX_STEPS
-    #: The job never waits for a last validation, because a script validates its model itself.
+    #: The job never waits for a validation, because a script validates its model itself.
     is_finishing = False
+    is_paused_for_scores = False
 
     def __init__(self, job: Job, term: int, round: int, now: float) -> None:
         self.job = job

@@ -27,6 +27,7 @@ from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.partitions import partition_of
+from paramserver.worker.scoring import RowRequest
 from tests.support.oracles.tree_order import tree_sum
 
 CHAIN = 4
@@ -197,9 +198,8 @@ class GradientComputation:
         """Return the key of a gradient, and that of the shard's last one."""
         return {"rows": key_of(self.shape, shard, np.array([step, max(step - 1, 0)]))}
 
-    def held_out_keys(self, _key: HeldOut) -> dict[str, Keys]:
-        """Return the keys of the first shard."""
-        return {"rows": key_of(self.shape, 0, np.arange(self.shape.steps))}
+    def divides_validation(self) -> bool:
+        return bool(options_of(self.job).get("divided"))
 
     def site_digests(self) -> tuple[str, str]:
         """Return digests that put the sites in the order of their numbers."""
@@ -214,11 +214,15 @@ class GradientComputation:
     def shard_stats(self, shard: int) -> tuple[pb.ShardStats, None]:
         return pb.ShardStats(shard=shard, rows=rows(shard, self.site), features=2, classes=3), None
 
-    def scores(self, theta: dict[str, Array], key: HeldOut) -> bytes:
-        """Score θ without real data. Site i has one row, whose loss is higher by 2 ** i."""
+    def score(self, theta: dict[str, Array], key: HeldOut, shard: int, block: int | None) -> RowRequest | pb.Scores:
+        """Score θ without real data. Site or part i has one row, whose loss is higher by 2 ** i."""
+        if self.tables and block is None:
+            return RowRequest(0, {"rows": key_of(self.shape, 0, np.arange(self.shape.steps))})
         loss = validation_loss(self.shape, self.shape.cut(self.shape.flat(theta)))
-        sums = pb.ScoreSums(weight=1, denominator=1, loss=loss + 2**self.site)
-        return (pb.Scores(**{key: sums}) if self.job.data.sites else pb.Scores(loss=loss)).SerializeToString()
+        if not self.job.data.sites and not self.divides_validation():
+            return pb.Scores(loss=loss)
+        part = self.site if self.job.data.sites else shard
+        return pb.Scores(**{key: pb.ScoreSums(weight=1, denominator=1, loss=loss + 2**part)})
 
     def initial(self, shard: int) -> dict[str, Array]:
         assert shard == 0

@@ -394,21 +394,24 @@ class Oracle:
         if not set.intersection(*(origins for _, origins in found)):
             raise self._broken(f"parts of the best version {best} are kept that were never one: {found}")
 
-    def validated_by_sites(
-        self, validations: Sequence[tuple[int, float]], best: int, kept: Sequence[Array], test_loss: float
+    def validated_in_parts(
+        self, validations: Sequence[tuple[int, float]], best: int, kept: Sequence[Array], test_loss: float | None
     ) -> None:
-        """Check that in each validation all sites scored the same θ, and that the result is the best of these."""
-        sites, versions = self.job.data.sites, [version for version, _ in validations]
-        # What the sites add to the loss, if no more of them are away than backup workers allow.
-        counts = range(sites - self._most_backups, sites + 1)
-        extras = [sum(some) / n for n in counts for some in combinations([2**site for site in range(sites)], n)]
+        """Check that in each validation all parts scored the same θ, and that the result is the best of these."""
+        parts = self.job.data.sites or self.job.data.shards
+        versions = [version for version, _ in validations]
+        backups = self._most_backups if self.job.data.sites else 0
+        # What the parts add to the loss, if no more sites are away than backup workers allow.
+        counts = range(parts - backups, parts + 1)
+        extras = [sum(some) / n for n in counts for some in combinations([2**part for part in range(parts)], n)]
         losses = {v: validation_loss(self.shape, [part.thetas[v] for part in self.parts]) for v in (*versions, best)}
-        for version, loss in (*validations, (best, test_loss)):
+        tests = [] if test_loss is None else [(best, test_loss)]
+        for version, loss in (*validations, *tests):
             if not any(math.isclose(loss, losses[version] + extra) for extra in extras):
-                raise self._broken(f"version {version} has the loss {losses[version]}, and the sites found {loss}")
+                raise self._broken(f"version {version} has the loss {losses[version]}, and the workers found {loss}")
         if versions[-1] != self.parts[0].version or (self.undisturbed and len(versions) != self.shape.steps):
             raise self._broken(f"the versions {versions} were validated, of {self.parts[0].version}")
-        if not self._most_backups and best != min(versions, key=losses.__getitem__):
+        if not backups and best != min(versions, key=losses.__getitem__):
             raise self._broken(f"version {best} is taken for the best of {losses}")
         if any(theta.tobytes() != part.thetas[best].tobytes() for part, theta in zip(self.parts, kept, strict=True)):
             raise self._broken(f"version {best} is the best, and another θ is kept")

@@ -75,6 +75,8 @@ class Focus:
     asks: float = 0.25
     #: How often jobs have validation data.
     validates: float = 0.3
+    #: How often validation data is divided among the workers, if there are no sites.
+    divides: float = 0.4
     #: How often jobs have a table.
     has_rows: float = 0.4
     #: How often a worker sends all its gradients in one message, as it does after short steps.
@@ -263,11 +265,18 @@ def draw_job(
     held_out = {"validation": "ledger" if validates else "", "test": "ledger" if sites and validates else ""}
     # Tables allow neither.
     has_rows = aside.random() < focus.has_rows and durability != "log" and not train["refuse_norm"]
+    is_divided = validates and not sites and aside.random() < focus.divides
     return Job.from_dict(
         {
             "task": {
                 "use": "ledger",
-                "options": {"number": number, "steps": steps, "in_one": rng.random() < 0.3, "rows": has_rows},
+                "options": {
+                    "number": number,
+                    "steps": steps,
+                    "in_one": rng.random() < 0.3,
+                    "rows": has_rows,
+                    "divided": is_divided,
+                },
             },
             "data": {"source": "ledger", "sites": sites, "shards": shards * (sites or 1), **held_out},
             "train": train,

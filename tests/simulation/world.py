@@ -654,7 +654,9 @@ class World:
             raise Violation(f"{len(kept)} of {len(stores)} servers keep the best θ")
         best = run.engine.validation.state.best_version
         if run.job.data.sites:
-            oracle.validated_by_sites(validations, best, kept, run.engine.test_scores["loss"])
+            oracle.validated_in_parts(validations, best, kept, run.engine.test_scores["loss"])
+        elif run.job.task.options["divided"]:
+            oracle.validated_in_parts(validations, best, kept, None)
         else:
             oracle.validated(validations, best, kept)
 

@@ -17,6 +17,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.worker.data.batch_order import BatchOrder
+from paramserver.worker.data.held_out import HeldOutSource
 from paramserver.worker.data.row_digests import Digests
 
 
@@ -55,8 +56,8 @@ class Dataset(Protocol[S]):
     def prepare(self, shard: S, stats: pb.DatasetStats, moments: Moments | None) -> None:
         """Apply the dataset statistics to a shard. Must be called once, before its first batch."""
 
-    def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> Batch:
-        """Return `data.validation` or `data.test` as one batch."""
+    def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> HeldOutSource:
+        """Find `data.validation` or `data.test`."""
 
     def initial_parameters(self, rng: np.random.Generator, batch: Batch, stats: pb.DatasetStats) -> Params:
         """Return the model's initial parameters, or raise a `ModelError` if it cannot learn from these data."""

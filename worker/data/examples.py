@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -20,11 +21,14 @@ from paramserver.wire.job.privacy import REPEATED_ROWS
 from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.worker.data.batch_order import BatchOrder, batches_of, select_shard_rows, split_rows
+from paramserver.worker.data.held_out import BlockReader, rows_of_part
 from paramserver.worker.data.row_digests import Digests, digests_of_examples
 from paramserver.worker.data.row_sketch import sketch_of_examples, values_of
 
 #: Keys of the section `data` that choose or change columns. If any is set, the data is treated as a table.
 _TABLE_KEYS = ("label", "standardize", "hash", "features", "ignore", "categories", "weight")
+#: Validation data with this many examples is divided among the workers.
+MANY_EXAMPLES = 20_000
 
 
 class ExampleShard:
@@ -48,6 +52,29 @@ class ExampleShard:
 
     def check_unchanged(self) -> None:
         """Do nothing: examples read their own files, so changes are not detected."""
+
+
+@dataclass(frozen=True)
+class HeldOutExamples:
+    """The `rows` of some examples that are validation or test data, see `HeldOutSource`."""
+
+    job: Job
+    examples: Examples
+    rows: NDArray[np.int64]
+
+    @property
+    def is_large(self) -> bool:
+        """Whether there are at least `MANY_EXAMPLES`."""
+        return len(self.rows) >= MANY_EXAMPLES
+
+    def open_part(self, part: int, parts: int) -> BlockReader:
+        """Choose the examples of a part. They are one batch of indices, which the model reads in blocks."""
+        return partial(self._blocks, self.rows[rows_of_part(len(self.rows), part, parts)])
+
+    def _blocks(self, rows: NDArray[np.int64]) -> Generator[Batch, None, tuple[str, ...]]:
+        if len(rows):
+            yield batch_of(self.examples, rows, self.job)
+        return ()
 
 
 @dataclass(frozen=True)
@@ -83,16 +110,16 @@ class ExampleDataset:
         batches = batches_of(self.job.data, shard.number, shard.rows, stats.rows or len(self.examples))
         shard.order = BatchOrder(self.job.train.seed, shard.number, batches)
 
-    def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> Batch:  # noqa: ARG002
-        """Return `data.validation` or `data.test` as one batch."""
+    def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> HeldOutExamples:  # noqa: ARG002
+        """Open `data.validation` or `data.test`."""
         job = self.job
         if job.data.share_of(key):
-            return batch_of(self.examples, split_rows(job.data, job.train.seed, len(self.examples))[key], job)
+            return HeldOutExamples(job, self.examples, split_rows(job.data, job.train.seed, len(self.examples))[key])
         name = job.data.file_of(key)
         batch = all_examples(job, name, self.model, self.access)
         assert batch.examples is not None
         _check_classes(batch.examples, stats, name)
-        return batch
+        return HeldOutExamples(job, batch.examples, batch.x)
 
     def initial_parameters(self, rng: np.random.Generator, batch: Batch, stats: pb.DatasetStats) -> Params:  # noqa: ARG002
         """Return the model's initial parameters."""

@@ -15,7 +15,9 @@ import numpy as np
 
 from paramserver.models.batches import Batch
 from paramserver.models.built_in import OPEN_EARLIER_MODEL, TABLE_DATASET
+from paramserver.models.files.locations import list_data
 from paramserver.models.framework_model import reads_examples
+from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.file_versions import (
     check_data,
@@ -24,7 +26,7 @@ from paramserver.models.loading.file_versions import (
     data_version,
     needs_sketch,
 )
-from paramserver.models.model import Model
+from paramserver.models.model import Model, has_custom_scores
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, JobError, ModelError
 from paramserver.wire.job.length import StepSchedule
@@ -32,6 +34,7 @@ from paramserver.wire.job.schema import HELD_OUT, HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.worker.data.dataset import Dataset, EarlierModel, OpenShard
 from paramserver.worker.data.examples import ExampleDataset, open_examples
+from paramserver.worker.data.held_out import HeldOutPart, HeldOutSource
 from paramserver.worker.data.row_digests import Digests
 
 #: The duplicate check samples this many times √n of n rows. If every row occurs twice, it finds about 200 pairs.
@@ -62,7 +65,8 @@ class JobData:
         self._version = ""
         #: The `SiteDigests.exact` that this worker has reported from another process, if any.
         self.site_digest = ""
-        self._held_out: dict[HeldOut, Batch] = {}
+        self._held_out: dict[HeldOut, HeldOutSource] = {}
+        self._parts: dict[tuple[HeldOut, int], HeldOutPart] = {}
 
     @cached_property
     def dataset(self) -> Dataset[Any]:
@@ -154,8 +158,27 @@ class JobData:
         shard_data = self.shard(shard)
         return shard_data.batch_of(shard_data.order.rows_of(step), step)
 
-    def held_out(self, key: HeldOut) -> Batch:
-        """Return the validation or the test data, which are read when they are first needed."""
+    @cached_property
+    def divides_validation(self) -> bool:
+        """Whether the validation data has a part for each shard. This depends only on the job and the data."""
+        data = self.job.data
+        name = data.file_of("validation")
+        if not name or data.sites or data.shards == 1 or has_custom_scores(self._model()):
+            return False
+        if not self._held_out_source("validation").is_large:
+            return False
+        # A function may order its rows differently in each process, and the parts would then overlap.
+        return name.startswith(("builtin:", session_objects.PREFIX)) or bool(list_data(name, self._access))
+
+    def held_out(self, key: HeldOut, shard: int) -> HeldOutPart:
+        """Return the validation or test rows that the holder of a shard scores. They are read when first needed."""
+        parts = self.job.data.shards if self.divides_validation else 1
+        part = shard if self.divides_validation else 0
+        if (key, part) not in self._parts:
+            self._parts[key, part] = HeldOutPart(self._held_out_source(key).open_part(part, parts), parts)
+        return self._parts[key, part]
+
+    def _held_out_source(self, key: HeldOut) -> HeldOutSource:
         assert self._is_prepared
         if key not in self._held_out:
             check_data(self.job, self.job.data.file_of(key), self._access)
@@ -177,8 +200,9 @@ class JobData:
         return shard in self._shards
 
     def forget(self, shard: int) -> None:
-        """Free the memory of a shard; it is read again if needed."""
+        """Free the memory of a shard and of its validation rows; they are read again if needed."""
         self._shards.pop(shard, None)
+        self._parts.pop(("validation", shard), None)
 
 
 def _check_delta(delta: float, rows: int) -> None:

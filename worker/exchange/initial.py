@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 
 import numpy as np
 
@@ -16,7 +17,12 @@ from paramserver.worker.exchange.servers import Servers
 
 
 async def send_initial(
-    servers: Servers, assignment: pb.Assignment, job: Job, tables: Mapping[str, Table], arrays: dict[str, Array]
+    servers: Servers,
+    assignment: pb.Assignment,
+    job: Job,
+    tables: Mapping[str, Table],
+    arrays: dict[str, Array],
+    divides_validation: bool = False,
 ) -> None:
     """Send the initial θ. `arrays` has its tensors, and the keys and rows of tables that do not start empty."""
     rows = [
@@ -25,15 +31,16 @@ async def send_initial(
         if keys in arrays
     ]
     layout = Layout.of(arrays, job.train.dtype)
+    header = partial(pb.Initial, shard=assignment.shard, term=assignment.term, divides_validation=divides_validation)
     first, *others = zip(servers, partition_layouts(layout, job), _count_rows(rows, len(servers)), strict=True)
     for server, part, count in (*others, first):
         for start, chunk in chunks_of(arrays, part, server.welcome.chunk_bytes):
-            message = pb.Initial(shard=assignment.shard, term=assignment.term, offset=start)
+            message = header(offset=start)
             if start == 0:
                 message.MergeFrom(pb.Initial(tensors=layout.to_proto(), tables=tables_to_proto(tables), rows=count))
             await server.stream.send(pb.TrainRequest(initial=message), chunk)
     for number, table in enumerate(rows):
-        await _send_rows(servers, pb.Initial(shard=assignment.shard, term=assignment.term, table=number), table)
+        await _send_rows(servers, header(table=number), table)
 
 
 def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> Iterator[Chunk]:

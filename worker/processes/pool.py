@@ -32,6 +32,7 @@ from paramserver.worker.compute import Gradient, GradientComputation
 from paramserver.worker.data.row_digests import Digests
 from paramserver.worker.processes.calls import Call, Reply, Setup, dumps
 from paramserver.worker.runner import Runner
+from paramserver.worker.scoring import RowRequest
 
 _RESTART_POLL_INTERVAL_S = 0.02
 
@@ -111,10 +112,7 @@ class ComputingProcess(Supervised):
         dead = self.process
         while self.process is dead:
             if not supervisor.keep_running(self):
-                raise ModelError(
-                    f"{self.exit_reason()} at {label}, and has had all its {MAX_RESTARTS} restarts. The model or the "
-                    "data probably kills the process, for example because memory runs out or a C library crashes"
-                )
+                raise _restart_limit_error(f"{self.exit_reason()} at {label}")
             time.sleep(_RESTART_POLL_INTERVAL_S)
 
     def stop(self) -> None:
@@ -122,6 +120,13 @@ class ComputingProcess(Supervised):
         self.process.kill()
         self.process.wait()
         self._connection.close()
+
+
+def _restart_limit_error(death: str) -> ModelError:
+    return ModelError(
+        f"{death}, and has had all its {MAX_RESTARTS} restarts. The model or the data probably kills the process, for "
+        "example because memory runs out or a C library crashes"
+    )
 
 
 class ProcessRunner(Runner):
@@ -184,6 +189,8 @@ class _RemoteComputation(GradientComputation):
         super().__init__(job, setup.access)
         self._runner = runner
         self._setup = setup
+        #: How often the current scoring pass of each shard has lost its process.
+        self._scoring_restarts: dict[int, int] = {}
 
     def call(self, shard: int, label: str, method: str, *arguments: Any) -> Any:
         child = self._runner.placed.get(shard, self._runner.children[0])
@@ -218,11 +225,19 @@ class _RemoteComputation(GradientComputation):
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         return dict(self.call(shard, f"step {step} of shard {shard}", "keys", shard, step))
 
-    def held_out_keys(self, key: HeldOut) -> dict[str, Keys]:
-        return dict(self.call(0, f"the {key}", "held_out_keys", key))
+    def divides_validation(self) -> bool:
+        return bool(self.call(0, "reading the validation data", "divides_validation"))
 
-    def scores(self, theta: dict[str, Array], key: HeldOut = "validation") -> bytes:
-        return bytes(self.call(0, f"the {key}", "scores", theta, key))
+    def score(self, theta: dict[str, Array], key: HeldOut, shard: int, block: int | None) -> RowRequest | pb.Scores:
+        outcome: RowRequest | pb.Scores = self.call(shard, f"the {key}", "score", theta, key, shard, block)
+        if block is None:
+            self._scoring_restarts[shard] = 0
+        elif isinstance(outcome, RowRequest) and outcome.block == 0:
+            # A new process begins the pass again, so the limit of a single call would never be reached.
+            self._scoring_restarts[shard] += 1
+            if self._scoring_restarts[shard] > MAX_RESTARTS:
+                raise _restart_limit_error(f"a computing process died at the {key}")
+        return outcome
 
     def forget(self, shard: int) -> None:
         self._runner.placed.pop(shard, None)

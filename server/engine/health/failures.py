@@ -17,7 +17,6 @@ from collections.abc import Iterator
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Code, Effect
 from paramserver.server.engine.health.waiting import name_of_work
-from paramserver.server.engine.scoring.validation import scoring_shards
 from paramserver.server.engine.stopping import explain_divergence
 from paramserver.server.engine.view import SupervisionView, TrainingView
 
@@ -56,7 +55,7 @@ def record_death(engine: SupervisionView, name: str, reason: str) -> ev.Broken |
         if not state.busy:
             continue
         state.deaths += 1
-        validates = worker.validates and shard in scoring_shards(engine.job)
+        validates = worker.validates and (shard == 0 or engine.is_paused_for_scores)
         work = name_of_work(engine.phase, engine.clocks[shard], engine.is_finishing, validates)
         worker.lost_at = worker.lost_at or work
         if may_fail and broken is None and state.deaths >= MAX_DEATHS:

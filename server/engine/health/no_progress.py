@@ -21,7 +21,7 @@ from paramserver.v1.paramserver_pb2 import Wait
 def explain_waits(engine: TrainingView, now: float) -> list[Wait]:
     """Explain the longest waits of a running job."""
     leases, sites = engine.leases, engine.sites
-    work = waiting.name_of_work(engine.phase, min(engine.clocks), engine.is_finishing, engine.sites_are_scoring)
+    work = waiting.name_of_work(engine.phase, min(engine.clocks), engine.is_finishing, engine.is_paused_for_scores)
     if engine.phase == "train" and engine.policy.quorum and not _waits_for_scores(engine):
         work += f" ({len(engine.barrier.arrived)} gradients have arrived, {engine.policy.quorum} close the round)"
     shards = waiting.longest_waits(leases, sites, engine.late_shards())
@@ -62,7 +62,7 @@ def why_give_up(engine: TrainingView, now: float) -> Broken | None:
 
 
 def _waits_for_scores(engine: TrainingView) -> bool:
-    return engine.is_finishing or engine.sites_are_scoring
+    return engine.is_finishing or engine.is_paused_for_scores
 
 
 def _needed_shards(engine: TrainingView) -> Sequence[int]:
@@ -76,8 +76,8 @@ def _needed_shards(engine: TrainingView) -> Sequence[int]:
 
 def _outlook(engine: TrainingView, now: float, is_running: bool) -> waiting.Outlook:
     shards = range(len(engine.clocks))
-    # Without sites, the last validation has only one shard, which cannot be left out.
-    backups_help = engine.phase == "train" and (not engine.is_finishing or engine.job.data.sites > 0)
+    # Without sites, no part of the validation data may be left out.
+    backups_help = engine.phase == "train" and (not _waits_for_scores(engine) or engine.job.data.sites > 0)
     # Count only shards in the current round. After a switch to sync, those that are ahead cannot fill the quorum.
     slowest = min(engine.clocks)
     in_round = [shard for shard in shards if engine.barrier.applied_steps(shard) == slowest]

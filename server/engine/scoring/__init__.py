@@ -1,1 +1,1 @@
-"""Scoring θ on validation and test data, by one worker or by all sites."""
+"""Scoring θ on validation and test data, by one worker or by several."""

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine import line_search
+from paramserver.server.engine.assignments import available_shards
 from paramserver.server.engine.events import Assignment, Effect, Kind
 from paramserver.server.engine.health import failures
-from paramserver.server.engine.leases import WorkerState
-from paramserver.server.engine.scoring.site_scoring import SiteScoring
+from paramserver.server.engine.scoring.scoring_round import ScoringRound
 from paramserver.server.engine.scoring.validation import SiteScores, Validation
 from paramserver.server.engine.view import TrainingView
 from paramserver.wire.job.schema import HELD_OUT
@@ -21,74 +21,89 @@ Verdict = Ending | ev.Broken | None
 
 
 class Scorer:
-    """The scoring of one job. Without sites, the holder of shard 0 scores θ. With sites, all of them do."""
+    """The scoring of one job. The holder of shard 0 scores θ alone, unless the data has several parts."""
 
     def __init__(self, validation: Validation) -> None:
         self.validation = validation
-        #: Set while the job waits for the sites to score θ.
-        self.site_scoring: SiteScoring | None = None
+        #: Set while the job waits for the sums of all parts.
+        self.round: ScoringRound | None = None
 
-    def add_assignment(self, engine: TrainingView, worker: WorkerState, work: list[Assignment]) -> None:
-        """Put a validation in front of a worker's next work, if one is due."""
-        shard = self._shard_to_score(engine, worker, work)
-        worker.validates = shard is not None
-        if shard is not None:
+    def add_assignments(self, engine: TrainingView, name: str, work: list[Assignment], now: float) -> None:
+        """Put the validations that are due in front of a worker's next work."""
+        shards = self._shards_to_score(engine, name, work, now)
+        engine.leases.workers[name].validates = bool(shards)
+        for shard in reversed(shards):
             work.insert(0, Assignment(Kind.VALIDATION, shard, engine.leases.shards[shard].term, engine.clocks[shard]))
 
-    def _shard_to_score(self, engine: TrainingView, worker: WorkerState, work: list[Assignment]) -> int | None:
-        if self.site_scoring is not None:
-            return self.site_scoring.shard_of(worker)
-        if engine.job.data.sites or 0 not in worker.shards:
-            return None
+    def _shards_to_score(self, engine: TrainingView, name: str, work: list[Assignment], now: float) -> list[int]:
+        worker = engine.leases.workers[name]
+        if self.round is not None:
+            return self.round.pending_among(available_shards(engine, name, now))[: worker.processes]
+        if 0 not in worker.shards or self.validation.adds_sums:
+            return []
         if engine.is_finishing:
-            return 0
+            return [0]
         # Validate only once the shard may proceed. In rounds, θ is then the version that this step uses.
         may_proceed = any(assignment.kind is Kind.GRADIENT and assignment.shard == 0 for assignment in work)
-        return 0 if may_proceed and self.validation.is_due(engine.clocks[0]) else None
+        return [0] if may_proceed and self.validation.is_due(engine.clocks[0]) else []
 
     def on_scores(self, engine: TrainingView, scored: ev.Scored, effects: list[Effect], now: float) -> Verdict:
         """Record the scores of θ, unless they are late or duplicates."""
-        data = engine.job.data
         shard = engine.leases.shards[scored.shard]
-        missing = [key for key in HELD_OUT if getattr(data, key) and getattr(scored, key) is None]
-        if data.sites and missing:
-            reason = f"the scores of a site lack the sums over its {missing[0]} data"
+        if reason := self._why_invalid(engine, scored):
             refusal = ev.Refuse(scored.worker, scored.shard, scored.step, ev.Code.INVALID, reason, "numbers")
             return failures.refuse(engine, refusal, effects, now)
-        if self.site_scoring is not None:
+        if self.round is not None:
             shard.deaths = 0
-            self.site_scoring.add(scored)
-        elif not data.sites and self.validation.expects(scored, engine.version, engine.is_finishing):
+            self.round.add(scored)
+        elif not self.validation.adds_sums and self.validation.expects(scored, engine.version, engine.is_finishing):
             shard.deaths = 0
             return self._record(engine, scored, None, effects, now)
         return None
 
-    def advance_sites(self, engine: TrainingView, effects: list[Effect], now: float) -> tuple[bool, Verdict]:
-        """Begin or end the pause in which sites score θ.
+    def _why_invalid(self, engine: TrainingView, scored: ev.Scored) -> str:
+        data = engine.job.data
+        if data.sites:
+            missing = [key for key in HELD_OUT if getattr(data, key) and getattr(scored, key) is None]
+            return f"the scores of a site lack the sums over its {missing[0]} data" if missing else ""
+        has_sums = scored.validation is not None
+        if has_sums == self.validation.is_divided:
+            return ""
+        return (
+            f"this worker has scored {'a part' if has_sums else 'all'} of {data.validation}, unlike the worker that "
+            "began the job. Give all workers the same validation data"
+        )
+
+    def advance_round(self, engine: TrainingView, effects: list[Effect], now: float) -> tuple[bool, Verdict]:
+        """Begin or end the pause in which θ is scored in parts.
 
         Returns:
             Whether waiting workers may now have work, and the verdict if the pause has ended.
         """
-        if self.site_scoring is None:
-            if not self._is_due_at_sites(engine):
+        if self.round is None:
+            if not self._is_round_due(engine):
                 return False, None
-            self.site_scoring = SiteScoring(self.validation.shards, engine.leases)
-        if self.site_scoring.begin(engine.version, may_change=not (engine.policy.has_rounds or engine.is_finishing)):
+            self.round = ScoringRound(self.validation.shards, engine.leases)
+        if self.round.begin(engine.version, may_change=not (engine.policy.has_rounds or engine.is_finishing)):
             return True, None
-        backups = engine.job.train.backup_workers if engine.policy.quorum else 0
-        if not self.site_scoring.is_complete(backups, engine.deadlines, now):
+        # Only a site may be left out. Any other part can be scored by another worker.
+        backups = engine.job.train.backup_workers if engine.policy.quorum and engine.job.data.sites else 0
+        if not self.round.is_complete(backups, engine.deadlines, now):
             return False, None
-        scored, site_scores = self.site_scoring.combine(engine.slowest_clock, engine.sites, effects)
-        self.site_scoring = None
+        if self.validation.is_divided and not self.round.has_validation_rows():
+            cause = "every row has a weight of 0, an ignored target, or an empty cell for which data.missing drops it"
+            return True, ev.Broken(f"{engine.job.data.validation}: there is nothing to score, because {cause}", "data")
+        scored, site_scores = self.round.combine(engine.slowest_clock, engine.sites, effects)
+        self.round = None
         return True, self._record(engine, scored, site_scores, effects, now)
 
     def late_shards(self) -> list[int]:
         """Return the shards that hold up a job which waits for scores."""
-        if self.site_scoring is not None:
-            return self.site_scoring.late_shards()
+        if self.round is not None:
+            return self.round.late_shards()
         return list(self.validation.shards)
 
-    def _is_due_at_sites(self, engine: TrainingView) -> bool:
+    def _is_round_due(self, engine: TrainingView) -> bool:
         if engine.phase != "train" or not self.validation.is_unscored(engine.version):
             return False
         return engine.is_finishing or self.validation.is_due(engine.slowest_clock)

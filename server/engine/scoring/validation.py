@@ -3,7 +3,7 @@
 The worker that holds shard 0 scores θ before it computes its step. In rounds, θ does not change meanwhile, so the
 scores are reproducible bit for bit. The last θ is scored before the job ends.
 
-With sites, every site scores θ, see `site_scoring`.
+With sites or with large validation data, several workers score θ, see `scoring_round`.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -28,11 +28,6 @@ class SiteScores(NamedTuple):
     losses: dict[int, float]
 
 
-def scoring_shards(job: Job) -> range:
-    """Return the shards whose holders score θ: shard 0, or the first shard of each site."""
-    return range(0, job.data.shards, job.data.shards_per_site)
-
-
 class Validation:
     """The validations of one job, which may have none; `steps_per_epoch` may be a fraction."""
 
@@ -41,12 +36,24 @@ class Validation:
     ) -> None:
         self._is_wanted = job.is_scored_by_workers
         self._interval = job.data.validate_every * steps_per_epoch if job.data.validation else math.inf
-        self.shards = scoring_shards(job)
+        self._data = job.data
+        #: Whether the validation data has a part for each shard. The worker that sends the first θ reports this.
+        self.is_divided = False
         self._patience = job.stop.early_stopping
         self._steps_per_epoch = steps_per_epoch
         self._total_epochs = total_epochs
         self._watched = Watched.parse(job.stop.watch)
         self.state = state or ValidationState()
+
+    @property
+    def shards(self) -> range:
+        """The shards whose holders score θ: all of them, the first of each site, or only shard 0."""
+        return range(0, self._data.shards, 1 if self.is_divided else self._data.shards_per_site)
+
+    @property
+    def adds_sums(self) -> bool:
+        """Whether workers send sums in a `ScoringRound`, instead of finished scores."""
+        return self.is_divided or self._data.sites > 0
 
     def is_due(self, step: int) -> bool:
         """Return whether θ is to be scored before `step`: an interval has ended since the last validation."""

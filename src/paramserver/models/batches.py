@@ -42,7 +42,6 @@ class Batch:
             float64 and still has the labels as in the data, see `standardized`.
         examples: data that only the model can read; None for tables. If set, `x` holds the indices of the examples,
             int64, shape (n,), and `y` has no meaning.
-        notes: warnings about validation or test rows, such as how many are left out.
     """
 
     x: Any
@@ -55,7 +54,6 @@ class Batch:
     total: float = 0
     examples: Examples | None = None
     label_scaling: tuple[float, float] | None = None
-    notes: tuple[str, ...] = ()
 
     def standardized(self) -> Batch:
         """Return the batch with the labels that a model learns: (y − mean) / deviation, in the job's dtype."""

@@ -26,7 +26,7 @@ class ValidationState(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
 
-    #: Next step of shard 0 or of the slowest site, and version of θ, at the last validation.
+    #: Next step of shard 0 (with several parts: of the slowest shard), and version of θ, at the last validation.
     step: int = 0
     version: int = 0
     #: Version and epoch of the validation with the best score; version 0 if there is none.
@@ -89,4 +89,6 @@ class EngineState(BaseModel):
     flat_losses: int = 0
     small_gradients: int = 0
     validation: ValidationState = ValidationState()
+    #: Whether the validation data has a part for each shard.
+    divides_validation: bool = False
     sites: tuple[Site, ...] = Field(default=(), fail_fast=True)

@@ -330,7 +330,7 @@ class LabelSummary(_message.Message):
     def __init__(self, rows: _Optional[int] = ..., mean: _Optional[float] = ..., variance: _Optional[float] = ..., class_rows: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class Initial(_message.Message):
-    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions")
+    __slots__ = ("shard", "term", "tensors", "offset", "tables", "rows", "table", "count", "has_versions", "divides_validation")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
@@ -340,6 +340,7 @@ class Initial(_message.Message):
     TABLE_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     HAS_VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    DIVIDES_VALIDATION_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     tensors: _containers.RepeatedCompositeFieldContainer[_common_pb2.Tensor]
@@ -349,7 +350,8 @@ class Initial(_message.Message):
     table: int
     count: int
     has_versions: bool
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[_common_pb2.Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., has_versions: bool = ...) -> None: ...
+    divides_validation: bool
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[_common_pb2.Tensor, _Mapping]]] = ..., offset: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.Table, _Mapping]]] = ..., rows: _Optional[int] = ..., table: _Optional[int] = ..., count: _Optional[int] = ..., has_versions: bool = ..., divides_validation: bool = ...) -> None: ...
 
 class Push(_message.Message):
     __slots__ = ("shard", "term", "step", "version", "samples", "loss", "denominator", "offset", "pull", "shared", "slot", "rest", "computing_s", "rows", "number")

@@ -16,10 +16,11 @@ from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading.access import Access
 from paramserver.models.model import Model, Params, classifies, initial_parameters
 from paramserver.tabular.encoding import Encoding
-from paramserver.tabular.readers.formats import training_reader
+from paramserver.tabular.readers.formats import DataReader, known_columns, training_reader
 from paramserver.tabular.selection import Selection
+from paramserver.tabular.shards.held_out import HeldOutTable
 from paramserver.tabular.shards.privacy import check_and_hide_labels, privacy_aware_errors
-from paramserver.tabular.shards.scoring import open_test, read_test
+from paramserver.tabular.shards.scoring import held_out_label
 from paramserver.tabular.shards.shard import Shard, read_shard
 from paramserver.tabular.source import Source
 from paramserver.tabular.sparse import HASHED_FEATURES, copy_rows
@@ -28,7 +29,6 @@ from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import DataSection, HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.source_version import sketch, sums_of
-from paramserver.worker.data.batch_order import split_rows
 from paramserver.worker.data.row_digests import Digests, digests_of, value_hashes
 from paramserver.worker.data.row_sketch import sample_size, spread_rows
 
@@ -78,14 +78,13 @@ class TableDataset:
         """Encode and scale the rows of a shard."""
         shard.prepare(self._encoding_of(stats, moments))
 
-    def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> Batch:
-        """Return `data.validation` or `data.test` as one batch, encoded like the training data."""
+    def held_out(self, key: HeldOut, stats: pb.DatasetStats, moments: Moments | None) -> HeldOutTable:
+        """Find `data.validation` or `data.test`, which are encoded like the training data."""
         job = self._job
-        encoding = self._encoding_of(stats, moments)
-        if not job.data.share_of(key):
-            return open_test(job, encoding, self._access, key, self._model)
-        rows = split_rows(job.data, job.train.seed, self._source.rows)[key]
-        return read_test(job, self._source, f"the {key} rows of {job.data.source}", encoding, self._model, key, rows)
+        reader = self._reader
+        if name := job.data.file_of(key):
+            reader = DataReader(name, held_out_label(job, key), self._access, **known_columns(job, stats))
+        return HeldOutTable(job, key, reader, self._encoding_of(stats, moments), self._model)
 
     def _encoding_of(self, stats: pb.DatasetStats, moments: Moments | None) -> Encoding:
         # The encoding of a wide table is large, so all shards share it.

@@ -14,8 +14,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch, RowWeights
 from paramserver.models.loading import session_objects
-from paramserver.models.loading.access import ANY_FILE, Access
-from paramserver.models.loading.model_names import load_model
+from paramserver.models.loading.access import Access
 from paramserver.models.model import Model, classifies, has_custom_scores
 from paramserver.tabular.encoding import Encoding, add_unknown_categories, warn_of_unknown_categories
 from paramserver.tabular.readers.formats import known_columns, open_source, stream_source
@@ -174,55 +173,6 @@ class ScoringReader:
         self._unseen_rows += len(labels)
 
 
-def open_test(
-    job: Job,
-    encoding: Encoding,
-    access: Access = ANY_FILE,
-    key: HeldOut = "test",
-    model: Model | None = None,
-) -> Batch:
-    """Return `data.test` as one batch, see `read_test`.
-
-    `key` names the source in the job's data section. `model` is the job's model, if it is already loaded.
-
-    Raises:
-        DataError: if the job has no such data, or they do not match the training data.
-    """
-    name = job.data.file_of(key)
-    stats = encoding.stats
-    if not name:
-        raise DataError(f"the job has no data.{key} to evaluate on")
-    model = model or load_model(job.task.use, job.task.options, access)
-    if are_read_by_model(stats):
-        return all_examples(job, name, model, access)
-    source = open_source(name, _test_label(job, key), access, **known_columns(job, stats))
-    return read_test(job, source, name.removeprefix(session_objects.PREFIX), encoding, model, key)
-
-
-def read_test(
-    job: Job,
-    source: Source,
-    name: str,
-    encoding: Encoding,
-    model: Model,
-    key: HeldOut = "test",
-    rows: NDArray[np.int64] | None = None,
-) -> Batch:
-    """Return `rows` of a source with labels, by default all, as one batch that is encoded like the training data.
-
-    Rows that do not count are left out: those of weight 0, and those that `data.missing` would remove from the training
-    data.
-
-    Raises:
-        DataError: if they do not match the training data; `name` is what the message calls them.
-    """
-    reader = ScoringReader(job, name, encoding, model, key)
-    batch = reader._read(source, np.arange(source.rows) if rows is None else rows)
-    notes = reader.finish()
-    assert batch is not None
-    return replace(batch, notes=notes)
-
-
 def held_out_blocks(
     job: Job, encoding: Encoding, access: Access, model: Model, key: HeldOut = "test"
 ) -> Iterator[Batch]:
@@ -237,7 +187,7 @@ def held_out_blocks(
     if are_read_by_model(encoding.stats):
         yield all_examples(job, name, model, access)
         return
-    sources = sources_to_score(model, name, _test_label(job, key), access, **known_columns(job, encoding.stats))
+    sources = sources_to_score(model, name, held_out_label(job, key), access, **known_columns(job, encoding.stats))
     reader = ScoringReader(job, name.removeprefix(session_objects.PREFIX), encoding, model, key)
     yield from reader.read_all(sources)
 
@@ -268,8 +218,8 @@ def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: J
     return Batch(x, y, stats.classes, kind=kind, total=total_weight(stats), label_scaling=label_scaling(stats))
 
 
-def _test_label(job: Job, key: str) -> str:
-    """Return the label setting for the test data: `data.label`, or empty if that names a file."""
+def held_out_label(job: Job, key: str) -> str:
+    """Return the label setting for test or validation data: `data.label`, or empty if that names a file."""
     label = job.data.label
     name = job.data.file_of(key)
     if label.endswith(".npy") and name.endswith(".npy"):

@@ -18,6 +18,10 @@ BINS_PER_UNIT = 512
 LAST_BIN = 4096
 #: The user is warned if the histograms may change the area under the curve by more than this.
 TOLERATED_AUC_ERROR = 0.005
+INEXACT_AUC_WARNING = (
+    f"at least once, auc may have been off by more than {TOLERATED_AUC_ERROR}: the predictions were so close together "
+    "that the histograms could not tell them apart"
+)
 
 _TOTALS = ("log_loss", "squared_error", "poisson_deviance")
 

@@ -1,7 +1,8 @@
-"""One validation over all sites. Training pauses in every mode, so that all of them score the same θ.
+"""One validation in several parts. Training pauses in every mode, so that all parts score the same θ.
 
-First, the gradients that are still being computed arrive. Then the holder of each site's first shard sends sums over
-the site's validation and test data. An event costs the same however many sites there are.
+First, the gradients that are still being computed arrive. Then the workers send the sums over each part. A part belongs
+to a shard: a site's data to its first shard, and part i of divided validation data to shard i. The sums are added in
+the order of the shards, so the scores do not depend on the workers. An event costs the same for any number of parts.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -9,21 +10,21 @@ This module imports no grpc, no threading, no time and no random.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.deadlines import Deadlines
-from paramserver.server.engine.leases import Leases, WorkerState
+from paramserver.server.engine.leases import Leases
 from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.scoring.validation import SiteScores
 from paramserver.v1.paramserver_pb2 import ScoreSums
-from paramserver.wire.statistics.score_sums import combined_scores
+from paramserver.wire.statistics.score_sums import INEXACT_AUC_WARNING, combined_scores
 
 _TOLERATED_AUC_ERROR = 0.005
 
 
-class SiteScoring:
-    """A pause in which the holders of `shards`, one for each site, score θ. No gradient is assigned during it."""
+class ScoringRound:
+    """A pause in which the holders of `shards`, one for each part, score θ. No gradient is assigned during it."""
 
     def __init__(self, shards: range, leases: Leases) -> None:
         self._shards = shards
@@ -50,22 +51,26 @@ class SiteScoring:
         """Return the shards whose gradients or sums are missing."""
         return list(filter(self._is_computing, self._computing)) or sorted(self._pending)
 
-    def shard_of(self, worker: WorkerState) -> int | None:
-        """Return the shard for which a worker has to score θ now; None if it has to wait."""
-        return min(worker.shards & self._pending, default=None)
+    def pending_among(self, shards: Iterable[int]) -> list[int]:
+        """Return those of the shards whose parts can be scored now, in ascending order."""
+        return sorted(self._pending.intersection(shards))
 
     def add(self, scored: ev.Scored) -> None:
-        """Hold the sums of a site, unless they are duplicates or refer to a different version of θ."""
+        """Hold the sums of a part, unless they are duplicates or refer to a different version of θ."""
         if scored.version == self._version and scored.shard in self._pending:
             self._pending.remove(scored.shard)
             self._received[scored.shard] = scored
 
     def is_complete(self, backups: int, deadlines: Deadlines, now: float) -> bool:
-        """Return whether all sites have sent their sums, except at most `backups` that are gone or hang."""
+        """Return whether all sums have arrived, except those of at most `backups` sites that are gone or hang."""
         if self._version is None or len(self._pending) > backups:
             return False
         holders = (self._leases.shards[shard].holder for shard in self._pending)
         return all(name is None or deadlines.is_overdue(self._leases.workers[name], now) for name in holders)
+
+    def has_validation_rows(self) -> bool:
+        """Return whether any row of the validation data has counted."""
+        return any(scored.validation.weight for scored in self._received.values() if scored.validation is not None)
 
     def combine(self, step: int, sites: Sites, effects: list[ev.Effect]) -> tuple[ev.Scored, SiteScores]:
         """Return the combined validation scores, and the `SiteScores`. Warn of missing sites and scores."""
@@ -79,8 +84,7 @@ class SiteScoring:
             why = "the model computes them itself, so it is not known how to combine those of several sites"
             effects.append(ev.Warn(f"the scores {', '.join(left_out)} are left out: {why}"))
         if any(sums.auc_error > _TOLERATED_AUC_ERROR for sums in (*validation.values(), *test)):
-            why = "the predictions were so close together that the histograms of the sites could not tell them apart"
-            effects.append(ev.Warn(f"at least once, auc was off by more than {_TOLERATED_AUC_ERROR}: {why}"))
+            effects.append(ev.Warn(INEXACT_AUC_WARNING))
         scores = _scores([*validation.values()])
         loss = scores.pop("loss", math.nan)
         site_scores = SiteScores(_scores(test), {shard: sums.loss for shard, sums in validation.items()})
@@ -91,9 +95,9 @@ class SiteScoring:
         return state.busy and state.holder is not None and not self._leases.workers[state.holder].validates
 
 
-def _scores(sites: Sequence[ScoreSums]) -> dict[str, float]:
+def _scores(parts: Sequence[ScoreSums]) -> dict[str, float]:
     """Return the loss and the other scores by name; nothing if the job has no such data."""
-    if not sites:
+    if not parts:
         return {}
-    loss, scores = combined_scores(sites)
+    loss, scores = combined_scores(parts)
     return {"loss": loss} | scores
