@@ -126,7 +126,7 @@ def test_the_server_learns_of_reading_but_not_the_size_of_private_data(is_privat
     HEARD_OF_READING.clear()
     job: dict[str, Any] = {
         "task": {"use": "linear_regression"},
-        "data": {"source": f"{__name__}:load_with_progress", "shards": 1},
+        "data": {"source": f"{__name__}:load_with_progress", "shards": 1, "batch_size": 4},
         "train": {"steps": 1},
         "server": {"lease_s": 0.1},
     }
@@ -134,6 +134,7 @@ def test_the_server_learns_of_reading_but_not_the_size_of_private_data(is_privat
         job["privacy"] = {"noise": 1.0, "clip": 1.0}
     with ThreadPoolExecutor(1) as thread:
         training = Training(job, on_message=on_message, executor=thread, access=Access.unrestricted()).finish(None)
+    assert training.controller.engine.phase == "done", training.controller.engine.reason
     assert reports[0].total_bytes == total_bytes
     assert reports[0].done_bytes <= total_bytes / 10
     assert training.controller.engine.leases.reading.shard_s > 0

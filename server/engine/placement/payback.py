@@ -16,6 +16,9 @@ from paramserver.server.engine.view import TrainingView
 #: A move must save this multiple of its reading time, because the saving is an estimate and the copy takes disk space.
 PAYBACK_FACTOR = 2
 
+#: An idle worker is reported only after this time, so that short jobs end without a warning.
+NOTABLE_IDLE_S = 3.0
+
 
 def is_repaid(engine: TrainingView, saved_per_step_s: float, reading_s: float, now: float) -> bool:
     """Return whether shorter steps make up for a pause in which workers read."""
@@ -40,7 +43,8 @@ def review_moves(engine: TrainingView, effects: list[Effect], now: float) -> Non
         leases.approve_moves()
         return
     for name, worker in leases.workers.items():
-        if balanced.workers[name].shards and not worker.shards and not worker.was_reported_idle:
+        is_idle = not worker.shards and now >= worker.assigned_at + NOTABLE_IDLE_S
+        if is_idle and balanced.workers[name].shards and not worker.was_reported_idle:
             worker.was_reported_idle = True
             text = (
                 f"worker {name} stays idle for now: reading its share of the data would take about {reading_s:,.1f} s, "
