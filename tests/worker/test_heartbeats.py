@@ -126,7 +126,7 @@ def test_the_server_learns_of_reading_but_not_the_size_of_private_data(is_privat
     HEARD_OF_READING.clear()
     job: dict[str, Any] = {
         "task": {"use": "linear_regression"},
-        "data": {"source": f"{__name__}:load_with_progress", "shards": 1, "batch_size": 4},
+        "data": {"source": f"{__name__}:load_with_progress", "shards": 1, "batch_size": 4, "batch_of": "step"},
         "train": {"steps": 1},
         "server": {"lease_s": 0.1},
     }

@@ -17,6 +17,9 @@ EXPENSIVE_S = 0.1
 #: The longest wait for a worker that is starting or may be reconnecting.
 MAX_WAIT_S = 15.0
 
+#: The time that a worker usually needs to reconnect.
+RECONNECT_S = 2.0
+
 #: Stands for the workers that a restarted server has not heard from yet. No worker has this name.
 UNKNOWN_WORKERS = ""
 
@@ -46,9 +49,9 @@ class ReadingCost:
         self._expected_until.setdefault(name, now + MAX_WAIT_S)
 
     def expect_return(self, name: str, now: float) -> None:
-        """Wait for a worker that has read shards, but no longer than it would take to read one again."""
+        """Wait for a worker that has read shards, for about as long as it would take to read one again."""
         if self.is_expensive:
-            self._expected_until.setdefault(name, now + min(self.shard_s, MAX_WAIT_S))
+            self._expected_until.setdefault(name, now + min(RECONNECT_S + self.shard_s, MAX_WAIT_S))
 
     def cancel_wait(self, name: str) -> None:
         """End the wait for a worker."""
