@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import psutil
 import pytest
 
 from paramserver.models.loading.access import Access
 from paramserver.system.supervisor import MAX_RESTARTS
+from paramserver.tabular.shards.held_out import LARGE_VALUES
 from paramserver.training.client import Client
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.layout import theta_sha256
@@ -86,6 +88,16 @@ class LearnsAndDiesOnce(Rows):
             params["rows"][place] += learning_rate * (label - params["rows"][place].sum())
         return 1.0
 
+class DiesInValidation(Rows):
+    blocks = 0
+
+    def predict(self, params, batch):
+        self.blocks += 1
+        if self.blocks == 2 and os.environ.get("LOCAL_RANK") == "1" and not Path("died-scoring").exists():
+            Path("died-scoring").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return params["rows"].sum(axis=1) + params["b"]
+
 class Prints(Line):
     def loss_and_grad(self, params, batch):
         print("a line from the model")
@@ -136,6 +148,8 @@ def assert_as_in_process(cluster: Cluster, control: Control, tables: dict[str, A
     assert alone.controller.store is not None
     assert theta_sha256(found) == hash_parameters(alone.controller.store)
     assert control.status().loss == alone.controller.engine.loss
+    if validations := alone.controller.history.validations:
+        assert control.status().validation.loss == validations[-1].loss
 
 
 @pytest.mark.exhaustive
@@ -169,6 +183,17 @@ def test_a_process_that_is_killed_between_keys_and_learn_is_replaced(cluster: Cl
     tables["train"] |= {"local_steps": 2, "local_update": "difference", "local_learning_rate": 0.1}
     assert_as_in_process(cluster, control, tables)
     assert (cluster.folder / "died").exists()
+
+
+@pytest.mark.long
+def test_the_processes_share_large_validation_data_and_survive_a_kill(cluster: Cluster, control: Control) -> None:
+    rng = np.random.default_rng(0)
+    for name, rows in (("few.npy", 400), ("many.npy", LARGE_VALUES // 128)):
+        np.save(cluster.folder / name, rng.integers(9, size=(rows, 128 + 1), dtype=np.int8))
+    tables = job(task__use="models.py:DiesInValidation", train__steps=2)
+    tables["data"] |= {"source": "few.npy", "validation": "many.npy"}
+    assert_as_in_process(cluster, control, tables)
+    assert (cluster.folder / "died-scoring").exists()
 
 
 def test_what_the_model_prints_reaches_the_log_at_once(cluster: Cluster, control: Control) -> None:
