@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +14,15 @@ from sklearn.metrics import log_loss, roc_auc_score
 
 import paramserver as ps
 from paramserver.models.files import data_file
+from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.statistics.data_statistics import CollectedStats
 from paramserver.tabular.shards import block_size
 from paramserver.tabular.shards import held_out as held_out_table
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.compute import GradientComputation
-from paramserver.worker.data import held_out
+from paramserver.worker.data import examples, held_out
+from paramserver.worker.data.job_data import JobData
 from paramserver.worker.scoring import RowRequest
 
 SHARDS = 3
@@ -108,6 +112,24 @@ def test_a_model_with_its_own_metrics_gets_all_rows_at_once() -> None:
 
 def test_the_rows_of_a_function_are_not_divided_because_their_order_may_vary() -> None:
     assert not prepared(make_job(validation=f"{__name__}:table")).divides_validation()
+
+
+def test_a_dataset_has_the_same_parts_in_memory_and_in_the_file_for_workers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    torch = pytest.importorskip("torch")
+    from paramserver.torch.model.module import TorchModule
+
+    monkeypatch.setattr(examples, "MANY_EXAMPLES", 7)
+    dataset = torch.utils.data.TensorDataset(torch.zeros(7, 1), torch.zeros(7, 1))
+    model = TorchModule(torch.nn.Linear(1, 1), torch.nn.MSELoss())
+    access = replace(Access.unrestricted(), objects={"session:rows": dataset})
+    for name in ("session:rows", f"{session_objects.write(tmp_path, 'rows', dataset)}:rows"):
+        job = ps.Job.from_dict({"task": {"use": "net"}, "data": {"source": name, "validation": name, "shards": SHARDS}})
+        data = JobData(job, lambda: model, access)
+        data.prepare(pb.DatasetStats(), None)
+        parts = [batch.x.tolist() for shard in range(SHARDS) for batch in data.held_out("validation", shard)]
+        assert parts == [[0, 1], [2, 3], [4, 5, 6]]
 
 
 def test_a_process_that_is_restarted_between_blocks_counts_every_row_once() -> None:

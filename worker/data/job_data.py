@@ -168,7 +168,7 @@ class JobData:
         if not self._held_out_source("validation").is_large:
             return False
         # A function may order its rows differently in each process, and the parts would then overlap.
-        return name.startswith(("builtin:", session_objects.PREFIX)) or bool(list_data(name, self._access))
+        return name.startswith("builtin:") or session_objects.names_object(name) or bool(list_data(name, self._access))
 
     def held_out(self, key: HeldOut, shard: int) -> HeldOutPart:
         """Return the validation or test rows that the holder of a shard scores. They are read when first needed."""

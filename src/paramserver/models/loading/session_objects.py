@@ -67,6 +67,12 @@ class _Mapping(mmap.mmap):
 _mappings = WeakSet[_Mapping]()
 
 
+def names_object(name: str) -> bool:
+    """Return whether a name in a job stands for an object of the user's program, in memory or in a file."""
+    file, _, _ = name.rpartition(":")
+    return name.startswith(PREFIX) or file.endswith(SUFFIX)
+
+
 def write(folder: Path, title: str, value: Any, with_user_modules: bool = False) -> Path:
     """Write an object to a new file `TITLE-HASH.pickle`, and return its path.
 
