@@ -18,9 +18,7 @@ from paramserver.server.engine.leases import Leases
 from paramserver.server.engine.placement.sites import Sites
 from paramserver.server.engine.scoring.validation import SiteScores
 from paramserver.v1.paramserver_pb2 import ScoreSums
-from paramserver.wire.statistics.score_sums import INEXACT_AUC_WARNING, combined_scores
-
-_TOLERATED_AUC_ERROR = 0.005
+from paramserver.wire.statistics.score_sums import INEXACT_AUC_WARNING, TOLERATED_AUC_ERROR, auc_error, combined_scores
 
 
 class ScoringRound:
@@ -83,7 +81,7 @@ class ScoringRound:
         if left_out := sorted({name for sums in (*validation.values(), *test) for name in sums.left_out}):
             why = "the model computes them itself, so it is not known how to combine those of several sites"
             effects.append(ev.Warn(f"the scores {', '.join(left_out)} are left out: {why}"))
-        if any(sums.auc_error > _TOLERATED_AUC_ERROR for sums in (*validation.values(), *test)):
+        if max(auc_error([*validation.values()]), auc_error(test)) > TOLERATED_AUC_ERROR:
             effects.append(ev.Warn(INEXACT_AUC_WARNING))
         scores = _scores([*validation.values()])
         loss = scores.pop("loss", math.nan)

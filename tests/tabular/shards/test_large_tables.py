@@ -137,7 +137,8 @@ def test_sparks_file_names_and_partition_values_are_understood():
     rows = make_rows(10)
     for value, uuid in ("K%C3%B6ln", "3fa8-b3fc"), ("12", "9c1e-04ad"), ("__HIVE_DEFAULT_PARTITION__", "ab12-7e7e"):
         write(rows, name=f"data/town={value}/part-00000-{uuid}.c000.snappy", files=1)
-    assert open_source("data", "y").categories == {3: ["12", "Köln"]}
+    assert open_source("data").label == "y"
+    assert open_source("data").categories == {3: ["12", "Köln"]}
     write(rows, name="data/_delta_log/0.checkpoint", files=1)
     with pytest.raises(DataError, match="is a Delta Lake table"):
         open_source("data", "y")

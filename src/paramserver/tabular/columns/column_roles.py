@@ -78,6 +78,7 @@ class Columns:
         index: the columns that were the index of a pandas table. Like those without a name, they are left out unless
             `choice` asks for them.
         has_header: False if the names are numbers, because the table has no header.
+        partitions: the columns that come from the names of folders. They are the label only if `choice` says so.
     """
 
     def __init__(
@@ -88,10 +89,12 @@ class Columns:
         index: Collection[str] = (),
         *,
         has_header: bool = True,
+        partitions: Collection[str] = (),
     ) -> None:
         self.origin = origin
         self.choice = choice
         self.has_header = has_header
+        self._partitions = partitions
         known = () if choice.known is None else (*choice.known.columns, choice.known.label)
         named = {*map(_clean, (choice.label, choice.weight, *choice.features)), *known}
         self.left_out = [
@@ -149,7 +152,7 @@ class Columns:
         label = None
         # New rows may still include the label column, which is then ignored.
         if choice.has_label or (number and known is not None and len(remaining) == known.features + 1):
-            free = [name for name in remaining if name not in chosen] or self.names
+            free = [name for name in remaining if name not in (*chosen, *self._partitions)] or self.names
             wanted = choice.label or number
             label = self.find("label", wanted) if wanted else free[-1]
         _check_no_role_conflict(

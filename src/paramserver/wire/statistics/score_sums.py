@@ -108,6 +108,17 @@ def combined_scores(parts: Sequence[pb.ScoreSums]) -> tuple[float, dict[str, flo
     return scores_from(total, area_under_curve(*_aligned(total.positives, total.negatives)))
 
 
+@np.errstate(all="ignore")
+def auc_error(parts: Sequence[pb.ScoreSums]) -> float:
+    """Estimate how far the auc of `combined_scores` is from the exact one."""
+    if measured := [part.auc_error for part in parts if part.positives and part.negatives]:
+        return max(measured)
+    # No part has both classes, so none could measure its error. Each pair within a bin is off by a half at most.
+    total = add_sums(parts)
+    positives, negatives = _aligned(total.positives, total.negatives)
+    return float(np.nan_to_num((positives * negatives).sum() / (2 * positives.sum() * negatives.sum())))
+
+
 def _add_histogram(total: MutableMapping[int, float], part: Mapping[int, float]) -> None:
     for key, weight in part.items():
         total[key] = total.get(key, 0.0) + weight

@@ -92,7 +92,9 @@ class ColumnTable(FileTable):
         first = self.first
         ignored = [name for name in self.choice.ignore if not self._is_only_in_later_files(name)]
         choice = replace(self.choice, ignore=ignored)
-        return Columns(self.name, first.names, choice, first.index, has_header=first.has_header)
+        return Columns(
+            self.name, first.names, choice, first.index, has_header=first.has_header, partitions=first.partitions
+        )
 
     def _is_only_in_later_files(self, name: str) -> bool:
         if self.choice.known is not None or name in self.first.names or name.removeprefix("-").isdigit():

@@ -22,6 +22,7 @@ from paramserver.tabular.readers import npy_folder
 from paramserver.tabular.readers.tables.pieces import Group, Piece, deal
 from paramserver.tabular.source import Rows, SharedSource, Source
 from paramserver.wire.errors import DataError
+from paramserver.wire.job.file_names import is_url
 from paramserver.wire.logs import warn_once
 
 log = logging.getLogger(__name__)
@@ -74,7 +75,7 @@ class FileTable(ABC):
 
     def open_all(self) -> Source:
         """Return all rows."""
-        return self._open([Piece(file, file.size) for file in self.files], is_everything=True)
+        return self._open([Piece(file, file.size) for file in self.files], part=None)
 
     def open_part(self, part: int, parts: int, is_contiguous: bool = False) -> SharedSource:
         """Read only the pieces that one of `parts` shards needs, see `deal`. All shards share a small table."""
@@ -89,7 +90,7 @@ class FileTable(ABC):
         if len(groups) == 1:
             return SharedSource(self.open_all(), part, parts)
         numbers, shards = next(group for group in groups if part in group.shards)
-        source = self._open([pieces[number] for number in numbers], is_everything=False)
+        source = self._open([pieces[number] for number in numbers], shards.start)
         return SharedSource(source, shards.index(part), len(shards))
 
     def stream(self) -> Iterator[Source]:
@@ -120,14 +121,15 @@ class FileTable(ABC):
         """Return a file as pieces. It is split only if it has more than `max_bytes`, and its format allows that."""
         return [Piece(file, file.size)]
 
-    def _open(self, pieces: list[Piece], is_everything: bool) -> Source:
+    def _open(self, pieces: list[Piece], part: int | None) -> Source:
+        """Return the rows of the pieces of a part; None stands for the whole table."""
         if self._last_opened is not None and self._last_opened[0] == pieces:
             return self._last_opened[1]
-        parser = self._parser(pieces, is_everything)
+        parser = self._parser(pieces, is_everything=part is None)
         source = None
         while source is None:
             with suppress(ParseAgain):
-                source = self._cached(pieces, parser) if self.is_large else self._in_memory(pieces, parser)
+                source = self._cached(pieces, parser, part) if self.is_large else self._in_memory(pieces, parser)
         source.place = parser.place
         source.notes += self._empty_file_notes(self._empty_files)
         if self.choice.known is not None:
@@ -137,7 +139,7 @@ class FileTable(ABC):
         self._last_opened = pieces, source
         return source
 
-    def _cached(self, pieces: Sequence[Piece], parser: Parser) -> Source:
+    def _cached(self, pieces: Sequence[Piece], parser: Parser, part: int | None) -> Source:
         """Parse pieces into the cache, unless they are there. The workers of a machine share these arrays."""
 
         def fill(folder: Path) -> None:
@@ -145,8 +147,9 @@ class FileTable(ABC):
                 npy_folder.save(folder, map(_with_float_labels, blocks), partial(self._described, parser))
             pa.default_memory_pool().release_unused()
 
-        # Entries with the same first piece replace each other, for example when a folder gains a file every day.
-        key = f"{pieces[0].file.path} {pieces[0].row_group}"
+        # Entries with the same key replace each other, for example when a folder gains a file every day.
+        location = self.name if is_url(self.name) else Path(self.name).resolve()
+        key = f"{location} {part}"
         states = [(file.path, file.parts, file.size, file.mtime_ns, row_group) for file, _, row_group in pieces]
         try:
             return npy_folder.open_saved(self.name, cache.entry(key, (states, parser.settings), fill), self.choice)
