@@ -4,12 +4,19 @@
 worker begins with an empty cache of its own. A worker starts a new process for each job, which imports the libraries
 again. The same job on a tiny table measures this start-up, which is subtracted. Exit status 0: eight workers need at
 most 1.3 times as much as one.
+
+With fewer cores than workers, the kernel switches between them every few milliseconds, and the same work then takes
+longer. `--slice-ms 100` makes these switches rare, as they are on separate machines.
 """
 
 from __future__ import annotations
 
 import argparse
+import ctypes
+import os
+import platform
 import signal
+import struct
 import sys
 import tempfile
 import time
@@ -28,6 +35,17 @@ TINY_MB = 2
 IDLE_LOAD = 0.02
 
 METHODS = {"mini-batches": MINI_BATCHES, "default": ""}
+
+#: The number of the system call, for which Python has no function.
+SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
+
+
+def set_time_slice(milliseconds: int) -> None:
+    """Let this process and its future children run this long before another gets their core. Needs Linux 6.12."""
+    layout = struct.Struct("IIQiIQQQ")
+    attributes = layout.pack(layout.size, os.SCHED_BATCH, 0, 0, 0, milliseconds * 10**6, 0, 0)
+    if ctypes.CDLL(None, use_errno=True).syscall(SCHED_SETATTR[platform.machine()], 0, attributes, 0):
+        raise OSError(ctypes.get_errno(), "the time slice cannot be set")
 
 
 def workers_cpu_s(cluster: MeasuredCluster) -> float:
@@ -73,7 +91,10 @@ def main() -> int:
     parser.add_argument("--data-mb", type=int, default=600, help="size of the data")
     parser.add_argument("--repeats", type=int, default=5, help="number of runs for each median")
     parser.add_argument("--method", choices=METHODS, help="measure only this one; the default job uses L-BFGS")
+    parser.add_argument("--slice-ms", type=int, help="time slice of all processes; by default the kernel's")
     options = parser.parse_args()
+    if options.slice_ms:
+        set_time_slice(options.slice_ms)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     print(environment(), flush=True)
     rows = []

@@ -34,11 +34,12 @@ def available_shards(engine: TrainingView, name: str, now: float) -> Collection[
     """Return a worker's shards, without those that it should leave unread for workers that are about to join."""
     leases = engine.leases
     held = leases.workers[name].shards
+    expected = leases.reading.expected_count(now)
+    if not expected:
+        return held
     # The cost is unknown until the first statistics have arrived.
-    is_cheap = not leases.reading.is_expensive and (
-        engine.phase != "statistics" or any(shard.rows for shard in leases.shards)
-    )
-    if is_cheap or not (expected := leases.reading.expected_count(now)):
+    is_cost_known = engine.phase != "statistics" or any(shard.rows for shard in leases.shards)
+    if is_cost_known and not leases.reading.is_expensive:
         return held
     if read := [shard for shard in held if leases.has_read(name, shard)]:
         return read

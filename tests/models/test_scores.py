@@ -15,7 +15,7 @@ from paramserver.models.model import metrics as scores_of
 from paramserver.models.score_total import ScoreTotal
 from paramserver.models.scores import Scores, probabilistic, with_denominator
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.statistics.score_sums import combined_scores
+from paramserver.wire.statistics.score_sums import auc_error, combined_scores
 
 ROWS = 60
 RANDOM = np.random.default_rng(0)
@@ -121,6 +121,18 @@ def test_a_site_knows_how_far_the_auc_of_its_histograms_is_off(spread: float, is
     sums = sums_of(0.0, probabilistic(np.c_[1 - ones, ones], batch), batch)
     assert sums.auc_error == pytest.approx(abs(combined_scores([sums])[1]["auc"] - metrics.roc_auc_score(y, ones)))
     assert (sums.auc_error < 0.005) == is_exact
+
+
+@pytest.mark.parametrize(("spread", "is_exact"), [(1.0, True), (1e-4, False)])
+def test_the_error_of_the_auc_is_bounded_if_each_part_has_one_class(spread: float, is_exact: bool) -> None:
+    y = np.repeat([0.0, 1.0], ROWS)
+    ones = 1 / (1 + np.exp(5 - spread * (2 * y + np.random.default_rng(1).normal(size=len(y)))))
+    parts = []
+    for rows in (y == 0, y == 1):
+        batch = weighted(y[rows], None, 2)
+        parts.append(sums_of(0.0, probabilistic(np.c_[1 - ones, ones][rows], batch), batch))
+    assert abs(combined_scores(parts)[1]["auc"] - metrics.roc_auc_score(y, ones)) <= auc_error(parts) + 1e-12
+    assert (auc_error(parts) < 0.005) == is_exact
 
 
 def test_a_site_without_targets_adds_nothing_to_the_loss() -> None:

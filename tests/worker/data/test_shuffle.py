@@ -3,7 +3,7 @@ import pytest
 
 from paramserver.worker.data.batch_order import BatchOrder, ShardBatches
 from paramserver.worker.data.shuffle import EpochShuffle, count_windows
-from tests.wire.foreign_worker import epoch_rows
+from tests.support.oracles.shard_rows import epoch_rows
 
 
 @pytest.mark.parametrize("batch_size", [97, 9000])

@@ -115,11 +115,6 @@ def open_source(source: str, label: str = "", access: Access = ANY_FILE, **choic
     return DataReader(source, label, access, **choice).open_all()
 
 
-def open_part(source: str, part: int, parts: int, label: str, access: Access, **choice: Any) -> SharedSource:
-    """Return the rows from which one of `parts` shards is made, see `DataReader`."""
-    return DataReader(source, label, access, **choice).open_part(part, parts)
-
-
 def stream_source(source: str, label: str = "", access: Access = ANY_FILE, **choice: Any) -> Iterator[Source]:
     """Yield all rows of a source in order, see `DataReader`."""
     yield from DataReader(source, label, access, **choice).stream()

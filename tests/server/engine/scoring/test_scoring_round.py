@@ -7,7 +7,7 @@ import pytest
 from paramserver.server.engine import events as ev
 from paramserver.server.engine.events import Code, Kind
 from paramserver.v1.paramserver_pb2 import ScoreSums
-from tests.server.engine.scoring.test_validation import Training, make_job
+from tests.support.server.validated_training import Training, make_job
 
 
 class DividedTraining(Training):
