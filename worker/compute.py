@@ -256,7 +256,7 @@ class GradientComputation:
     def score(self, theta: dict[str, Array], key: HeldOut, shard: int, block: int | None) -> RowRequest | pb.Scores:
         """Score θ on a shard's part of the validation or the test data.
 
-        Begin with `block` None. Answer a `RowRequest` with another call, with its block and with its rows in θ. A
+        Begin with `block` None. After a `RowRequest`, call again with its block, and with its rows in θ. A
         process that was restarted in between begins again at block 0.
 
         Raises:

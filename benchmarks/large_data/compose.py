@@ -71,7 +71,7 @@ class Compose(AbstractContextManager["Compose"]):
 
     Args:
         folder: gets the subfolders `data` for the bucket's files, `job` for `job.toml`, and `runs`.
-        weed: the program of SeaweedFS. It is linked statically, so it runs in the project's image.
+        weed: the SeaweedFS executable. It is linked statically, so it runs in the project's image.
         memory_mb: the limit for each worker, the server and the client.
     """
 

@@ -1,7 +1,7 @@
 """Trains on more data than the workers have memory, in containers that read it from an S3 server.
 
 `make large-data`, or `python -m benchmarks.large_data.containers [--data-mb 4000] [--mini-batches]`. It needs Docker,
-the program `weed` of SeaweedFS, and disk space for six times the data. Four workers train twice, with empty caches.
+SeaweedFS's `weed` executable, and disk space for six times the data. Four workers train twice, with empty caches.
 In the second run, one is killed and not replaced. Exit status 0: the memory limit is enforced, no worker runs out of
 memory, both runs have the same hash, and the model is as good as that of scikit-learn on a sample.
 """
@@ -63,7 +63,7 @@ def start_workers(compose: Compose) -> list[str]:
 
 
 def train(compose: Compose, name: str, kills_worker: bool) -> Run:
-    """Train in new containers. The kill comes when the client has recorded the first steps."""
+    """Train in new containers. With `kills_worker`, kill one once the client has recorded the first steps."""
     print(f"Run '{name}':", flush=True)
     workers = start_workers(compose)
     for worker in workers:

@@ -1,6 +1,6 @@
 # Lets the containers of docker-compose.yml read the data below DATA_URL. See docs/containers.md#data-on-s3.
 
-# The containers get those of these variables that are set in your shell or in .env.
+# Each variable is passed to the containers if it is set in your shell or in .env.
 x-s3: &s3 [AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_DEFAULT_REGION, AWS_ENDPOINT_URL]
 
 services:

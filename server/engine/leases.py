@@ -123,7 +123,7 @@ class WorkerState:
     cached_shards: set[int] = field(default_factory=set)
     #: It has joined or lost its leases, and has not been offered its cached shards since.
     may_reclaim: bool = True
-    #: The user was told that a shard for this worker is not worth its reading.
+    #: The user was told that this worker stays idle, because reading a shard would take too long.
     was_reported_idle: bool = False
     #: Connected and not silent.
     alive: bool = True
@@ -358,7 +358,7 @@ class Leases:
             self.reading.is_approved = False
 
     def _reclaim(self, name: str, effects: list[Effect], now: float) -> None:
-        """Give a worker that has returned its cached shards, unless their holders have read them too."""
+        """Give cached shards back to a returning worker, unless their holders have read them too."""
         worker = self.workers[name]
         worker.may_reclaim = False
         self.reading.cancel_wait(name)

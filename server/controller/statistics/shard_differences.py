@@ -16,7 +16,7 @@ from paramserver.wire.statistics.moments import Moments
 
 #: Shards differ in a feature if more than this share of its variance lies between them.
 MAX_FEATURE_SHARE = 0.1
-#: Shards whose rows differ by less than this factor count as equally large.
+#: Shards whose row counts differ by less than this factor count as equally large.
 _SIZE_TOLERANCE = 1.1
 
 
@@ -56,7 +56,7 @@ def _sensitivity(job: Job, rows: Sequence[int]) -> tuple[str, str] | None:
 
 
 def _difference(shards: Sequence[pb.ShardStats], moments: Sequence[Moments | None]) -> str:
-    """Return in what the shards differ; empty if they are alike, as far as their statistics show."""
+    """Return what the shards differ in; empty if they are alike, as far as their statistics show."""
     if labels_differ([shard.label_summary for shard in shards]):
         return "their labels"
     known = [each for each in moments if each is not None and len(each.mean) == len(shards[0].columns)]

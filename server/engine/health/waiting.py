@@ -132,7 +132,7 @@ def explain_wait(
 
 
 def reading_progress(worker: WorkerState, now: float) -> str:
-    """Describe how far a worker's reading has come; empty if it is not reading, or has only just begun."""
+    """Describe how much a worker has read; empty if it is not reading, or has only just begun."""
     if worker.reading is None or now < worker.assigned_at + SHOWN_AFTER_S:
         return ""
     return describe_reading(worker.reading.done_bytes, worker.reading.total_bytes)

@@ -65,7 +65,7 @@ class Balance:
         self._by_speed = job.server.balance == "speed"
         #: The lease term when the workers last traded shards.
         self._last_trade_term = -1
-        #: The next trade saves enough time to repay reading shards again.
+        #: The next trade saves enough time to justify reading shards again.
         self._is_trade_approved = False
         self._planned_at = math.nan
         #: Seconds that the present allocation has lost against a faster one.
@@ -231,7 +231,7 @@ class Balance:
                 effects.append(ev.Rebalanced(reason))
 
     def _is_reading(self, worker: WorkerState) -> bool:
-        """Return whether a worker's turn includes long reading, which another worker would have to repeat."""
+        """Return whether a worker's turn includes a long read, which another worker would have to repeat."""
         return worker.read_at > worker.assigned_at or (worker.loads_data and self._leases.reading.is_expensive)
 
     def reset(self) -> None:

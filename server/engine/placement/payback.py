@@ -1,4 +1,4 @@
-"""Decides whether the rest of the training repays moving shards that are expensive to read.
+"""Decides whether moving shards that are expensive to read pays off before the job ends.
 
 This module imports no grpc, no threading, no time and no random.
 """
@@ -48,7 +48,7 @@ def review_moves(engine: TrainingView, effects: list[Effect], now: float) -> Non
             worker.was_reported_idle = True
             text = (
                 f"worker {name} stays idle for now: reading its share of the data would take about {reading_s:,.1f} s, "
-                "which the remaining steps are unlikely to repay. To use all workers, start them before the job"
+                "which is unlikely to pay off before the job ends. To use all workers, start them before the job"
             )
             effects.append(ev.Warn(text))
 

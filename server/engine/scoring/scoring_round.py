@@ -1,4 +1,4 @@
-"""One validation in several parts. Training pauses in every mode, so that all parts score the same θ.
+"""One validation in several parts. Training pauses in every mode, so that the same θ is scored on all parts.
 
 First, the gradients that are still being computed arrive. Then the workers send the sums over each part. A part belongs
 to a shard: a site's data to its first shard, and part i of divided validation data to shard i. The sums are added in

@@ -155,7 +155,7 @@ def _check_length(snapshot: Snapshot, job: Job) -> None:
 
 
 def _check_local_steps(snapshot: Snapshot, job: Job) -> None:
-    """Refuse a new length that gives other batches to the steps that are already taken."""
+    """Refuse a new length that would change the batches of steps that were already taken."""
     state = snapshot.engine
     if state is None or snapshot.parameters is None or job.train.local_steps == 1:
         return

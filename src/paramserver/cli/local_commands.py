@@ -180,6 +180,7 @@ def plan(
         typer.Option(
             metavar="ADDR",
             help="Train on this running server for a moment, and compare its workers with one process on this machine. "
+            "With more than 100 MB of data, nothing trains on this machine. "
             "This replaces the last job of the server.",
         ),
     ] = None,

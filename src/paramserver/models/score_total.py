@@ -94,7 +94,7 @@ class _Histograms:
         return area_under_curve(self.positives, self.negatives)
 
     def error_bound(self) -> float:
-        # A pair in one bin counts half. That is off by a half at most, and right if the probabilities are equal.
+        # A pair in one bin counts half. That is off by a half at most, and exact if the probabilities are equal.
         unordered_pairs = (self.positives * self.negatives)[self._lowest < self._highest].sum()
         if not unordered_pairs:
             return 0.0

@@ -1,4 +1,4 @@
-"""How far the reading of data has come. Readers report it, and workers and displays observe it."""
+"""Progress in reading data. Readers report it, and workers and displays observe it."""
 
 from __future__ import annotations
 

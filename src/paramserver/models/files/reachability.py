@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 #: The time limit for the first answer. pyarrow's own retries can take minutes.
 TIMEOUT_S = 8.0
-#: After a failure, a URL is not tried again for this many times as long as the attempt took.
+#: After a failure, the pause before the next attempt is this multiple of the failed attempt's duration.
 _PAUSE_FACTOR = 30
 
 #: For each URL that has failed, the `time.monotonic` of its next attempt.

@@ -26,7 +26,7 @@ from paramserver.wire.statistics.source_version import OWN_DATA_ADVICE, ROW_MISM
 MAX_FULL_HASH_BYTES = 1 << 22
 _SAMPLED_BLOCKS = 64
 _BLOCK_BYTES = MAX_FULL_HASH_BYTES // _SAMPLED_BLOCKS
-#: Of large data, at most this many files are sampled. In an object store they are fewer, since each read is a request.
+#: Maximum number of sampled files of large data. It is lower in an object store, where each read is a request.
 _MAX_SAMPLED_FILES = 512
 _MAX_SAMPLED_REMOTE_FILES = 16
 

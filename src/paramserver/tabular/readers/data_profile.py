@@ -21,7 +21,7 @@ class DataProfile(NamedTuple):
 
     #: 0 if the rows were not counted.
     rows: int = 0
-    #: The size of all files; 0 if there are none on this machine or within its reach.
+    #: The size of all files; 0 if there are none that this machine can read.
     nbytes: int = 0
     is_sparse: bool = False
 

@@ -70,7 +70,7 @@ class DataReader:
         choice: the other fields of `ColumnChoice`.
 
     Raises:
-        DataError: if there is no such source, or it is malformed. So may every method.
+        DataError: if there is no such source, or it is malformed. Every method may raise it too.
     """
 
     def __init__(self, source: str, label: str = "", access: Access = ANY_FILE, **choice: Any) -> None:

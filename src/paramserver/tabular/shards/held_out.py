@@ -20,7 +20,7 @@ from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.worker.data.batch_order import split_rows
 from paramserver.worker.data.held_out import BlockReader, rows_of_part
 
-#: Arrays are large from this many values. Their bytes would depend on how they have reached the worker.
+#: An array with at least this many values is large. Its size in bytes would depend on how it reached the worker.
 LARGE_VALUES = 1 << 24
 
 

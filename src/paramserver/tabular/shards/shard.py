@@ -47,7 +47,7 @@ MAX_ENCODED_VALUES = 1 << 26
 MAX_FULL_BATCH_VALUES = 1 << 23
 #: A block of a full batch has about this many values, so that it stays in the processor's cache.
 FULL_BATCH_BLOCK_VALUES = 1 << 17
-#: The rows of a block are a multiple of this number, because rounding in BLAS can depend on the alignment in memory.
+#: A block's row count is a multiple of this number, because rounding in BLAS can depend on the alignment in memory.
 _ROW_MULTIPLE = 256
 
 
@@ -67,7 +67,7 @@ class Shard:
     Args:
         job: the job.
         shard: the number of the shard.
-        part: the rows that the shard has alone, or divides with other shards.
+        part: the source of its rows, which other shards may share.
 
     Raises:
         DataError: if the rows are malformed, or the shard would be empty.
@@ -152,7 +152,7 @@ class Shard:
         self._prepare_columns()
         self._encoding = encoding if encoding.changes else None
         encoded_values = self.rows * encoding.width if self._x.is_dense else self._x.stored_values
-        # Only for a built-in model is the loss known to be a mean over the rows.
+        # The loss of a custom model may not be a mean over the rows.
         may_split = self._job.task.use in DENSE_MODELS and not self._job.train.uses_local_steps
         if self.order.is_whole and may_split and encoded_values > MAX_FULL_BATCH_VALUES:
             # Each block has a gradient for all features, so it should have at least as many values.
@@ -240,7 +240,7 @@ class Shard:
 
 
 def read_shard(job: Job, reader: DataReader, shard: int) -> Shard:
-    """Read a shard. Of a large table, only its own pieces are read, if the job allows that."""
+    """Read a shard. If the table is large and the job allows it, read only the shard's pieces."""
     data = job.data
     # A site is identified by all its rows, weights need the number of all rows, and in a private job the sizes of
     # compressed files must not affect the result.
@@ -250,7 +250,7 @@ def read_shard(job: Job, reader: DataReader, shard: int) -> Shard:
 
 
 def _own_rows(job: Job, part: SharedSource) -> NDArray[np.int64] | None:
-    """Return the rows of a shard in its source; None if it has all of them, since even their numbers may not fit."""
+    """Return the rows of a shard in its source; None for all rows, whose indices may not fit in memory."""
     if part.sharers == 1 and not job.data.sites:
         return None
     data = job.data.model_copy(update={"shards": part.sharers})

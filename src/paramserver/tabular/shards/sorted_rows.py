@@ -15,7 +15,7 @@ from paramserver.wire.statistics.moments import Moments, combine
 
 UNEVEN_WINDOWS_NOTE = (
     "the rows seem to be sorted by the label, and a shard this large is shuffled in blocks. Some stretches of an epoch "
-    "therefore have other labels than the rest, which can make the model worse. Shuffle the rows before you save them"
+    "therefore have a different mix of labels, which can make the model worse. Shuffle the rows before you save them"
 )
 
 

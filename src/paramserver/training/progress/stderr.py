@@ -32,7 +32,7 @@ def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Itera
 
 
 def reading_on_stderr() -> AbstractContextManager[None]:
-    """Show long reading in this process, during which a job sends no updates."""
+    """Show the progress of long reads in this process, during which a job sends no updates."""
     return observing(ProgressLines(lambda line: print(line, file=sys.stderr, flush=True)))
 
 

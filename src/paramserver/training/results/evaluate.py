@@ -29,14 +29,14 @@ from paramserver.wire.statistics.score_sums import TOLERATED_AUC_ERROR
 
 log = logging.getLogger(__name__)
 
-#: `HeldOutData` checks this many blocks in advance. It keeps data that has fewer in memory.
+#: `HeldOutData` checks this many blocks in advance. Data with fewer blocks stays in memory.
 CHECKED_BLOCKS = 16
 
 
 class HeldOutData:
     """The test or validation data of a job, with the columns, classes and scaling of the training data.
 
-    The first blocks are read at once, which finds most mistakes. Large data is read again for each iteration.
+    The first blocks are read immediately, which finds most mistakes. Large data is read again for each iteration.
 
     Raises:
         RequestError: if the data are missing or do not match the training data.

@@ -1,8 +1,8 @@
-"""The words for the progress of reading, which are the same in the status and in a worker's log."""
+"""Describes the progress of reading, for the status and for a worker's log."""
 
 from __future__ import annotations
 
-#: Shorter reading is not displayed.
+#: Shorter reads are not displayed.
 SHOWN_AFTER_S = 2.0
 
 

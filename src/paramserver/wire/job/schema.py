@@ -102,7 +102,7 @@ class TaskSection(Section):
 class DataSection(Section):
     """The data, and how it is divided into shards and batches."""
 
-    #: A file, a URL, `builtin:NAME`, `module:function` or `file.py:function`.
+    #: A file, a folder, a pattern, a URL, `builtin:NAME`, `module:function` or `file.py:function`.
     source: FileName = Field(min_length=1)
     #: Data of the same kind, on which the result is scored. With `sites`, it can also be a share of the rows.
     test: FileOrShare = ""

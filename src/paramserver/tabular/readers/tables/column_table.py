@@ -36,7 +36,7 @@ class TableFile(ABC):
     decimal = ""
     #: Assumptions that the user should check.
     notes: tuple[str, ...] = ()
-    #: How far `tables` has come, from 0 to 1.
+    #: The share that `tables` has read, from 0 to 1.
     share_read = 0.0
 
     def __init__(self, file: DataFile, names: Sequence[str]) -> None:
@@ -164,7 +164,7 @@ class ColumnTable(FileTable):
 
 
 class _ColumnParser:
-    """The `Parser` of a `ColumnTable`; `kinds` are those that are decided already."""
+    """The `Parser` of a `ColumnTable`; `kinds` has the column kinds that are already known."""
 
     def __init__(self, table: ColumnTable, pieces: Sequence[Piece], kinds: dict[str, Kind]) -> None:
         self._table = table

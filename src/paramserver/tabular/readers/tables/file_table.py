@@ -111,7 +111,7 @@ class FileTable(ABC):
 
     @abstractmethod
     def _parser(self, pieces: Sequence[Piece], is_everything: bool) -> Parser:
-        """Return a parser for some pieces. Unless they are everything, it must agree with those of other pieces."""
+        """Return a parser for some pieces. If the table has other pieces, it must agree with their parsers."""
 
     @abstractmethod
     def _stream_file(self, file: DataFile) -> Iterator[Source]:

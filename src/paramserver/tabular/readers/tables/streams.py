@@ -76,7 +76,7 @@ def open_content(file: DataFile, buffer_bytes: int = _BUFFER_BYTES) -> Iterator[
     """Open a file, and decompress it if necessary.
 
     Raises:
-        DataError: if the file is damaged, also while it is read.
+        DataError: if the file is damaged. Reading the content may raise it too.
     """
     try:
         with io.BufferedReader(file.open_binary(), buffer_bytes) as stored:
