@@ -133,6 +133,18 @@ def test_a_text_column_stays_text_in_shards_where_it_does_not_look_so(suffix, ot
     assert train(missing="mean").data.encoded[:2] == [f"shop={others or ''}", "shop=north"]
 
 
+@pytest.mark.parametrize("suffix", ["parquet", "feather"])
+def test_the_first_values_decide_the_kind_of_a_column_whose_type_differs_between_files(suffix):
+    rows = make_rows(100).assign(shop="north", day=pd.Timestamp("2026-03-01"))
+    paths = write(rows, suffix, files=4)
+    WRITERS[suffix](rows[:25].assign(a=None, shop=np.nan, day=np.nan).astype({"a": "string"}), paths[0])
+    WRITERS[suffix](rows[50:75].astype({"b": str, "y": str}), paths[2])
+    reader = DataReader("data", "y", allow_missing=True)
+    for number in range(4):
+        source = reader.open_part(number, 4).source
+        assert (source.rows, [*source.categories], [*source.dates], source.label_categories) == (25, [3], [4], None)
+
+
 def test_sparks_file_names_and_partition_values_are_understood():
     rows = make_rows(10)
     for value, uuid in ("K%C3%B6ln", "3fa8-b3fc"), ("12", "9c1e-04ad"), ("__HIVE_DEFAULT_PARTITION__", "ab12-7e7e"):

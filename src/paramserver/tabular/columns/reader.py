@@ -91,6 +91,8 @@ class TableReader:
         self._hashed_columns = [features.index(name) for name in hashed_names]
         #: The names of the columns that are read.
         self.names = [each.name for each in (*self._features, self._label, self._weight) if each is not None]
+        #: The columns that are read, and whose first values decide their kind.
+        self.names_without_kind = [name for name in self.names if name not in kinds and name != weight]
         #: The names of the features; empty if the table has no header and no hashed columns.
         self.columns = features if columns.has_header or hashed_names else ()
         #: The name of the label; empty if there is none.

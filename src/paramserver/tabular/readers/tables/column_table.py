@@ -6,12 +6,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Any
 
 from paramserver.models.files.data_file import DataFile, spread
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import Columns, clean_names
+from paramserver.tabular.columns.column_types import ColumnConverter
 from paramserver.tabular.columns.reader import TableReader
 from paramserver.tabular.readers.tables.file_table import FileTable
 from paramserver.tabular.readers.tables.partitions import partition_column, partition_values, text_partitions
@@ -109,12 +110,27 @@ class ColumnTable(FileTable):
 
     @cached_property
     def _sampled_kinds(self) -> dict[str, Kind]:
-        """The columns with text or dates. In a shard's own pieces, they may be empty or look like numbers."""
+        """The kinds that a shard cannot find alone: in its pieces, a column may be empty or have another type."""
         kinds: dict[str, Kind] = {name: "category" for name in self.first.partitions if name in self.text_partitions}
-        for opened in map(self.open_file, spread(self.files, SAMPLED_FILES)):
-            if not opened.is_empty:
-                kinds = {name: kind for name, kind in opened.sample_kinds().items() if kind} | kinds
-        return {name: kind for name, kind in kinds.items() if kind != "number"}
+        files = [opened for opened in map(self.open_file, spread(self.files, SAMPLED_FILES)) if not opened.is_empty]
+        samples = [opened.sample_kinds() for opened in files]
+        for name in TableReader(self.columns, self.first.place).names_without_kind:
+            candidates = {kind for sample in samples if (kind := sample.get(name))}
+            if len(candidates) > 1:
+                kinds[name] = self._kind_of_first_values(name, files) or min(candidates)
+            elif candidates - {"number"}:
+                kinds[name] = candidates.pop()
+        return kinds
+
+    def _kind_of_first_values(self, name: str, files: Sequence[TableFile]) -> Kind | None:
+        """Read the first block of each file until the column has a value. The type of an empty column means nothing."""
+        column = ColumnConverter(self.name, name, None, self.first.decimal)
+        for opened in files:
+            for cells in islice(self.cells_of(opened, [name]), 1):
+                column.read(cells[name], opened.place)
+            if column.kind is not None:
+                break
+        return column.kind
 
     def cells_of(self, opened: TableFile, names: Sequence[str]) -> Iterator[dict[str, Any]]:
         """Yield these columns of a file in blocks of rows, as Arrow arrays."""
