@@ -145,6 +145,13 @@ def test_the_first_values_decide_the_kind_of_a_column_whose_type_differs_between
         assert (source.rows, [*source.categories], [*source.dates], source.label_categories) == (25, [3], [4], None)
 
 
+def test_partitioned_csv_files_need_no_header():
+    for path in write(make_rows(400), "csv", "data/day={}/part-0"):
+        pd.read_csv(path).to_csv(path, header=False, index=False)
+    result = train(ignore=["day"])
+    assert result.data.rows == len(result.predict("data")) == 400
+
+
 def test_sparks_file_names_and_partition_values_are_understood():
     rows = make_rows(10)
     for value, uuid in ("K%C3%B6ln", "3fa8-b3fc"), ("12", "9c1e-04ad"), ("__HIVE_DEFAULT_PARTITION__", "ab12-7e7e"):

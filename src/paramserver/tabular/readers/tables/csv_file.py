@@ -19,6 +19,7 @@ from paramserver.tabular.columns.column_roles import clean_names
 from paramserver.tabular.columns.column_types import ColumnConverter
 from paramserver.tabular.readers.tables.column_table import ColumnTable, TableFile
 from paramserver.tabular.readers.tables.csv_dialect import NUMBER, is_year, sniff
+from paramserver.tabular.readers.tables.partitions import partition_values
 from paramserver.tabular.readers.tables.streams import open_content
 from paramserver.tabular.readers.unsupported import unsupported
 from paramserver.tabular.source import row_locator
@@ -71,6 +72,9 @@ class CsvFile(TableFile):
             head = content.read(SNIFF_BYTES)
         # The last row may not be complete.
         head = head if len(head) < SNIFF_BYTES else head[: head.rfind(b"\n") + 1]
+        if named and partition_values(file):
+            # Beside a partition, columns without a header are named 0, 1, 2, …, which a row may hold too.
+            named = [name for name in named if not name.isdigit()]
         try:
             dialect = sniff(head.decode("utf-8-sig"), named)
         except UnicodeDecodeError as error:
