@@ -226,7 +226,8 @@ class JobManager(WorkerHost):
         # Tick once to start the timeout for unassigned shards.
         controller.feed(ev.Tick())
         if not controller.engine.ended:
-            for session in list(self.sessions.values()):
+            # The order decides who gets which shards. A fixed one lets workers reuse the caches of earlier jobs.
+            for _, session in sorted(self.sessions.items()):
                 controller.welcome(session)
         self._timer.set()
         if replaces_job:

@@ -1,4 +1,4 @@
-"""The memory of a job is freed when the next one starts."""
+"""A new job frees the memory of the previous one, and takes over its workers."""
 
 from __future__ import annotations
 
@@ -39,6 +39,22 @@ def test_a_former_stream_does_not_keep_its_job_in_memory(fate: str) -> None:
         await jobs.close()
 
     asyncio.run(scenario())
+
+
+def test_waiting_workers_get_the_same_shards_in_whatever_order_they_have_joined() -> None:
+    async def holders(names: str) -> list[str | None]:
+        jobs = JobManager()
+        for name in names:
+            jobs.join(Session(pb.Join(protocol=PROTOCOL, worker=name)))
+        await jobs.queue.submit("job", Job.from_dict({"task": {"use": "t"}, "data": {"source": "d", "shards": 8}}))
+        assert jobs.controller is not None
+        await jobs.controller.inbox.until_handled()
+        await jobs.close()
+        return [shard.holder for shard in jobs.controller.engine.leases.shards]
+
+    first = asyncio.run(holders("abc"))
+    assert set(first) == set("abc")
+    assert asyncio.run(holders("cab")) == first
 
 
 def test_a_script_with_a_time_limit_is_refused() -> None:
