@@ -35,6 +35,8 @@ spec:
             - { name: RANK, value: "0" }
             - { name: MASTER_ADDR, value: training }
             - { name: MASTER_PORT, value: "50051" }
+            # Large data is cached on disk, and the root file system is read-only.
+            - { name: XDG_CACHE_HOME, value: /tmp/cache }
             - name: PARAMSERVER_KEY
               valueFrom:
                 secretKeyRef: { name: training-key, key: key }

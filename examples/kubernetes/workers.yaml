@@ -32,6 +32,8 @@ spec:
             - --unrestricted
             - --accept-code
           env:
+            # Large data is cached on disk, and the root file system is read-only.
+            - { name: XDG_CACHE_HOME, value: /tmp/cache }
             - name: PARAMSERVER_KEY
               valueFrom:
                 secretKeyRef: { name: training-key, key: key }

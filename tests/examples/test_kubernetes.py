@@ -45,6 +45,7 @@ def test_the_commands_of_the_pods_train_the_job(cluster: Cluster, monkeypatch: p
         "training:50051": "127.0.0.1:50051",
         "0.0.0.0": "127.0.0.1",
         "50051": port,
+        "/tmp/cache": cluster.folder / "cache",
         "/job/files": mount,
         "/job/runs": cluster.folder,
     }

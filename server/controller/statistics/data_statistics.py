@@ -98,6 +98,9 @@ class CollectedStats:
             reports = [report._replace(site=sites[i * len(sites) // len(reports)]) for i, report in enumerate(reports)]
         elif any(_first_index(report.stats) == "0" for report in reports):
             reports = [*map(_counted_from_0, reports)]
+        else:
+            kinds = {column: kind for report in reports for column, kind in _column_kinds(report.stats).items()}
+            reports = [_with_kinds_of_empty_columns(report, kinds) for report in reports]
         reports = [reports[0], *(_reorder_columns(report, reports[0].stats.columns) for report in reports[1:])]
         for other in reports[1:]:
             _check_same_dataset(reports[0], other)
@@ -259,6 +262,25 @@ def _counted_from_0(report: _ShardReport) -> _ShardReport:
     return report._replace(stats=stats, moments=moments)
 
 
+def _with_kinds_of_empty_columns(report: _ShardReport, kinds: dict[int, str]) -> _ShardReport:
+    """Give the columns that are empty in a shard the kinds that they have in other shards."""
+    own_kinds = _column_kinds(report.stats)
+    columns = [column for column in kinds if column not in own_kinds and _is_empty(report.stats, column)]
+    if not columns:
+        return report
+    stats = pb.ShardStats()
+    stats.CopyFrom(report.stats)
+    for column in columns:
+        if kinds[column] == "dates":
+            stats.dates.append(column)
+        else:
+            # An empty cell is a category too.
+            stats.categories.add(column=column, values=[""], counts=[stats.rows])
+    stats.dates.sort()
+    stats.categories.sort(key=attrgetter("column"))
+    return report._replace(stats=stats)
+
+
 def _reorder_columns(report: _ShardReport, names: Sequence[str]) -> _ShardReport:
     """Return the statistics with their columns in the order of `names`, because sites may order columns differently."""
     stats = report.stats
@@ -288,8 +310,12 @@ def _column_kinds(stats: pb.ShardStats) -> dict[int, str]:
     return {each.column: "text" for each in stats.categories} | dict.fromkeys(stats.dates, "dates")
 
 
+def _is_empty(stats: pb.ShardStats, column: int) -> bool:
+    return stats.counts[column : column + 1] == [0]
+
+
 def _numbers_or_nothing(stats: pb.ShardStats, column: int) -> str:
-    return "only empty cells" if stats.counts[column : column + 1] == [0] else "numbers or booleans"
+    return "only empty cells" if _is_empty(stats, column) else "numbers or booleans"
 
 
 def _describe_column_difference(one: _ShardReport, other: _ShardReport) -> str:

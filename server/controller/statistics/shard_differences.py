@@ -24,7 +24,13 @@ def sorted_files_notes(job: Job, shards: Sequence[pb.ShardStats], moments: Seque
     """Return a note that names the cause and the remedy, if one is needed."""
     if job.data.contiguous_shards or not all(shard.HasField("label_summary") for shard in shards):
         return []
-    sensitivity = _sensitivity(job, [shard.rows for shard in shards])
+    rows = [shard.rows for shard in shards]
+    if _repeats_rows(job, rows):
+        return [
+            f"a shard has only {min(rows):,} of {sum(rows):,} usable rows. Every step needs one of them, so they count "
+            "more than the others. Shuffle the rows among the files, or set shards=1"
+        ]
+    sensitivity = _sensitivity(job, rows)
     if sensitivity is None:
         return []
     difference = _difference(shards, moments)
@@ -35,6 +41,14 @@ def sorted_files_notes(job: Job, shards: Sequence[pb.ShardStats], moments: Seque
         f"the files seem to be sorted: the shards, which consist of whole files or row groups, differ in {difference}. "
         f"This can make the model worse, because {cause}. Shuffle the rows among the files, or {remedy}"
     ]
+
+
+def _repeats_rows(job: Job, rows: Sequence[int]) -> bool:
+    """Return whether the rows of the smallest shard are used more than twice in an epoch."""
+    batch_size = job.data.batch_size
+    if not batch_size or job.data.batch_of != "step" or job.train.uses_local_steps:
+        return False
+    return 2 * min(rows) < min(sum(rows) / batch_size, max(rows))
 
 
 def _sensitivity(job: Job, rows: Sequence[int]) -> tuple[str, str] | None:

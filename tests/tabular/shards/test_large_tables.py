@@ -224,3 +224,29 @@ def test_a_rare_class_that_fills_only_a_few_blocks_is_reported(monkeypatch):
     assert "sorted" not in " ".join(train(steps=1, shards=1).data.notes)
     write(rows.sort_values("y"))
     assert "sorted by the label" in train(steps=1, shards=1).data.notes[0]
+
+
+@pytest.mark.parametrize("value", ["promo", "2026-03-01"])
+def test_a_column_may_have_values_only_in_a_file_that_is_not_sampled(value):
+    rows = make_rows()
+    rows.insert(0, "rare", [value if 200 <= row < 300 else None for row in range(len(rows))])
+    write(rows, "csv", "data/part-{:02}", files=20)
+    divided = train(missing="mean")
+    whole = train(missing="mean", shards=1)
+    assert divided.data.encoded == whole.data.encoded
+    np.testing.assert_allclose(divided.predict_proba("data"), whole.predict_proba("data"), atol=1e-6)
+
+
+def test_a_shard_without_usable_rows_is_refused_with_its_file_and_a_remedy():
+    rows = make_rows()
+    write(rows.assign(y=rows.y.where(rows.index < 3000)), files=4)
+    with pytest.raises(DataError, match=r"part-3\.parquet.*set shards=1"):
+        train(missing="mean")
+    assert train(missing="mean", shards=1).data.rows == 3000
+
+
+def test_a_shard_whose_few_rows_are_repeated_causes_a_warning():
+    rows = make_rows()
+    write(rows.assign(y=rows.y.where(rows.index < 3002)), files=4)
+    assert "only 2 of 3,002 usable rows" in " ".join(train(missing="mean", batch_size=100, epochs=1).data.notes)
+    assert "usable rows" not in " ".join(train(missing="mean").data.notes)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -65,11 +65,12 @@ class RowFilter:
         )
 
 
-def usable_rows(rows: SelectedRows, missing: str, where: str) -> tuple[SelectedRows, int]:
+def usable_rows(rows: SelectedRows, missing: str, where: Callable[[], str]) -> tuple[SelectedRows, int]:
     """Return the rows that `data.missing` keeps, and the number of rows that it leaves out."""
     row_filter = RowFilter(missing)
     kept = row_filter.apply(rows)
-    row_filter.check_some_kept(where)
+    if not len(kept.y):
+        row_filter.check_some_kept(where())
     return kept, row_filter.left_out
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -81,7 +82,8 @@ class Shard:
     def __init__(self, job: Job, shard: int, part: SharedSource) -> None:
         source = part.source
         rows = source.select(_own_rows(job, part))
-        rows, self._dropped_row_count = usable_rows(rows, job.data.missing, _describe_shard(job, shard))
+        where = partial(_describe_shard, job, shard, part)
+        rows, self._dropped_row_count = usable_rows(rows, job.data.missing, where)
         self.rows = len(rows.x)
         #: The number of shards that are made from the same source.
         self.sharers = part.sharers
@@ -190,6 +192,8 @@ class Shard:
                 self._categories = {
                     new: self._categories[old] for new, old in enumerate(order) if old in self._categories
                 }
+            # A text column that is empty in this shard may not have been recognised.
+            self._categories = {each.column: self._categories.get(each.column, ()) for each in self._stats.categories}
         elif features:
             self._x = Selection(with_features(self._x.matrix, features), self._x.rows)
             if (local_names, names) == (("1",), ("0",)):
@@ -257,8 +261,10 @@ def _own_rows(job: Job, part: SharedSource) -> NDArray[np.int64] | None:
     return select_shard_rows(data, job.train.seed, part.position, part.source.rows)
 
 
-def _describe_shard(job: Job, shard: int) -> str:
+def _describe_shard(job: Job, shard: int, part: SharedSource) -> str:
     """Describe a shard for the "no usable rows" error."""
+    if part.sharers < job.data.shards:
+        return f"shard {shard} (it starts at {part.source.place(0)}; to skip such files, set shards=1)"
     if not job.data.sites:
         return f"shard {shard}"
     return f"a shard (with shards={job.data.sites}, each site has only one)"
