@@ -188,6 +188,9 @@ class View:
         status = self.status
         if status.state != "train" or not self.steps_per_s or not status.total_steps:
             return 0
+        if self.setting("optimizer", "name", "") == "lbfgs":
+            # It usually converges long before its last step.
+            return 0
         steps_s = (status.total_steps - self.step) / self.steps_per_s
         return max(0, math.ceil(min(steps_s, (self.limit_s or math.inf) - status.seconds)))
 

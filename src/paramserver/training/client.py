@@ -116,6 +116,7 @@ class Client(ControlClient):
             RequestError: if the job has no test data, or the data or the model are not found on this machine.
             NotReady: if the parameters are not initialised yet.
         """
+        from paramserver.models.files.locations import is_remote
         from paramserver.models.loading.model_names import load_model
         from paramserver.training.results.evaluate import HeldOutData, evaluate, scores_of_sites
 
@@ -132,6 +133,11 @@ class Client(ControlClient):
             if not status.test:
                 raise NotReady("the test data stays at the sites, which score the result when the job is done")
             return scores_of_sites(status)
+        if sent is None and is_remote(job.data.file_of("test")):
+            raise RequestError(
+                "a job from a server may not read a URL with your credentials. Name the data yourself: "
+                f"paramserver evaluate {status.name} {job.data.test} --server {self.address}"
+            )
         theta, _, status = self._pull(status.job_id, best=True)
         access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
         model = load_model(job.task.use, job.task.options, access)

@@ -369,6 +369,14 @@ def test_evaluating_a_job_without_test_data_is_refused(control: Control, status:
         client.evaluate()
 
 
+def test_test_data_at_a_url_must_be_named_by_the_user(control: Control, status: pb.StatusResponse) -> None:
+    service, address = control
+    status.job_json = Job.from_dict({"task": {"use": "mlp"}, "data": {"source": "a", "test": "s3://b/c"}}).to_json()
+    service.script["Status"] = [lambda *_: status]
+    with Client(address) as client, pytest.raises(RequestError, match=r"paramserver evaluate .* s3://b/c --server"):
+        client.evaluate()
+
+
 def test_evaluate_runs_no_code_that_the_server_claims_for_the_job_of_this_client(
     control: Control, tmp_path: Path
 ) -> None:

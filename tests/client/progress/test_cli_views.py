@@ -282,3 +282,10 @@ def test_idle_workers_are_reported_with_the_setting_that_would_use_them() -> Non
     status.clock.append(0)
     assert not idle_workers(View(Status(status)))
     assert summary(Status(status))["idle_workers"] is None
+
+
+def test_no_time_left_is_shown_for_an_optimizer_that_stops_by_itself(status: pb.StatusResponse) -> None:
+    status.seconds = 3
+    status.job_json = '{"optimizer": {"name": "lbfgs"}}'
+    view = View().after(Status(pb.StatusResponse(job_id="j1", seconds=1, clock=[3]))).after(Status(status))
+    assert (view.steps_per_s, view.left_s) == (2, 0)

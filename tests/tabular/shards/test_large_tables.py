@@ -250,3 +250,18 @@ def test_a_shard_whose_few_rows_are_repeated_causes_a_warning():
     write(rows.assign(y=rows.y.where(rows.index < 3002)), files=4)
     assert "only 2 of 3,002 usable rows" in " ".join(train(missing="mean", batch_size=100, epochs=1).data.notes)
     assert "usable rows" not in " ".join(train(missing="mean").data.notes)
+
+
+def test_dates_in_folder_names_get_advice_that_can_be_followed():
+    write(make_rows(), name="data/day=2026-03-1{}/part-0")
+    (note,) = train().data.notes
+    assert note.endswith("ignore = ['day']")
+
+
+def test_predictions_in_blocks_are_in_the_order_of_the_files():
+    rows = make_rows()
+    write(rows)
+    result = train()
+    blocks = [*result.model.predict_blocks("data")]
+    assert len(blocks) > 1
+    assert np.concatenate(blocks).tolist() == result.predict(rows[FEATURES]).tolist()

@@ -26,6 +26,7 @@ DESCRIPTION = "paramserver-table.json"
 _VARIABLE_TEXT = re.compile(r"=[^/]*|(?<=part-)\d{5}-[^/]*|_copy_\d+|(?<![^\W_])[0-9a-f]+(?![^\W_])|\d+")
 #: The folders in which these table formats record which of their files are current.
 _TRANSACTION_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
+_S3_ADVICE = " (check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL on this machine)"
 
 
 def list_data(name: str, access: Access) -> list[DataFile]:
@@ -37,7 +38,8 @@ def list_data(name: str, access: Access) -> list[DataFile]:
     try:
         files = _remote_files(name, access) if is_remote(name) else _local_files(local_path(name, access), access)
     except OSError as error:
-        raise DataError(f"{display_name(name, access)}: cannot be read: {error.strerror or error}") from None
+        advice = _S3_ADVICE if name.startswith("s3://") else ""
+        raise DataError(f"{display_name(name, access)}: cannot be read: {error.strerror or error}{advice}") from None
     return sorted(files, key=lambda file: file.parts)
 
 
@@ -67,7 +69,8 @@ def file_system(url: str) -> tuple[Any, str]:
     try:
         system, path = fs.FileSystem.from_uri(url.replace("[", "%5B").replace("]", "%5D").replace(" ", "%20"))
     except (pa.ArrowInvalid, OSError) as error:
-        raise DataError(f"{url}: the URL cannot be read: {error}. Download the data first") from None
+        advice = "Write s3:// instead" if url.startswith("s3a://") else "Download the data first"
+        raise DataError(f"{url}: the URL cannot be read: {error}. {advice}") from None
     return system, path
 
 

@@ -94,7 +94,7 @@ class Columns:
         self.origin = origin
         self.choice = choice
         self.has_header = has_header
-        self._partitions = partitions
+        self.partitions = partitions
         known = () if choice.known is None else (*choice.known.columns, choice.known.label)
         named = {*map(_clean, (choice.label, choice.weight, *choice.features)), *known}
         self.left_out = [
@@ -152,7 +152,7 @@ class Columns:
         label = None
         # New rows may still include the label column, which is then ignored.
         if choice.has_label or (number and known is not None and len(remaining) == known.features + 1):
-            free = [name for name in remaining if name not in (*chosen, *self._partitions)] or self.names
+            free = [name for name in remaining if name not in (*chosen, *self.partitions)] or self.names
             wanted = choice.label or number
             label = self.find("label", wanted) if wanted else free[-1]
         _check_no_role_conflict(

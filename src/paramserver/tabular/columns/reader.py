@@ -66,6 +66,7 @@ class TableReader:
         self._allow_missing = choice.allow_missing
         self._is_training_data = choice.known is None
         self._left_out = columns.left_out
+        self._partitions = columns.partitions
         features, label, weight = columns.roles()
 
         def named(use: str, wanted: Sequence[str]) -> list[str]:
@@ -173,7 +174,12 @@ class TableReader:
                 "is a feature, give it a name, in pandas with df.reset_index()"
             )
         for column in (each for number, each in enumerate(self._features) if number not in self._hashed_columns):
-            if column.kind == "category" and _are_dates(column.categories):
+            if column.name in self._partitions and column.kind == "category" and _are_dates(column.categories):
+                yield (
+                    f"{origin}: column {column.name!r} holds the dates in the folder names, and each one is a "
+                    f"category. To predict other days, leave it out: ignore = [{column.name!r}]"
+                )
+            elif column.kind == "category" and _are_dates(column.categories):
                 yield (
                     f"{origin}: column {column.name!r} holds dates as text, so each one is a category. Convert it "
                     f"first, in pandas: df[{column.name!r}] = pandas.to_datetime(df[{column.name!r}])"

@@ -158,8 +158,9 @@ class FileTable(ABC):
             if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
                 megabytes = sum(piece.size for piece in pieces) / 1e6
                 raise DataError(
-                    f"{self.name}: the cache in {cache.directory()} is full ({error.strerror}). It must hold the rows "
-                    f"of {megabytes:,.0f} MB of files, with up to 16 bytes for each cell. {advice}, or free some space"
+                    f"{self.name}: the cache in {cache.directory()} is full ({error.strerror}). It must hold all "
+                    f"shards of this machine, with up to 16 bytes for each cell, and this one has {megabytes:,.0f} MB "
+                    f"of files. {advice}, or free some space. Then restart the worker"
                 ) from None
             reason = f"the cache cannot be written: {error}. {advice}"
         except OverflowError:
