@@ -221,8 +221,21 @@ class Leases:
         #: `distribute` may have something to do: shards or workers have changed, or a busy shard has to move.
         self.unbalanced = True
         self.reading = ReadingCost()
+        #: The shards that workers read before the job was resumed. An entry is removed when its worker joins.
+        self._inherited_shards: dict[str, set[int]] = {}
         #: When reading last advanced on a worker whose site is not known yet.
         self.site_read_at = -math.inf
+
+    def inherit_placement(self, previous: Leases, returning: Iterable[str], now: float) -> None:
+        """Keep expensive shards for the workers that read them before the job was resumed. Call before any join."""
+        if not previous.reading.is_expensive or len(previous.shards) != len(self.shards):
+            return
+        for name in returning:
+            worker = previous.workers.get(name) or previous.left.get(name)
+            if worker is not None and not worker.failure:
+                loaded = {shard for shard in worker.shards if previous.shards[shard].is_loaded}
+                self._inherited_shards[name] = worker.cached_shards | loaded
+                self.reading.expect_start(name, now)
 
     def join(self, event: ev.Joined, heartbeat_s: float, effects: list[Effect], now: float) -> None:
         """Add a worker. A returning worker keeps its counters."""
@@ -248,6 +261,7 @@ class Leases:
             self.reading.record(event.reading_s)
             self.reading.expect_return(UNKNOWN_WORKERS, now)
         state.cached_shards |= event.read_shards
+        state.cached_shards |= self._inherited_shards.pop(name, set())
         self.reading.cancel_wait(name)
         self.workers[name] = state
         self.unbalanced = True

@@ -169,7 +169,8 @@ class JobManager(WorkerHost):
         try:
             was_running = not controller.engine.ended
             self.end_streams()
-            for name in list(self.sessions):
+            returning = list(self.sessions)
+            for name in returning:
                 self._remove_session(name)
                 controller.feed(ev.Left(name, "the job is resumed", died=False))
             if was_running and not uploaded_snapshots:
@@ -177,9 +178,9 @@ class JobManager(WorkerHost):
                 initial_snapshot = replace(
                     continued_snapshot(newest, initial_snapshot.job), submitted_by=initial_snapshot.submitted_by
                 )
-            await self.save_and_activate(
-                self.kinds.new_controller(initial_snapshot), initial_snapshot, uploaded_snapshots, record
-            )
+            resumed = self.kinds.new_controller(initial_snapshot)
+            resumed.engine.leases.inherit_placement(controller.engine.leases, returning, resumed.clock())
+            await self.save_and_activate(resumed, initial_snapshot, uploaded_snapshots, record)
         finally:
             self._is_replacing = False
 
@@ -216,6 +217,7 @@ class JobManager(WorkerHost):
             )
             self.persistence.save_submission(initial_snapshot, record, self.job_list)
         replaces_job = self.controller is not None
+        self._inherit_reading_cost(controller)
         self.job_list.note_start(record, self.controller)
         self.earlier_jobs.forget(controller.job_id)
         self.quotas.remove_old()
@@ -234,6 +236,15 @@ class JobManager(WorkerHost):
             # A job's objects form reference cycles, so only the garbage collector can free the previous job.
             gc.collect()
             release_free_memory()
+
+    def _inherit_reading_cost(self, controller: RunningJob) -> None:
+        """Pass the reading time on to a job with the same shards, whose workers may measure only cache hits."""
+        previous = self.controller
+        if previous is None or previous.owner != controller.owner:
+            return
+        data = controller.job.data
+        if data.source == previous.job.data.source and data.shards == previous.job.data.shards:
+            controller.engine.leases.reading.record(previous.engine.leases.reading.shard_s)
 
     async def find(self, job_id: str) -> AnyJob:
         """Return a job as `current_job` does, or an earlier one with its last parameters.

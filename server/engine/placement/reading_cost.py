@@ -28,7 +28,7 @@ class ReadingCost:
     """The reading time of a job's shards, and the workers that are expected to join."""
 
     def __init__(self) -> None:
-        #: The longest time that a shard has taken. Shorter times may be cache hits.
+        #: The longest time that a shard has taken, in consecutive jobs on this data. Shorter times may be cache hits.
         self.shard_s = 0.0
         #: Suspends rule 1 until the shards are balanced.
         self.is_approved = False
