@@ -19,6 +19,7 @@ import numpy as np
 
 from paramserver.models.examples import Examples
 from paramserver.models.framework_model import FrameworkModel
+from paramserver.models.scores import Scores
 
 
 class Numbers(Examples):
@@ -49,7 +50,7 @@ class Mean(FrameworkModel):
         return np.mean(errors**2) / 2, {"mean": errors.mean(keepdims=True)}
 
     def evaluate(self, params, batch):
-        return self.loss_and_grad(params, batch)[0], {}
+        return self.loss_and_grad(params, batch)[0], Scores({})
 
 
 def numbers():
