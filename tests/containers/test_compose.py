@@ -290,7 +290,7 @@ def test_pull_and_push_has_the_bits_of_numpy_after_kills_and_after_an_edit(clone
             # The job can now finish only if Docker restarts a worker.
             clone.run("docker kill $COMPOSE_PROJECT_NAME-worker-1 $COMPOSE_PROJECT_NAME-worker-2")
             crash("--index 3 worker")
-            wait_for("continuing at step 200")
+            wait_for("joining the run at step 200")
             gate.open()
             assert running.wait() == 0, log.read_text(encoding="utf-8")
         finally:
