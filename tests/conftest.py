@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 
 from paramserver.models.loading import import_path, stale_modules
 from paramserver.wire.logs import quiet_grpc
-from paramserver.wire.security.keys import KEY_VARIABLE, new_key
+from paramserver.wire.security.keys import KEY_VARIABLE, _keys_by_server, new_key, use_key_for
 
 if TYPE_CHECKING:
     from tests.support.processes.cluster import Cluster
@@ -125,6 +125,15 @@ def _forgotten_modules() -> Iterator[None]:
                 del sys.modules[name]
     sys.path[:] = import_path.program_path()
     import_path.added_folders.clear()
+
+
+@pytest.fixture(autouse=True)
+def _forgotten_run_keys() -> Iterator[None]:
+    """Forget the keys that a test has used for its servers. A later server may get the same port, with another key."""
+    before = set(_keys_by_server)
+    yield
+    for address in set(_keys_by_server) - before:
+        use_key_for(address, "")
 
 
 @pytest.fixture(autouse=True)
