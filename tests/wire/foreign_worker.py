@@ -129,6 +129,9 @@ class LinearRegression:
     def tensors(self, features):
         return [("w", [features]), ("b", [1])]
 
+    def initial(self, shard, rows):
+        return [0.0] * shard.features + [sum(shard.y[i] for i in rows) / len(rows)]
+
     def summed(self, theta, shard, rows):
         """The sum over the rows of loss and gradient."""
         *w, b = theta
@@ -149,6 +152,9 @@ class Constant:
 
     def tensors(self, features):  # noqa: ARG002
         return [("left", [2, self._size // 4]), ("right", [self._size - self._size // 4 * 2])]
+
+    def initial(self, shard, rows):  # noqa: ARG002
+        return [0.0] * self._size
 
     def summed(self, theta, shard, rows):
         labels = [shard.y[i] for i in rows]
@@ -232,9 +238,10 @@ class Worker:
         self._send(shard_stats=shard_stats, payload=to_bytes("d", shard.moments()) if wanted else b"")
 
     def _initial(self, assignment):
-        tensors = self._task.tensors(self._shards[assignment.shard].features)
-        zeros = [0.0] * sum(math.prod(shape) for _, shape in tensors)
-        for offset, chunk in self._chunks(zeros):
+        shard = self._shards[assignment.shard]
+        tensors = self._task.tensors(shard.features)
+        theta = self._task.initial(shard, shard.batch(0, self._rows))
+        for offset, chunk in self._chunks(theta):
             declared = [common.Tensor(name=name, shape=shape) for name, shape in tensors] if offset == 0 else []
             initial = pb.Initial(shard=assignment.shard, term=assignment.term, tensors=declared, offset=offset)
             self._send(initial=initial, payload=chunk)
