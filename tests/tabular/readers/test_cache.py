@@ -65,6 +65,19 @@ def test_a_changed_file_or_other_columns_are_parsed_again(tmp_path, parsed):
     assert len(entries(tmp_path)) == MAX_ENTRIES_PER_FILE, "the oldest entry is removed"
 
 
+@pytest.mark.skipif(os.name == "nt", reason="on Windows, ctime is the time of creation")
+@pytest.mark.usefixtures("parsed")
+def test_a_changed_file_with_the_same_size_and_mtime_is_parsed_again(tmp_path):
+    file = tmp_path / "data.csv"
+    before = file.stat()
+    open_source("data.csv", access=Access.unrestricted(tmp_path))
+    # The clock of a file system may tick only every few milliseconds.
+    while file.stat().st_ctime_ns == before.st_ctime_ns:
+        file.write_text(TEXT.replace(",1\n", ",5\n"))
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert open_source("data.csv", access=Access.unrestricted(tmp_path)).read(1, 2)[1].tolist() == [5]
+
+
 def test_many_small_parts_are_cached_like_a_large_table(tmp_path, parsed, monkeypatch):
     for part in range(3):
         (tmp_path / f"part-{part}.csv").write_text(TEXT)

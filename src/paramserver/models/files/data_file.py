@@ -29,12 +29,14 @@ class DataFile:
     path: str
     #: The pyarrow file system; None for a file on a disk.
     system: Any = field(default=None, compare=False, repr=False)
+    #: Unlike `mtime_ns`, this changes even if a copy preserves times. 0 in an object store.
+    ctime_ns: int = field(default=0, compare=False)
 
     @classmethod
     def local(cls, path: Path, parts: tuple[str, ...]) -> Self:
         """Describe a file on a disk."""
         state = path.stat()
-        return cls(str(path), parts, state.st_size, state.st_mtime_ns, str(path.absolute()))
+        return cls(str(path), parts, state.st_size, state.st_mtime_ns, str(path.absolute()), ctime_ns=state.st_ctime_ns)
 
     @classmethod
     def remote(cls, system: Any, scheme: str, info: Any, parts: tuple[str, ...]) -> Self:

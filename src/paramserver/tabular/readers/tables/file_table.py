@@ -150,7 +150,7 @@ class FileTable(ABC):
         # Entries with the same key replace each other, for example when a folder gains a file every day.
         location = self.name if is_url(self.name) else Path(self.name).resolve()
         key = f"{location} {part}"
-        states = [(file.path, file.parts, file.size, file.mtime_ns, row_group) for file, _, row_group in pieces]
+        states = [(file.path, file.parts, file.size, file.mtime_ns, file.ctime_ns, group) for file, _, group in pieces]
         try:
             return npy_folder.open_saved(self.name, cache.entry(key, (states, parser.settings), fill), self.choice)
         except OSError as error:
