@@ -47,6 +47,7 @@ class ScoringPass:
             ModelError: if the model fails.
         """
         model = self._model
+        theta = self._data.held_out_source(self._key).parameters_to_score(theta)
         while self._batch is not None:
             if self._tables and not has_rows:
                 keys = model.all_keys() if reads_examples(model) else keys_of(model, self._tables, self._batch)

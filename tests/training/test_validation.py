@@ -231,3 +231,20 @@ def test_penalties_are_not_part_of_the_validation_loss() -> None:
     data = x, (x[:, 0] > 0).astype(int)
     last = ps.train("logistic_regression", data, validation=data, l2=1.0, epochs=2, workers=0).validations[-1]
     assert last.loss == pytest.approx(last.metrics["log_loss"], rel=1e-4)
+
+
+def test_unseen_categories_are_scored_as_the_saved_model_predicts_them(tmp_path: Path) -> None:
+    pandas = pytest.importorskip("pandas")
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=200_000)
+    y = (x + rng.logistic(size=len(x)) > 0).astype(int)
+    # With many rows and one rare category, L-BFGS ends long before the two weights are centred.
+    city = np.where(rng.random(len(x)) < 0.01 + 0.2 * y, "Graz", "Linz")
+    train = pandas.DataFrame({"x": x, "city": city, "y": y})
+    validation = train[:1000].assign(city="Wels")
+    result = ps.train("logistic_regression", train, label="y", validation=validation, workers=0, run=tmp_path / "run")
+    assert result.optimizer == "lbfgs"
+    assert result.best is not None
+    logits = x[:1000] * result.theta["w"][0] + result.theta["b"]
+    log_loss = np.mean(np.logaddexp(0, logits) - y[:1000] * logits)
+    assert result.best.scores["loss"] == pytest.approx(log_loss, abs=1e-4)

@@ -20,6 +20,7 @@ from paramserver.wire.errors import DataError
 from paramserver.wire.job.privacy import REPEATED_ROWS
 from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.statistics.moments import Moments
+from paramserver.wire.tensors.layout import Array
 from paramserver.worker.data.batch_order import BatchOrder, batches_of, select_shard_rows, split_rows
 from paramserver.worker.data.held_out import BlockReader, rows_of_part
 from paramserver.worker.data.row_digests import Digests, digests_of_examples
@@ -66,6 +67,10 @@ class HeldOutExamples:
     def is_large(self) -> bool:
         """Whether there are at least `MANY_EXAMPLES`."""
         return len(self.rows) >= MANY_EXAMPLES
+
+    def parameters_to_score(self, theta: dict[str, Array]) -> dict[str, Array]:
+        """Return θ unchanged."""
+        return theta
 
     def open_part(self, part: int, parts: int) -> BlockReader:
         """Choose the examples of a part. They are one batch of indices, which the model reads in blocks."""

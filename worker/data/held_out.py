@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.batches import Batch
+from paramserver.wire.tensors.layout import Array
 
 #: Encoded blocks stay in memory between validations if all parts together take at most this much.
 MAX_KEPT_BYTES = 1 << 26
@@ -23,6 +24,9 @@ class HeldOutSource(Protocol):
     @property
     def is_large(self) -> bool:
         """Whether they are worth dividing among the workers. This depends only on the data."""
+
+    def parameters_to_score(self, theta: dict[str, Array]) -> dict[str, Array]:
+        """Return θ with any adjustment that the result gets, so that the scores are those of the saved model."""
 
     def open_part(self, part: int, parts: int) -> BlockReader:
         """Open one of `parts` parts, which together have every row once."""

@@ -165,7 +165,7 @@ class JobData:
         name = data.file_of("validation")
         if not name or data.sites or data.shards == 1 or has_custom_scores(self._model()):
             return False
-        if not self._held_out_source("validation").is_large:
+        if not self.held_out_source("validation").is_large:
             return False
         # A function may order its rows differently in each process, and the parts would then overlap.
         return name.startswith("builtin:") or session_objects.names_object(name) or bool(list_data(name, self._access))
@@ -175,10 +175,11 @@ class JobData:
         parts = self.job.data.shards if self.divides_validation else 1
         part = shard if self.divides_validation else 0
         if (key, part) not in self._parts:
-            self._parts[key, part] = HeldOutPart(self._held_out_source(key).open_part(part, parts), parts)
+            self._parts[key, part] = HeldOutPart(self.held_out_source(key).open_part(part, parts), parts)
         return self._parts[key, part]
 
-    def _held_out_source(self, key: HeldOut) -> HeldOutSource:
+    def held_out_source(self, key: HeldOut) -> HeldOutSource:
+        """Return the validation or the test data as a whole."""
         assert self._is_prepared
         if key not in self._held_out:
             check_data(self.job, self.job.data.file_of(key), self._access)

@@ -39,16 +39,27 @@ def to_data_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> d
         return dict(theta)
     features = encoding.scales()
     mean, deviation = label_scaling(encoding.stats) or (0.0, 1.0)
-    w, b = (theta[name].astype(np.float64) * deviation for name in ("w", "b"))
-    if job.optimizer.uses_line_search:
-        for column in encoding.one_hot_ranges:
-            # A constant can move between these weights and the intercept without changing a prediction. The penalty is
-            # lowest if their mean is 0, but it is so weak that the search would need a third more rounds to get there.
-            shift = w[column].mean(axis=0)
-            w[column] = w[column] - shift
-            b = b + shift
-    w = np.ascontiguousarray((w.T / features.std).T)
-    return {**theta, "w": w, "b": b + mean - _dot(w, features.mean)}
+    scaled = {name: theta[name].astype(np.float64) * deviation for name in ("w", "b")}
+    centred = centre_categories(job, encoding, scaled)
+    w = np.ascontiguousarray((centred["w"].T / features.std).T)
+    return {**theta, "w": w, "b": centred["b"] + mean - _dot(w, features.mean)}
+
+
+def centre_categories(job: Job, encoding: Encoding, theta: dict[str, Array]) -> dict[str, Array]:
+    """Move the mean weight of each text column into the intercept, if L-BFGS trains a standardised linear model.
+
+    This changes only the predictions for unseen categories. The penalty is lowest if the mean is 0, but it is so weak
+    that the search would need a third more rounds to get there.
+    """
+    if not needs_unit_conversion(job) or not job.optimizer.uses_line_search or not encoding.one_hot_ranges:
+        return theta
+    w = theta["w"].copy()
+    b = theta["b"]
+    for column in encoding.one_hot_ranges:
+        shift = w[column].mean(axis=0)
+        w[column] = w[column] - shift
+        b = b + shift
+    return {**theta, "w": w, "b": b}
 
 
 def to_training_units(job: Job, encoding: Encoding, theta: Mapping[str, Array]) -> dict[str, Array]:

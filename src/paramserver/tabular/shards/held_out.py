@@ -12,11 +12,13 @@ from paramserver.models.batches import Batch
 from paramserver.models.loading import session_objects
 from paramserver.models.model import Model
 from paramserver.tabular.encoding import Encoding
+from paramserver.tabular.linear_units import centre_categories
 from paramserver.tabular.readers.formats import DataReader
 from paramserver.tabular.shards.scoring import ScoringReader
 from paramserver.tabular.shards.shard import MappedFile, mapped_file
 from paramserver.tabular.source import SharedSource
 from paramserver.wire.job.schema import HeldOut, Job
+from paramserver.wire.tensors.layout import Array
 from paramserver.worker.data.batch_order import split_rows
 from paramserver.worker.data.held_out import BlockReader, rows_of_part
 
@@ -44,6 +46,10 @@ class HeldOutTable:
         x = self.reader.open_all().unchecked.x
         values: int = x.size if isinstance(x, np.ndarray) else x.nnz
         return values >= LARGE_VALUES
+
+    def parameters_to_score(self, theta: dict[str, Array]) -> dict[str, Array]:
+        """Return θ so that it predicts unseen categories as the saved model will."""
+        return centre_categories(self.job, self.encoding, theta)
 
     def open_part(self, part: int, parts: int) -> BlockReader:
         """Read only the pieces that a part needs."""
