@@ -160,6 +160,7 @@ class Faults:
         self.switches = dict(feature.switches)
         self.done: set[tuple[int, int]] = set()
         self.turns: Turns | None = None
+        self._saving = asyncio.Lock()
 
     async def __call__(self, loop: OneLoop, shard: int, step: int) -> None:
         if self.turns is not None:
@@ -171,9 +172,14 @@ class Faults:
         if self.recovery == "undisturbed" or at in self.done or at not in (SAVED_AT, KILLED_AT):
             return
         self.done.add(at)
+        # Without a barrier, either point may come first. Always save first, because a kill makes a snapshot fail.
+        async with self._saving:
+            if at == SAVED_AT or SAVED_AT not in self.done:
+                self.done.add(SAVED_AT)
+                await loop.jobs.persistence.save()
         if at == SAVED_AT:
-            await loop.jobs.persistence.save()
-        elif self.recovery == "server":
+            return
+        if self.recovery == "server":
             await loop.servers[self.victim].kill()
         else:
             raise Killed
