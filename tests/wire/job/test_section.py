@@ -6,22 +6,31 @@ import signal
 
 import pytest
 
-from paramserver.wire.job.optimizer_section import OptimizerSection
+from paramserver.wire.job.schema import Job
 
 
 @pytest.mark.timeout(method="thread")
-def test_a_signal_interrupts_the_conversion_of_a_section_with_its_own_exception() -> None:
-    section = OptimizerSection(name="mine.py:Lion")
-    assert section.model_dump()["name"] == "mine.py:Lion"
+@pytest.mark.parametrize("conversion", ["model_dump", "non_defaults", "to_json"])
+def test_a_signal_interrupts_the_conversion_of_a_job_with_its_own_exception(conversion: str) -> None:
+    job = Job.from_dict(
+        {
+            "task": {"use": "linear_regression"},
+            "data": {"source": "train.csv", "validation": "validation.csv"},
+            "train": {"steps": 5},
+            "optimizer": {"name": "mine.py:Lion"},
+        }
+    )
+    convert = getattr(job, conversion)
+    assert "mine.py:Lion" in str(convert())
 
     def interrupt() -> None:
         signal.setitimer(signal.ITIMER_REAL, 0.0005)
         while True:
-            section.model_dump()
+            convert()
 
     before = signal.signal(signal.SIGALRM, signal.default_int_handler)
     try:
-        for _ in range(100):
+        for _ in range(300):
             with pytest.raises(KeyboardInterrupt):
                 interrupt()
     finally:

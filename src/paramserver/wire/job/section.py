@@ -8,13 +8,13 @@ from typing import Annotated, Any
 from pydantic import (
     AfterValidator,
     BaseModel,
+    BeforeValidator,
     ConfigDict,
     PlainSerializer,
-    PlainValidator,
     WrapValidator,
     field_validator,
 )
-from pydantic_core import PydanticKnownError
+from pydantic_core import PydanticKnownError, to_json
 
 from paramserver.wire.job.file_names import with_slashes, without_drive
 from paramserver.wire.limits import MAX_COUNT, MAX_SETTING_CHARS
@@ -48,7 +48,8 @@ def _file_or_share(value: Any) -> str | float:
 
 
 #: A key that names a file, or gives a share of the rows.
-FileOrShare = Annotated[str | float, PlainValidator(_file_or_share)]
+#: `PlainValidator` would add a serializer in Python, in which signal handlers can run; see `OR_CUSTOM`.
+FileOrShare = Annotated[str | float, BeforeValidator(_file_or_share)]
 
 
 class Section(BaseModel):
@@ -85,4 +86,5 @@ class Section(BaseModel):
 
     def to_json(self) -> str:
         """Return `non_defaults` as JSON text."""
-        return self.model_dump_json(exclude_defaults=True)
+        # `model_dump_json` would turn a Ctrl-C or SIGTERM that arrives in `__eq__` into an error of its own.
+        return to_json(self.non_defaults()).decode()
