@@ -233,7 +233,8 @@ def test_penalties_are_not_part_of_the_validation_loss() -> None:
     assert last.loss == pytest.approx(last.metrics["log_loss"], rel=1e-4)
 
 
-def test_unseen_categories_are_scored_as_the_saved_model_predicts_them(tmp_path: Path) -> None:
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.long)])
+def test_unseen_categories_are_scored_as_the_saved_model_predicts_them(tmp_path: Path, workers: int) -> None:
     pandas = pytest.importorskip("pandas")
     rng = np.random.default_rng(0)
     x = rng.normal(size=200_000)
@@ -242,7 +243,8 @@ def test_unseen_categories_are_scored_as_the_saved_model_predicts_them(tmp_path:
     city = np.where(rng.random(len(x)) < 0.01 + 0.2 * y, "Graz", "Linz")
     train = pandas.DataFrame({"x": x, "city": city, "y": y})
     validation = train[:1000].assign(city="Wels")
-    result = ps.train("logistic_regression", train, label="y", validation=validation, workers=0, run=tmp_path / "run")
+    run = tmp_path / "run"
+    result = ps.train("logistic_regression", train, label="y", validation=validation, workers=workers, run=run)
     assert result.optimizer == "lbfgs"
     assert result.best is not None
     logits = x[:1000] * result.theta["w"][0] + result.theta["b"]
