@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 
 import pytest
@@ -25,13 +26,16 @@ def test_a_signal_interrupts_the_conversion_of_a_job_with_its_own_exception(conv
 
     def interrupt() -> None:
         signal.setitimer(signal.ITIMER_REAL, 0.0005)
-        while True:
+        for _ in range(100_000):
             convert()
 
     before = signal.signal(signal.SIGALRM, signal.default_int_handler)
+    # Python discards an exception that is raised during a garbage collection, for example in a callback of Hypothesis.
+    gc.disable()
     try:
         for _ in range(300):
             with pytest.raises(KeyboardInterrupt):
                 interrupt()
     finally:
+        gc.enable()
         signal.signal(signal.SIGALRM, before)
