@@ -94,7 +94,8 @@ def check_bits(running: Running, codecs: tuple[str, str]) -> None:
 
 def check_bytes(running: Running, models: int) -> None:
     """The busiest link carries `models` times the parameters in a step, though each process has four shards."""
-    size, steps = 100_000, 20
+    # Each worker measures its link with 1 MB before a job, so the model must be large enough to make that negligible.
+    size, steps = 1_000_000, 20
     job = running.job(FULL, 4 * sum(running.setup.processes), size, steps)
 
     def busiest_link() -> float:
