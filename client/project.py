@@ -116,10 +116,10 @@ def _matching_names(folder: Path, name: str) -> list[str]:
     return [*filter(is_sendable_path, names)]
 
 
-def _are_too_large(folder: Path, names: list[str]) -> bool:
-    """Return whether files and folders have more than `MAX_FILE_BYTES` in all."""
+def _are_too_large(folder: Path, names: list[str], limit: int) -> bool:
+    """Return whether files and folders have more than `limit` bytes in all."""
     sizes = (file.stat().st_size for name in names for file in _files_at(folder / name))
-    return any(total > MAX_FILE_BYTES for total in accumulate(sizes))
+    return any(total > limit for total in accumulate(sizes))
 
 
 def _files_at(path: Path) -> Iterator[Path]:
@@ -134,7 +134,7 @@ def _choose_files(job: Job, folder: Path, code: set[str]) -> tuple[set[str], dic
         return code, dict.fromkeys(named, "a job with sites or privacy never sends data")
     large: set[str] = set()
     for name, names in matches.items():
-        if name != job.task.start and _are_too_large(folder, names):
+        if _are_too_large(folder, names, MAX_PROJECT_BYTES if name == job.task.start else MAX_FILE_BYTES):
             large.update(names)
     is_home = Path(os.path.expanduser("~")).resolve().is_relative_to(folder)
     if is_home and job.is_script:

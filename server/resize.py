@@ -9,10 +9,11 @@ from pathlib import Path
 from paramserver.server.follower.command_runner import CommandRunner
 from paramserver.server.jobs.durability.recovery import newest_common_version, read_version
 from paramserver.server.storage.run_state import replace_state
+from paramserver.server.storage.snapshot import check_partition
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.files import folders_of, stored_partitions
 from paramserver.snapshots.repartition import repartition
-from paramserver.snapshots.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Loader
 
@@ -35,7 +36,7 @@ def resize(state: Path, partitions: int, load: Loader) -> None:
     with ExitStack() as stack:
         directories = [stack.enter_context(closing(StateDirectory(folder))) for folder in folders_of(state, before)]
         snapshots = _recover(directories, load)
-        replace_state(state, repartition(snapshots, partitions) if snapshots else [])
+        replace_state(state, repartition(snapshots, partitions, state.parent) if snapshots else [])
 
 
 def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapshot]:
@@ -61,7 +62,17 @@ def _recover(directories: Sequence[StateDirectory], load: Loader) -> list[Snapsh
     snapshots = [first]
     assert first.engine is not None
     for partition, directory in enumerate(directories[1:], start=1):
+        if (saved := directory.newest(version)) is not None and _is_complete(saved, first):
+            # Use the file as it is, because restoring it would load its tables into memory.
+            check_partition(saved, first.job, partition)
+            snapshots.append(saved)
+            continue
         follower = CommandRunner(first.job_id, first.job, {}, partition, lambda _: None, lambda *_: None, 0)
         follower.restore_version(directory, version, first.engine.total_steps)
-        snapshots.append(follower.snapshot())
+        snapshots.append(follower.snapshot(is_brief=True))
     return snapshots
+
+
+def _is_complete(part: Snapshot, first: Snapshot) -> bool:
+    """Return whether a follower's snapshot belongs to the coordinator's without a replay of the log."""
+    return part.job_id == first.job_id and versions_compatible(part.version, first.version, first.job)

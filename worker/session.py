@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
-from paramserver.models.files.progress import observing
 from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.models.loading.error_text import describe_error, exception_to_log, redact_errors
 from paramserver.system.linux.malloc import release_free_memory
@@ -24,6 +23,7 @@ from paramserver.wire.errors import (
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import enum_name, to_enum
 from paramserver.wire.limits import MAX_TEXT_CHARS
+from paramserver.wire.progress import observing
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.statistics.notes import site_note
 from paramserver.worker import user_warnings

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from itertools import groupby
+from functools import partial
 from pathlib import Path
 
 from paramserver.client.connection.retry import RetryPolicy, open_channel
+from paramserver.snapshots.transfer import FileReceiver
 from paramserver.system.disk import sync_folder
-from paramserver.system.new_files import PRIVATE_MODE, create
+from paramserver.system.file_writer import FileWriter, NamedFile
+from paramserver.system.new_files import PRIVATE_MODE
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import BackupServiceStub
-from paramserver.wire.errors import ProtocolError, RequestError
+from paramserver.wire.errors import ProtocolError, RequestError, StateError
 from paramserver.wire.security.backup_key import add_key, is_transferable
 from paramserver.wire.security.keys import KEY_VARIABLE, own_key, run_key_for
 from paramserver.wire.security.named_keys import signer_of
@@ -37,12 +38,16 @@ def back_up(server: str, target: Path, timeout_s: float) -> bool:
     def attempt(_left_s: float) -> None:
         with TemporaryFolder(target.parent) as folder, open_channel(address) as channel:
             replies = BackupServiceStub(channel).Backup(pb.BackupRequest())  # type: ignore[no-untyped-call]
-            if next(replies, pb.BackupResponse()).signer != (signer_of(key) if key else ""):
+            first = next(replies, pb.BackupResponse())
+            if first.signer != (signer_of(key) if key else ""):
                 raise RequestError(
                     f"the server at {address} has a different key from yours, and a backup must hold its key: run "
                     f"`paramserver key` on its machine, and set {KEY_VARIABLE} here to the key that it prints"
                 )
-            _write_files(replies, folder)
+            with FileReceiver(partial(_create, folder), "fetching the backup", first.total_bytes) as receiver:
+                for reply in replies:
+                    receiver.add(reply.path, reply.payload)
+                receiver.finish()
             for directory, _, names in os.walk(folder):
                 if with_key and "server.json" in names:
                     add_key(Path(directory))
@@ -52,18 +57,17 @@ def back_up(server: str, target: Path, timeout_s: float) -> bool:
 
     try:
         RetryPolicy(lambda: address, timeout_s).call(attempt)
-    except OSError as error:
-        raise RequestError(f"the backup {target} cannot be written: {error.strerror}") from None
+    except (OSError, StateError) as error:
+        cause = error if isinstance(error, OSError) else error.__cause__
+        if not isinstance(cause, OSError):
+            raise
+        raise RequestError(f"the backup {target} cannot be written: {cause.strerror}") from None
     return with_key
 
 
-def _write_files(replies: Iterator[pb.BackupResponse], folder: Path) -> None:
-    for path, pieces in groupby(replies, lambda reply: reply.path):
-        if len(path) > 255 or not all(map(is_transferable, path.split("/"))):
-            raise ProtocolError(f"the server has sent the file {path[:255]!r}, which cannot be part of a backup")
-        for parent in reversed(Path(path).parents):
-            (folder / parent).mkdir(mode=0o700, exist_ok=True)
-        with create(folder / path, PRIVATE_MODE) as file:
-            file.writelines(piece.payload for piece in pieces)
-            file.flush()
-            os.fsync(file.fileno())
+def _create(folder: Path, path: str) -> FileWriter:
+    if len(path) > 255 or not all(map(is_transferable, path.split("/"))):
+        raise ProtocolError(f"the server has sent the file {path[:255]!r}, which cannot be part of a backup")
+    for parent in reversed(Path(path).parents):
+        (folder / parent).mkdir(mode=0o700, exist_ok=True)
+    return NamedFile(folder / path, PRIVATE_MODE)

@@ -6,15 +6,17 @@ import logging
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing, suppress
+from contextvars import copy_context
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple, Self, cast
 
 import grpc
 
 from paramserver.client.connection.ownership import warn_of_other_key
-from paramserver.client.connection.pulled import assemble
+from paramserver.client.connection.pulled import Pulled, assemble
 from paramserver.client.connection.retry import (
     OUTAGE_TIMEOUT_S,
     RetryPolicy,
@@ -29,6 +31,7 @@ from paramserver.models.files.archive import archive_chunks, join_archive_chunks
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.repartition import repartition
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.transfer import chunks
 from paramserver.system.linux.progress import limit_unsent
 from paramserver.v1 import paramserver_pb2 as pb
@@ -45,6 +48,7 @@ from paramserver.wire.errors import (
 from paramserver.wire.job.names import user_and_host
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
+from paramserver.wire.progress import reading
 from paramserver.wire.security.keys import own_certificate, own_name
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.printable import make_printable, printable
@@ -61,6 +65,9 @@ _WATCH_IDLE_TIMEOUT_S = 60.0
 
 #: How long an interrupted client waits for its connection to close.
 _CLOSE_TIMEOUT_S = 1.0
+
+#: How long a server has to show that it is up, after a call has taken too long.
+_PROBE_TIMEOUT_S = 1.0
 
 #: Final states of a job.
 FINAL_STATES = frozenset({"done", "failed", "stopped"})
@@ -119,9 +126,9 @@ class ControlClient:
             return
         # Close in a thread, with a timeout: if a signal interrupted gRPC while it held a lock or started a thread,
         # closing the channel would hang forever.
-        closing = threading.Thread(target=self.close, name="close", daemon=True)
-        closing.start()
-        closing.join(_CLOSE_TIMEOUT_S)
+        closer = threading.Thread(target=self.close, name="close", daemon=True)
+        closer.start()
+        closer.join(_CLOSE_TIMEOUT_S)
 
     def check(self) -> None:
         """Call this client's `check` callback, if it has one."""
@@ -209,22 +216,20 @@ class ControlClient:
             job = self._prepare(job, job_id, self.absent_s)
             snapshots = [] if state is None else newest_snapshots(state)
             job_json = job.to_json()
-            snapshots = repartition(snapshots, job.server.partitions) if snapshots else []
         first = pb.ResumeRequest(
             job=pb.SubmitRequest(job_id=job_id, job_json=job_json, name=name, user=user_and_host()),
             finished_steps=snapshots[0].finished_steps if snapshots else None,
         )
 
-        def upload() -> Iterator[pb.ResumeRequest]:
-            limit_unsent(port_of(self.address))
-            yield first
-            for partition, snapshot in enumerate(snapshots):
-                yield from (pb.ResumeRequest(chunk=chunk) for chunk in chunks(snapshot, partition))
+        @cache
+        def divided() -> list[Snapshot]:
+            assert job is not None
+            return repartition(snapshots, job.server.partitions, state)
 
         def attempt(_left_s: float) -> bool:
             if self._control.Resume(iter([first])).resumed:
                 return True
-            return bool(snapshots and self._control.Resume(upload()).resumed)
+            return bool(snapshots) and self._upload(first, divided())
 
         # Set before the call: after an interrupted call, `stop` must not end another client's job.
         before = (self._job_id, self._sent)
@@ -236,6 +241,24 @@ class ControlClient:
         except (RequestError, Busy):
             self._job_id, self._sent = before
             raise
+
+    def _upload(self, first: pb.ResumeRequest, snapshots: Sequence[Snapshot]) -> bool:
+        """Send a request to resume with a snapshot for each server, and return whether the server has resumed."""
+        # gRPC reads the requests in a thread of its own, which does not know who observes the progress.
+        in_context = copy_context().run
+        with reading(sum(each.file_bytes for each in snapshots), "sending the snapshot") as report:
+
+            def requests() -> Iterator[pb.ResumeRequest]:
+                limit_unsent(port_of(self.address))
+                yield first
+                sent_bytes = 0
+                for partition, snapshot in enumerate(snapshots):
+                    for chunk in chunks(snapshot, partition):
+                        yield pb.ResumeRequest(chunk=chunk)
+                        sent_bytes += len(chunk.payload)
+                        in_context(report, sent_bytes)
+
+            return bool(self._control.Resume(requests()).resumed)
 
     def _prepare(self, job: Job, job_id: str, absent_s: float | None = None) -> Job:
         """Return the job as the server gets it from `submit` and `resume`. `paramserver.Client` extends this step."""
@@ -290,16 +313,25 @@ class ControlClient:
             try:
                 return self._control.Status(request, timeout=left_s)
             except grpc.RpcError as failure:
-                if failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED or meter.idle_s() > left_s / 2:
+                if failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                     raise
-            # Retry without a deadline, because the reply was still arriving. Statistics for many features take a long
-            # time to transfer on a slow link.
+                if meter.idle_s() > left_s / 2 and not (job_id and self._is_answering()):
+                    raise
+            # Retry without a deadline, because the server is up. Statistics for many features take a long time to
+            # transfer on a slow link, and the server checks the files of an earlier job before it describes it.
             return self._control.Status(request)
 
         reply: pb.StatusResponse = retry.call(attempt)
         make_printable(reply)
         self._check_owner(job_id, reply.key)
         return Status(reply)
+
+    def _is_answering(self) -> bool:
+        try:
+            self._control.Status(pb.StatusRequest(without_data=True), timeout=_PROBE_TIMEOUT_S)
+        except grpc.RpcError:
+            return False
+        return True
 
     def _check_owner(self, job_id: str, owner: str) -> None:
         """Reject a job that has our job's id but belongs to a different key. The server lets admins read it."""
@@ -390,21 +422,22 @@ class ControlClient:
 
     def pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
         """Return the parameters by name and their version; with `best`, those with the best validation score."""
-        theta, version, _ = self._pull(self._job_id, best)
-        return theta, version
+        pulled, _ = self._pull(self._job_id, best)
+        return pulled.theta, pulled.version
 
-    def _pull(self, job_id: str, best: bool) -> tuple[dict[str, Array], int, Status]:
-        """Return the parameters as the server holds them, their version, and a status of their job."""
+    def _pull(self, job_id: str, best: bool, path: Path | None = None) -> tuple[Pulled, Status]:
+        """Return the parameters as the server holds them, and a status of their job; for `path` see `assemble`."""
         retry = self._retry(self.absent_s)
         request = pb.PullRequest(job_id=job_id, best=best)
-        theta, version, job_id = retry.call(lambda _: self._pull_once(request, retry))
+        pulled = retry.call(lambda _: self._pull_once(request, retry, path))
+        job_id = pulled.job_id
         # Prefer the cached status: a server without a state directory forgets a job as soon as the next one starts.
         is_known = self._last_status.job_id == job_id and self._last_status.HasField("stats")
         status = self._last_status if is_known else self._status(job_id, retry)
         warn_of_other_key(status, self.address)
         if status.state == "waiting":
             raise NotReady(f"job {status.name} was resumed, and is waiting for its turn")
-        return theta, version, status
+        return pulled, status
 
     def set_policy(
         self,
@@ -542,14 +575,15 @@ class ControlClient:
     def _note_answer(self) -> None:
         self._is_known = True
 
-    def _pull_once(self, request: pb.PullRequest, retry: RetryPolicy) -> tuple[dict[str, Array], int, str]:
-        def chunks() -> Iterator[pb.PullResponse]:
+    def _pull_once(self, request: pb.PullRequest, retry: RetryPolicy, path: Path | None) -> Pulled:
+        def chunks() -> Generator[pb.PullResponse]:
             for reply in stream_replies(self._control.Pull(request), retry.left_s, self.address):
                 retry.answered()
                 self._check_owner(request.job_id, reply.key)
                 yield reply
 
-        return assemble(chunks())
+        with closing(chunks()) as replies:
+            return assemble(replies, path)
 
 
 def new_job_id() -> str:

@@ -1,99 +1,139 @@
-"""Assembles θ and its embedding tables from the chunks of a pull."""
+"""Assembles θ from the chunks of a pull: in memory, or in a file if it has embedding tables."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
+from paramserver.snapshots.transfer import FileReceiver
+from paramserver.system.file_writer import FileWriter, NamedFile, ScratchFile
+from paramserver.system.new_files import remove_unfinished
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, TensorError
-from paramserver.wire.tensors.embeddings import (
-    Table,
-    TableRows,
-    concatenate_table_rows,
-    read_keys,
-    read_rows,
-    tables_from_proto,
-)
+from paramserver.wire.tensors.embeddings import Table, TableRows, read_keys, read_rows, table_specs, tables_from_proto
 from paramserver.wire.tensors.layout import Array, Layout, read_values
+from paramserver.wire.tensors.tensor_file import TensorSpec, as_bytes, load_tensors, make_header
 
 
-def assemble(chunks: Iterable[pb.PullResponse]) -> tuple[dict[str, Array], int, str]:
-    """Return the parameters by name, their version, and the id of their job.
+class Pulled(NamedTuple):
+    """The parameters by name, their version, and the id of their job."""
+
+    theta: dict[str, Array]
+    version: int
+    job_id: str
+    #: Whether the parameters are in the file that the caller has named.
+    is_stored: bool = False
+
+
+def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pulled:
+    """Return the parameters of a pull. Large tables are views of a file.
+
+    Args:
+        path: where a θ with tables goes: to this file if it is a `.safetensors` file, and otherwise to a `ScratchFile`
+            beside it.
 
     Raises:
         ProtocolError: if the chunks are incomplete or malformed.
+        StateError: if the file cannot be written. An earlier file stays as it is after any error.
     """
-    job_id = ""
-    layout = None
-    version = 0
-    flat = np.empty(0)
+    stream = iter(chunks)
+    first = next(stream, None)
+    if first is None:
+        raise ProtocolError("the parameters end after 0 of unknown values")
+    if first.dtype not in ("float32", "float64"):
+        raise ProtocolError(f"parameters have dtype {first.dtype!r}, allowed are float32 and float64")
+    layout = Layout.from_proto(first.layout.tensors, first.dtype)
+    tables = tables_from_proto(first.layout.tables, (tensor.name for tensor in layout.tensors))
+    vector = _read_vector(chain([first], stream), layout)
+    if not tables:
+        flat = np.empty(layout.size, layout.dtype)
+        for offset, values in vector:
+            flat[offset : offset + values.size] = values
+        _check_end(stream)
+        return Pulled(layout.views(flat), first.version, first.job_id)
+
+    if len(first.tables) != len(tables):
+        raise ProtocolError(f"the server names the sizes of {len(first.tables)} of its {len(tables)} tables")
+    specs = {tensor.name: TensorSpec(layout.dtype, tensor.shape) for tensor in layout.tensors}
+    for (name, table), size in zip(tables.items(), first.tables, strict=True):
+        specs |= table_specs(name, size.total, table.dim, layout.dtype, size.has_versions)
+    header = make_header(specs)
+    is_stored = path is not None and path.suffix == ".safetensors"
+
+    def create(_name: str) -> FileWriter:
+        if path is None or not is_stored:
+            return ScratchFile(None if path is None else path.parent)
+        remove_unfinished(path)
+        return NamedFile(path)
+
+    label = str(path or "the parameters")
+    with FileReceiver(create, "fetching the parameters", header.file_bytes) as receiver:
+        receiver.add(label, header.data)
+        # The dense tensors follow each other in the file as they do in the vector.
+        for offset, values in vector:
+            receiver.add(label, as_bytes(values), header.offsets[layout.tensors[0].name] + offset * values.itemsize)
+        for name, start, values in _read_tables(stream, tables, first):
+            receiver.add(label, as_bytes(values), header.offsets[name] + start * values[:1].nbytes)
+        _check_end(stream)
+        (file,) = receiver.finish()
+    return Pulled(load_tensors(file.content()), first.version, first.job_id, is_stored)
+
+
+def _read_vector(chunks: Iterator[pb.PullResponse], layout: Layout) -> Iterator[tuple[int, Array]]:
+    """Yield the offset and the values of each chunk of the flat vector."""
     filled = 0
-    for chunk in chunks:
-        if layout is None:
-            if chunk.dtype not in ("float32", "float64"):
-                raise ProtocolError(f"parameters have dtype {chunk.dtype!r}, allowed are float32 and float64")
-            layout = Layout.from_proto(chunk.layout.tensors, chunk.dtype)
-            version = chunk.version
-            job_id = chunk.job_id
-            flat = np.empty(layout.size, layout.dtype)
-            described = tables_from_proto(chunk.layout.tables, (tensor.name for tensor in layout.tensors))
-            tables = PulledTables(described, layout.dtype)
-            if described and not layout.size:
-                continue
-        if chunk.HasField("rows"):
-            tables.add(chunk.rows, memoryview(chunk.payload))
-            continue
+    while filled < layout.size:
+        chunk = next(chunks, None)
+        if chunk is None or chunk.HasField("rows"):
+            raise ProtocolError(f"the parameters end after {filled} of {layout.size} values")
         if chunk.offset != filled:
             raise ProtocolError(f"a chunk of the parameters starts at {chunk.offset}, expected {filled}")
         values = read_values(memoryview(chunk.payload), layout.dtype, filled, layout.size)
-        flat[filled : filled + values.size] = values
+        yield filled, values
         filled += values.size
-    if layout is None or filled != layout.size:
-        raise ProtocolError(f"the parameters end after {filled} of {layout.size if layout else 'unknown'} values")
-    return layout.views(flat) | tables.tensors(), version, job_id
 
 
-class PulledTables:
-    """The tables of one pull."""
+def _read_tables(
+    chunks: Iterator[pb.PullResponse], tables: Mapping[str, Table], first: pb.PullResponse
+) -> Iterator[tuple[str, int, Array]]:
+    """Yield the name, the number of the first row and the values of each piece of the tables' tensors."""
+    dtype = np.dtype(first.dtype).newbyteorder("<")
+    for number, ((name, table), size) in enumerate(zip(tables.items(), first.tables, strict=True)):
+        filled = 0
+        last_key: int | None = None
+        # Even an empty table has one chunk.
+        for chunk in chunks:
+            described = chunk.rows
+            if not chunk.HasField("rows") or (described.table, described.has_versions) != (number, size.has_versions):
+                break
+            rows = _read_chunk(chunk, table, dtype)
+            if filled + described.count > size.total:
+                raise ProtocolError(f"table {name!r} has more than its {size.total} rows")
+            if described.count:
+                if last_key is not None and rows.keys[0] <= last_key:
+                    raise ProtocolError(f"key {rows.keys[0]} follows {last_key}; keys must be strictly ascending")
+                last_key = int(rows.keys[-1])
+            yield from ((tensor, filled, values) for tensor, values in rows.tensors(name).items())
+            filled += described.count
+            if filled == size.total:
+                break
+        if filled != size.total:
+            raise ProtocolError(f"table {name!r} ends after {filled} of {size.total} rows")
 
-    def __init__(self, tables: Mapping[str, Table], dtype: np.dtype[Any]) -> None:
-        self._tables = list(tables.items())
-        self._dtype = dtype
-        self._chunks: list[list[TableRows]] = [[] for _ in self._tables]
-        #: Number of rows of each table; None before its first chunk.
-        self._totals: list[int | None] = [None] * len(self._tables)
 
-    def add(self, chunk: pb.TableChunk, payload: memoryview) -> None:
-        """Add a chunk.
+def _read_chunk(chunk: pb.PullResponse, table: Table, dtype: np.dtype[np.generic]) -> TableRows:
+    payload = memoryview(chunk.payload)
+    try:
+        rows = read_rows(chunk.rows, payload, table.dim, dtype)
+    except TensorError as error:
+        raise ProtocolError(str(error)) from None
+    return rows._replace(keys=read_keys(payload, chunk.rows.count)) if chunk.rows.count else rows
 
-        Raises:
-            ProtocolError: if it does not match the layout.
-        """
-        if chunk.table >= len(self._tables):
-            raise ProtocolError(f"received rows of table {chunk.table}, but the job has {len(self._tables)} tables")
-        dim = self._tables[chunk.table][1].dim
-        self._totals[chunk.table] = chunk.total
-        try:
-            rows = read_rows(chunk, payload, dim, self._dtype)
-        except TensorError as error:
-            raise ProtocolError(str(error)) from None
-        self._chunks[chunk.table].append(rows._replace(keys=read_keys(payload, chunk.count)) if chunk.count else rows)
 
-    def tensors(self) -> dict[str, Array]:
-        """Return the tensors of all tables.
-
-        Raises:
-            ProtocolError: if rows are missing.
-        """
-        by_name: dict[str, Array] = {}
-        for (name, table), chunks, total in zip(self._tables, self._chunks, self._totals, strict=True):
-            rows = concatenate_table_rows(
-                chunks or [TableRows(np.empty(0, np.int64), np.empty((0, table.dim), self._dtype))]
-            )
-            if rows.keys.size != total:
-                raise ProtocolError(f"table {name!r} ends after {rows.keys.size} of {total} rows")
-            by_name |= rows.tensors(name)
-        return by_name
+def _check_end(chunks: Iterator[pb.PullResponse]) -> None:
+    if next(chunks, None) is not None:
+        raise ProtocolError("the server sends more than its parameters")

@@ -14,6 +14,7 @@ from rich.text import Text
 from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_workers
+from paramserver.client.progress.bar import PassBar
 from paramserver.client.progress.view import MIN_SHOWN_DURATION_S, Row, View
 from paramserver.client.progress.words import format_seconds, ranges, size, time_span
 
@@ -45,6 +46,7 @@ class LiveView:
 
     def __init__(self, server: str = "") -> None:
         self.view = View(server=server)
+        self.bar = PassBar()
 
     def show(self, update: Update) -> None:
         """Record the newest update, which the next redraw shows."""
@@ -52,6 +54,7 @@ class LiveView:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         yield fit_to_terminal(console, self.view) if self.view.marks else Text("starting …", style="dim")
+        yield self.bar
 
 
 @contextmanager
@@ -107,6 +110,8 @@ def render(view: View, max_workers: int | None = None, is_wide: bool = True) -> 
     if status.table_rows:
         rows = ", ".join(f"{name} {count:,}" for name, count in sorted(status.table_rows.items()))
         parts.append(Text(f"rows of tables: {rows}"))
+        if status.memory_bytes and not status.partitions:
+            parts.append(Text(f"server's memory: {size(status.memory_bytes)}, {size(status.free_memory_bytes)} free"))
     if status.rejected:
         parts.append(Text(f"refused pushes: {_format_reasons(status.rejected)}", style="yellow"))
     for worker in [worker for worker in status.left if worker.rejected][-_MAX_DEPARTED_WORKERS:]:
@@ -205,13 +210,16 @@ def _format_reasons(counts: Mapping[str, int]) -> str:
 def _partitions_table(view: View) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     table.add_column("server", no_wrap=True)
-    for heading in ("parameters", "version", "in", "out"):
+    table_headings = ("rows", "memory", "free") if view.status.table_rows else ()
+    for heading in ("parameters", *table_headings, "version", "in", "out"):
         table.add_column(heading, justify="right", no_wrap=True)
     table.add_column("state")
     for partition in view.status.partitions:
+        sizes = f"{partition.table_rows:,}", size(partition.memory_bytes), size(partition.free_memory_bytes)
         table.add_row(
             Text(f"{partition.partition} {partition.address}".rstrip()),
             f"{partition.elements:,}",
+            *sizes[: len(table_headings)],
             str(partition.version),
             size(partition.bytes_received),
             size(partition.bytes_sent),

@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 
 class Resumption(NamedTuple):
-    """Finishes an effect that has waited for the answers of other servers."""
+    """Runs a function in place of an event, such as the rest of an effect that has waited for other servers."""
 
     finish: Callable[[], None]
 
@@ -117,6 +117,7 @@ class Controller:
         self.wal: WriteAheadLog | None = None
         #: The record of the write-ahead log that recovery is applying again; otherwise None.
         self.replayed: Record | None = None
+        self.last_state: Snapshot | None = None
         #: Whether to log worker failures. False in the user's own process, where an exception reports them.
         self.logs_failures = True
 
@@ -201,6 +202,8 @@ class Controller:
             session = self.sessions.get(header.worker)
             if session is not None and session.join.acknowledge:
                 delivery.send_acknowledgement(session, header)
+        if shortage := store.memory_shortage():
+            self.save_and_fail(f"{'the coordinator' if self.remotes else 'the server'} {shortage}")
         if ending := store.updater.outcome:
             self.inbox.follow_up = ev.SearchEnded(ending)
         elif norm is not None and self.job.stop.tolerance:
@@ -402,11 +405,21 @@ class Controller:
 
     def _fail(self, error: Exception) -> None:
         """Fail the job after an error in the server, such as a lack of memory or a bug in a user's optimizer."""
-        reason = log_failure(error, self.engine.version)
+        reason = log_failure(error, self.engine.version, self.partition.has_tables)
         if self.engine.phase == "done" and not self._had_ended:
             self._abort(ev.Unusable(reason, failure_kind(error)))
         else:
             self._abort(ev.Broken(reason, failure_kind(error)))
+
+    def save_and_fail(self, reason: str) -> None:
+        """Fail the job between two events, and keep its state as `last_state`, so that it can continue elsewhere."""
+
+        def fail() -> None:
+            if self.engine.phase == "train":
+                self.last_state = self.snapshot(is_brief=True)
+                self._abort(ev.Broken(reason))
+
+        self.inbox.put(Resumption(fail))
 
     def _abort(self, failure: ev.Broken | ev.Unusable) -> None:
         # Drop the remaining effects, which may depend on the failed one. For example, θ may be only partly updated.
@@ -496,11 +509,14 @@ class Controller:
         job = Job.from_dict(sections)
         self.feed(ev.PolicyChanged(job.train, resolve(job, self._load)))
 
-    def snapshot(self, is_brief: bool = False) -> Snapshot:
+    def snapshot(self, is_brief: bool = False, on_disk: bool = False) -> Snapshot:
         """Copy what this server needs for a restart. Call this only between events.
 
-        Pass `is_brief` if the snapshot is not used after the next event, which saves copying θ.
+        Pass `is_brief` if the snapshot is not used after the next event, which saves copying θ. For `on_disk`, see
+        `Store.copy_tables`.
         """
+        if self.last_state is not None:
+            return self.last_state
         state = self.engine.state(self.clock())
         train = None if self.job is self.submitted else self.job.train
         without_parameters = Snapshot(
@@ -510,7 +526,7 @@ class Controller:
             return without_parameters
         return replace(
             without_parameters,
-            parameters=copy_parameters(self.store, is_still=is_brief or self.engine.ended),
+            parameters=copy_parameters(self.store, is_brief or self.engine.ended, on_disk),
             stats=self.statistics.stats,
             moments=self.statistics.moments,
             history=self.history.columns(state.finished_steps),

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
 from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.remote.remote_partition import RemotePartition
 from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, receive_pieces, stream
 from paramserver.server.partition.selection import select_current
 from paramserver.snapshots.parameters import Frozen
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.snapshots.transfer import chunks
+from paramserver.snapshots.transfer import chunks, in_thread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
 
@@ -45,14 +46,22 @@ async def capture(controller: Controller, best: bool = False, selection: pb.Sele
         return store.describe(memory=None), store.frozen(is_best, is_final=engine.ended)
 
     layout, local = await controller.inbox.between_events(copy)
-    # All parts are requested at once, since followers keep their copies only for a while.
-    theta = chain_pieces([in_chunks(local.theta), *(remote.read_vector(number) for remote in remotes)])
-    tables = []
-    for table, contents in enumerate(local.tables.values()):
-        remote_rows = [receive_pieces(remote.read(number, table), contents) for remote in remotes]
-        tables.append(merge_pieces([stream(contents), *remote_rows]))
+    captured = gather_parts(layout, local, remotes, pb.ReadRequest(number=number))
     if controller.wal is not None:
         await controller.wal.until_durable()
+    return captured
+
+
+def gather_parts(
+    layout: pb.Layout, local: Frozen, remotes: Sequence[RemotePartition], request: pb.ReadRequest
+) -> Captured:
+    """Return θ from this server's part, and from the parts that the followers stream for a request."""
+    # All parts are requested at once, since followers keep their copies only for a while.
+    theta = chain_pieces([in_chunks(local.theta), *(remote.read_vector(request) for remote in remotes)])
+    tables = []
+    for table, contents in enumerate(local.tables.values()):
+        remote_rows = [receive_pieces(remote.read(request, table), contents) for remote in remotes]
+        tables.append(merge_pieces([stream(contents), *remote_rows]))
     return Captured(local.version, layout, theta, tables)
 
 
@@ -65,7 +74,7 @@ async def snapshot_chunks(controller: Controller) -> AsyncIterator[pb.SnapshotCh
     number = next(_capture_numbers)
 
     def copy() -> Snapshot:
-        snapshot = controller.snapshot()
+        snapshot = controller.snapshot(on_disk=True)
         if snapshot.parameters is None:
             raise nothing_to_copy(controller.engine.phase)
         for remote in controller.remotes:
@@ -75,9 +84,17 @@ async def snapshot_chunks(controller: Controller) -> AsyncIterator[pb.SnapshotCh
     local = await controller.inbox.between_events(copy)
     if controller.wal is not None:
         await controller.wal.until_durable()
+    async for chunk in gather_snapshots(local, controller.remotes, pb.ReadRequest(number=number)):
+        yield chunk
+
+
+async def gather_snapshots(
+    local: Snapshot, remotes: Sequence[RemotePartition], request: pb.ReadRequest
+) -> AsyncIterator[pb.SnapshotChunk]:
+    """Stream this server's snapshot, and then those that the followers stream for a request."""
     # All parts are requested at once, since followers keep their copies only for a while.
-    remote_streams = [remote.read(number) for remote in controller.remotes]
-    for chunk in chunks(local, 0):
+    remote_streams = [remote.read(request) for remote in remotes]
+    async for chunk in in_thread(chunks(local, 0)):
         yield chunk
     for replies in remote_streams:
         async for reply in replies:

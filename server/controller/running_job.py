@@ -77,6 +77,8 @@ class RunningJob(Protocol):
     timeline: Timeline
     #: Where the job was computed, also before a restart.
     platforms: Sequence[Platform]
+    #: The state of a job that has failed without harm to θ, as for lack of memory. It is saved; otherwise None.
+    last_state: Snapshot | None
 
     @property
     def job(self) -> Job:
@@ -133,3 +135,8 @@ class RunningJob(Protocol):
 def is_given_up(job: RunningJob) -> bool:
     """Return whether a job cannot continue even when all servers are back."""
     return isinstance(job.inbox.closed_by, NotReady)
+
+
+def has_valid_state(job: RunningJob) -> bool:
+    """Return whether a job could continue from its state in memory. Most failures may have damaged θ."""
+    return job.engine.phase != "failed" or job.last_state is not None

@@ -7,6 +7,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
+from paramserver.server.controller.remote.remote_partition import fail
 from paramserver.server.engine import events as ev
 from paramserver.server.follower.follower_engine import Command, Effect, Fetch, FollowerEngine, Measure, SendParameters
 from paramserver.server.jobs.durability.recovery import check_replayed
@@ -79,9 +80,10 @@ class CommandRunner:
         """This server's part of θ; None before the first parameters."""
         return self.partition.store
 
-    def snapshot(self) -> Snapshot:
-        """Copy what a restart needs."""
-        parameters = None if self.store is None else copy_parameters(self.store)
+    def snapshot(self, is_brief: bool = False, on_disk: bool = False) -> Snapshot:
+        """Copy what a restart needs; for the arguments see `Controller.snapshot`."""
+        is_still = is_brief or self.engine.ended
+        parameters = None if self.store is None else copy_parameters(self.store, is_still, on_disk)
         train = None if self.job is self.submitted else self.job.train
         return Snapshot(self.job_id, self.submitted, self.engine.state(), parameters, train=train)
 
@@ -137,6 +139,9 @@ class CommandRunner:
         """Return a capture's copy of θ. It is handed out once for the flat vector and once for each table.
 
         Returns None if the capture has expired or does not happen in time.
+
+        Raises:
+            StateError: if there was no room for the copy.
         """
         try:
             async with asyncio.timeout(CAPTURE_TTL_S):
@@ -251,7 +256,7 @@ class CommandRunner:
                     continue
                 self._carry_out_one(effect, received)
             except Exception as error:
-                self._failure_reason = log_failure(error, self.engine.version)
+                self._failure_reason = log_failure(error, self.engine.version, self.partition.has_tables)
                 self._send(pb.FollowResponse(broken=pb.Failure(reason=self._failure_reason)))
                 self._answer_with_fault(effect)
 
@@ -285,9 +290,7 @@ class CommandRunner:
             case ev.End(_, reason):
                 log.info("job %s is over: %s", self.job_id, reason)
             case pb.Save():
-                self._save(self.snapshot(), effect.common if effect.HasField("common") else None)
-                if self.wal is not None:
-                    self.wal.snapshot_begun()
+                self._begin_snapshot(effect.common if effect.HasField("common") else None)
             case _ if store is None:
                 raise AssertionError(f"{effect} came before the parameters")
             case ev.Accept(shard, step):
@@ -309,6 +312,8 @@ class CommandRunner:
                 if self.wal is not None:
                     self.wal.append(effect, 0.0, store)
                 store.apply(effect.version, effect.step, effect.gradients, effect.global_squared_norm)
+                if shortage := store.memory_shortage():
+                    self._send(pb.FollowResponse(out_of_memory=pb.Failure(reason=shortage)))
             case SendParameters(worker):
                 session = self._sessions.get(worker)
                 if session is not None:
@@ -318,14 +323,34 @@ class CommandRunner:
                 partition.keep_best(effect)
             case pb.Check():
                 self._send(pb.FollowResponse(checked=pb.Checked(fault=partition.why_unusable())))
-            case pb.Capture(number=number, best=best):
-                captured = self._capture(number)
-                if captured.done():
-                    return
-                if effect.HasField("selection"):
-                    captured.set_result(select_current(store, effect.selection))
-                else:
-                    captured.set_result(self.snapshot() if effect.snapshot else store.frozen(best))
+            case pb.Capture():
+                self._copy_for_readers(effect, store)
+
+    def _begin_snapshot(self, common: int | None) -> None:
+        try:
+            snapshot = self.snapshot()
+        except StateError as error:
+            # Training continues, as after any snapshot that fails.
+            self._send(pb.FollowResponse(saved=pb.Saved(error=str(error))))
+            return
+        self._save(snapshot, common)
+        if self.wal is not None:
+            self.wal.snapshot_begun()
+
+    def _copy_for_readers(self, capture: pb.Capture, store: Store) -> None:
+        captured = self._capture(capture.number)
+        if captured.done():
+            return
+        try:
+            if capture.HasField("selection"):
+                captured.set_result(select_current(store, capture.selection))
+            elif capture.snapshot:
+                captured.set_result(self.snapshot(on_disk=True))
+            else:
+                captured.set_result(store.frozen(capture.best, is_final=self.engine.ended))
+        except StateError as error:
+            # Only the reader fails.
+            fail(captured, error)
 
 
 def send_job_ended(session: Session, message: pb.TrainRequest) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -21,10 +22,13 @@ from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, ParamserverError, ProtocolError, StateError, Unreachable
 from paramserver.wire.job.schema import Job, TrainSection
+from paramserver.wire.progress import ReadProgress, observing
 from paramserver.wire.security.ownership import KeyIdentity
 from paramserver.wire.tensors.partitions import Place
 
 log = logging.getLogger(__name__)
+
+_BUSY_HEARTBEAT_INTERVAL_S = 1.0
 
 
 class Follower(WorkerHost):
@@ -41,7 +45,8 @@ class Follower(WorkerHost):
         self._end_lead: Callable[[], None] = lambda: None
         self._directory = directory
         #: Collects a snapshot for the next `begin`.
-        self._receiver = SnapshotReceiver(1, place.partition)
+        self._receiver = self._new_receiver()
+        self._heartbeat_at = 0.0
         #: None if gradients are not logged.
         self._wal: WriteAheadLog | None = None
         if directory is not None:
@@ -76,7 +81,7 @@ class Follower(WorkerHost):
         self._send = send
         self._end_lead = end
         self._set_runner(None)
-        self._receiver = SnapshotReceiver(1, self.place.partition)
+        self._pop_receiver().close()
         await self._close_wal()
         following = pb.Following()
         if self._directory is not None:
@@ -122,7 +127,7 @@ class Follower(WorkerHost):
         """
         kind = command.WhichOneof("kind")
         if kind == "chunk":
-            self._receiver.add(command.chunk)
+            self._receive_chunk(command.chunk)
             return
         if self.runner is None:
             raise ProtocolError(f"the coordinator sent {kind or 'an empty command'} without a job")
@@ -138,13 +143,36 @@ class Follower(WorkerHost):
                 train = TrainSection.model_validate_json(command.restage.train_json)
                 self.runner.command(ev.SwitchPolicy(train))
             case "keep":
-                self.runner.command(ev.Keep(command.keep.version, command.keep.is_extra))
+                with observing(self._keep_alive):
+                    self.runner.command(ev.Keep(command.keep.version, command.keep.is_extra))
             case "save" | "capture" | "check":
-                self.runner.command(getattr(command, kind))
+                with observing(self._keep_alive):
+                    self.runner.command(getattr(command, kind))
             case "over":
                 self.runner.command(ev.End("done", command.over.reason))
             case other:
                 raise ProtocolError(f"the coordinator sent {other or 'an empty command'}, which is not allowed here")
+
+    def _keep_alive(self, _progress: ReadProgress) -> None:
+        """Send heartbeats while a large table blocks the event loop, or the coordinator would give this server up."""
+        if time.monotonic() >= self._heartbeat_at + _BUSY_HEARTBEAT_INTERVAL_S:
+            self.send_heartbeat()
+
+    def _new_receiver(self) -> SnapshotReceiver:
+        return SnapshotReceiver(1, self.place.partition, None if self._directory is None else self._directory.path)
+
+    def _pop_receiver(self) -> SnapshotReceiver:
+        receiver = self._receiver
+        self._receiver = self._new_receiver()
+        return receiver
+
+    def _receive_chunk(self, chunk: pb.SnapshotChunk) -> None:
+        received = pb.Received()
+        try:
+            self._receiver.add(chunk)
+        except StateError as error:
+            received.error = str(error)
+        self._send(pb.FollowResponse(received=received))
 
     async def _begin(self, begin: pb.Begin) -> int:
         """Begin a job, and return the version of its best θ that is kept here."""
@@ -163,11 +191,14 @@ class Follower(WorkerHost):
         )
         loop = asyncio.get_running_loop()
         cluster = self.cluster
-        if received_snapshot is not None:
-            with _as_job_error():
-                runner.restore(received_snapshot, begin.total_steps)
-        elif begin.HasField("version"):
-            runner.restore_version(self._directory, begin.version, begin.total_steps)
+        with observing(self._keep_alive):
+            if received_snapshot is not None:
+                with _as_job_error():
+                    runner.restore(received_snapshot, begin.total_steps)
+            elif begin.HasField("version"):
+                runner.restore_version(self._directory, begin.version, begin.total_steps)
+        if self._directory is not None:
+            runner.partition.use_folder(self._directory.path)
         if begin.HasField("best"):
             runner.return_to_best(begin.best)
         runner.switch_policy(TrainSection.model_validate_json(begin.train_json))
@@ -177,7 +208,7 @@ class Follower(WorkerHost):
                 await loop.run_in_executor(self._thread, directory.continue_from, Snapshot(begin.job_id, job), version)
             else:
                 # The new snapshot replaces all files of the job.
-                await loop.run_in_executor(self._thread, directory.continue_from, runner.snapshot(), None)
+                await loop.run_in_executor(self._thread, directory.continue_from, runner.snapshot(is_brief=True), None)
             if job.server.durability == "log":
                 await self._start_wal(runner, directory)
         elif self._directory is not None:
@@ -192,11 +223,10 @@ class Follower(WorkerHost):
 
     def _pop_received_snapshot(self, begin: pb.Begin) -> Snapshot | None:
         """Return the snapshot at which a job begins, unless it is on disk or there is none."""
-        receiver = self._receiver
-        self._receiver = SnapshotReceiver(1, self.place.partition)
-        if begin.source == pb.Begin.SOURCE_SENT:
-            with _as_job_error():
-                return receiver.finish()[0]
+        with self._pop_receiver() as receiver:
+            if begin.source == pb.Begin.SOURCE_SENT:
+                with _as_job_error():
+                    return receiver.finish()[0]
         if begin.source != pb.Begin.SOURCE_MEMORY:
             return None
         runner = self.runner
@@ -206,7 +236,8 @@ class Follower(WorkerHost):
             or not versions_compatible(runner.engine.version, begin.version, runner.job)
         ):
             raise StateError(f"it does not have version {begin.version} of job {begin.job_id} in memory")
-        return runner.snapshot()
+        # The runner is replaced next, so it gets no further update.
+        return runner.snapshot(is_brief=True)
 
     async def _start_wal(self, runner: CommandRunner, directory: StateDirectory) -> None:
         """Start the log. It writes without delay, because only the coordinator knows whether a worker is waiting."""
@@ -251,6 +282,8 @@ class Follower(WorkerHost):
         received = sum(session.received for session in sessions)
         sent = sum(session.sent for session in sessions)
         beat = pb.Beat(version=version, bytes_received=received, bytes_sent=sent, fallbacks=self.fallbacks())
+        beat.memory_bytes, beat.free_memory_bytes = self.memory()
+        self._heartbeat_at = time.monotonic()
         if runner is not None and runner.store is not None and runner.store.tables is not None:
             beat.table_rows.extend(runner.store.tables.counts.values())
             beat.removed_rows = runner.store.tables.removed
@@ -298,6 +331,7 @@ class Follower(WorkerHost):
     async def close(self) -> None:
         """Finish writing before the process ends."""
         await asyncio.get_running_loop().run_in_executor(None, self._thread.shutdown)
+        self._receiver.close()
         await self._close_wal()
 
 

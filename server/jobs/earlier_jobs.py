@@ -9,10 +9,12 @@ from dataclasses import replace
 from paramserver.server.controller.history import History
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.jobs.job_list import JobList
-from paramserver.server.jobs.results import SavedResult
+from paramserver.server.jobs.results import SavedResult, describe_part
 from paramserver.server.storage.job_records import JobOutcome
+from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.snapshots.snapshot import Snapshot, versions_compatible
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, JobLost
 
 #: Seconds for which a result stays in memory, because a client first watches the job and then pulls its parameters.
@@ -51,24 +53,41 @@ class EarlierJobs:
         """Evict a job's cached result, because its outcome is about to change."""
         self._results.pop(job_id, None)
 
-    async def snapshots(self, job_id: str) -> list[Snapshot]:
-        """Return the last snapshots of an earlier job, one for each server; empty unless all have one of that version.
+    async def last_snapshot(self, job_id: str) -> tuple[Snapshot, list[pb.FinishedPart]] | None:
+        """Return this server's last snapshot of an earlier job, and what each server keeps of that version.
+
+        Returns None unless all have their parts.
 
         Raises:
             Unreachable: while a follower is missing.
         """
         if self._directory is None or self._job_list.end_of(job_id) is None:
-            return []
+            return None
         local = await asyncio.get_running_loop().run_in_executor(None, self._directory.read_finished, job_id)
         self._followers.check()
         if local is None or local.parameters is None or local.job.server.partitions != 1 + len(self._followers.remotes):
-            return []
-        snapshots = [local]
-        for remote in self._followers.remotes:
-            part = await remote.finished(job_id)
+            return None
+        parts = [describe_part(local)]
+        for part in await asyncio.gather(*(remote.finished(job_id) for remote in self._followers.remotes)):
             if part is None or not versions_compatible(part.version, local.version, local.job):
-                return []
-            snapshots.append(part)
+                return None
+            parts.append(part)
+        return local, parts
+
+    async def fetch_remote_snapshots(self, job_id: str) -> list[Snapshot]:
+        """Copy the followers' last snapshots of an earlier job to this server's disk, so that the job can continue.
+
+        Raises:
+            ParamserverError: if a follower cannot be reached, or a snapshot is invalid or cannot be written.
+        """
+        assert self._directory is not None
+        request = pb.ReadRequest(finished_job_id=job_id, capture=pb.Capture(snapshot=True))
+        snapshots = []
+        for remote in self._followers.remotes:
+            with SnapshotReceiver(1, remote.partition, self._directory.path) as receiver:
+                async for reply in remote.read(request):
+                    receiver.add(reply.chunk)
+                snapshots += await asyncio.get_running_loop().run_in_executor(None, receiver.finish)
         return snapshots
 
     async def result(self, job_id: str) -> SavedResult:
@@ -99,18 +118,19 @@ class EarlierJobs:
         # Raise `JobFailed` for a failed or stopped job, so that a waiting client does not resume it.
         error_class = JobLost if end.status == "done" else JobFailed
         async with self._read_lock:
-            snapshots = await self.snapshots(job_id)
-        if not snapshots:
+            saved = await self.last_snapshot(job_id)
+        if saved is None:
             lost = ", and the server no longer has its parameters" if record.steps or end.status == "done" else ""
             if lost and self._directory is None:
                 lost += ", because it runs without --state"
             raise error_class(f"job {record.name} {end}{lost}")
-        return _saved_result(snapshots, record.key, end)
+        return _saved_result(*saved, self._followers, record.key, end)
 
 
-def _saved_result(snapshots: Sequence[Snapshot], owner: str, end: JobOutcome) -> SavedResult:
-    """Combine a job's last snapshots with the record of its end, which may be newer."""
-    first = snapshots[0]
+def _saved_result(
+    first: Snapshot, parts: Sequence[pb.FinishedPart], followers: Followers, owner: str, end: JobOutcome
+) -> SavedResult:
+    """Combine a job's last snapshot with the record of its end, which may be newer."""
     state = first.engine
     assert state is not None
     if state.phase == "done" and end.status != "done":
@@ -126,5 +146,5 @@ def _saved_result(snapshots: Sequence[Snapshot], owner: str, end: JobOutcome) ->
         outcome = JobOutcome("failed", reason, end.failure)
     history = History.of(first.history, first.validations) if first.history else History()
     return SavedResult(
-        first.job_id, first.job, first.current_job, owner, outcome, state, history, [first, *snapshots[1:]]
+        first.job_id, first.job, first.current_job, owner, outcome, state, history, first, parts, followers
     )

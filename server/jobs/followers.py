@@ -17,7 +17,7 @@ from typing import Protocol
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.remote.remote_partition import RemotePartition
-from paramserver.server.controller.running_job import RunningJob
+from paramserver.server.controller.running_job import RunningJob, has_valid_state
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, NotReady, ParamserverError, StateError, Unreachable
@@ -135,9 +135,8 @@ class Followers:
             source = pb.Begin.SOURCE_UNSPECIFIED
             if uploaded_snapshots and controller.store is not None:
                 source = pb.Begin.SOURCE_SENT
-                for remote, snapshot in zip(controller.remotes, uploaded_snapshots[1:], strict=True):
-                    await remote.send_snapshot(snapshot)
-            elif controller.store is not None and previous is not None and previous.engine.phase != "failed":
+                await self._send_snapshots(controller.remotes, uploaded_snapshots[1:])
+            elif controller.store is not None and previous is not None and has_valid_state(previous):
                 source = pb.Begin.SOURCE_MEMORY
             version = None if controller.store is None else controller.engine.version
             try:
@@ -147,6 +146,15 @@ class Followers:
                     self.reconnect(error)
                 raise
         self.check()
+
+    async def _send_snapshots(self, remotes: Sequence[RemotePartition], snapshots: Sequence[Snapshot]) -> None:
+        try:
+            for remote, snapshot in zip(remotes, snapshots, strict=True):
+                await remote.send_snapshot(snapshot)
+        except StateError as error:
+            # Reconnect, so that the followers discard what they have received.
+            self.reconnect(error)
+            raise
 
     def reconnect(self, error: ParamserverError) -> None:
         """Drop the connections, so that all servers roll back to their last common version."""
@@ -190,7 +198,7 @@ class Followers:
         return ""
 
     def describe(self, controller: RunningJob | None, local: pb.PartitionStatus) -> list[pb.PartitionStatus]:
-        """Return the status of every server, given the local traffic counters; empty without followers."""
+        """Return the status of every server, given the local counters; empty without followers."""
         local.state = "ready" if self.all_connected else self.why_not_connected
         local.ready = self.all_connected
         statuses = [local] if self._addresses else []
@@ -204,6 +212,9 @@ class Followers:
                     version=remote.last_heartbeat.version,
                     bytes_received=remote.last_heartbeat.bytes_received,
                     bytes_sent=remote.last_heartbeat.bytes_sent,
+                    table_rows=sum(remote.last_heartbeat.table_rows),
+                    memory_bytes=remote.last_heartbeat.memory_bytes,
+                    free_memory_bytes=remote.last_heartbeat.free_memory_bytes,
                 )
             )
         if isinstance(controller, Controller) and controller.store is not None:

@@ -356,7 +356,11 @@ class JobManager(WorkerHost):
 
     def on_follower_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
         """Pass a follower's report to the job, unless it comes from an earlier connection."""
-        if isinstance(self.controller, Controller) and remote in self.followers.remotes:
+        if not isinstance(self.controller, Controller) or remote not in self.followers.remotes:
+            return
+        if report.HasField("out_of_memory"):
+            self.controller.save_and_fail(f"{remote.name} {report.out_of_memory.reason}")
+        else:
             self.controller.pending.on_report(remote, report, self.controller.wal)
 
     async def roll_back(self, follower_states: Sequence[pb.Following]) -> None:
@@ -378,6 +382,9 @@ class JobManager(WorkerHost):
             self.lacks_state = self.controller is controller
             raise StateError(str(error)) from None
         if point is not None:
+            if point.version is not None:
+                # Free the old θ first. Clients that watch the job may keep its controller alive for a while.
+                as_training(controller).partition.store = None
             restored = as_training(self.kinds.new_controller(point.start))
             if directory is not None:
                 # Later versions are removed, because their numbers will be used again.
@@ -403,6 +410,9 @@ class JobManager(WorkerHost):
             bytes_received=sum(session.received for session in self.sessions.values()),
             bytes_sent=sum(session.sent for session in self.sessions.values()),
         )
+        local.memory_bytes, local.free_memory_bytes = self.memory()
+        if isinstance(self.controller, Controller) and self.controller.store is not None:
+            local.table_rows = sum(contents.keys.size for contents in self.controller.store.table_views().values())
         return self.followers.describe(self.controller, local)
 
     def check(self, join: pb.Join, key: KeyIdentity) -> None:

@@ -206,12 +206,15 @@ class JobQueue:
         await self._yield_to_next_job(job_id)
         controller = self._current(job_id)
         is_waiting = self._job_list.is_waiting(job_id)
-        if controller is None:
-            stored = await (self._job_list.snapshots(job_id) if is_waiting else manager.earlier_jobs.snapshots(job_id))
-            local = next(iter(stored), None)
+        stored: list[Snapshot] = []
+        if controller is not None:
+            local: Snapshot | None = await manager.persistence.last_snapshot(controller)
+        elif is_waiting:
+            stored = await self._job_list.snapshots(job_id)
+            local = stored[0]
         else:
-            stored = []
-            local = await manager.persistence.last_snapshot(controller)
+            earlier = await manager.earlier_jobs.last_snapshot(job_id)
+            local = None if earlier is None else earlier[0]
         if local is None and steps < 0:
             # The client submits the job next.
             manager.earlier_jobs.forget(job_id)
@@ -229,6 +232,9 @@ class JobQueue:
             # Nothing needs to run: clients can read the saved result through `EarlierJobs`.
             return True
         record = self._new_record(job_id, job, caller, name)
+        if controller is None and not uploaded_snapshots:
+            # Fetch the other parts of an earlier job only now that it will run, because they may be large.
+            uploaded_snapshots = [initial_snapshot, *await manager.earlier_jobs.fetch_remote_snapshots(job_id)]
         if self._job_list.get(job_id) is None:
             await manager.earlier_jobs.remove(job_id)
         initial_snapshot = replace(initial_snapshot, submitted_by=record.submitted_by)
@@ -281,7 +287,7 @@ class JobQueue:
                     return
         if self._current(record.job_id):
             raise Busy(f"{self._describe_next()}, and this job cannot wait for its turn: start it again later")
-        nbytes = sum(piece.nbytes for each in (initial_snapshot, *uploaded_snapshots[1:]) for piece in each.pieces(""))
+        nbytes = sum(each.file_bytes for each in (initial_snapshot, *uploaded_snapshots[1:]))
         manager.quotas.check_waiting(record, nbytes)
         try:
             await self._job_list.add_waiting(record, [initial_snapshot, *uploaded_snapshots[1:]])

@@ -9,13 +9,13 @@ from paramserver.server.controller import export
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.history import History
 from paramserver.server.controller.running_job import RunningJob
-from paramserver.server.partition.export import Captured, chain_pieces, in_chunks, merge_pieces, stream
+from paramserver.server.jobs.followers import Followers
+from paramserver.server.partition.export import Captured
 from paramserver.server.partition.selection import select_saved
 from paramserver.server.storage.job_records import JobOutcome
 from paramserver.snapshots.engine_state import EngineState
-from paramserver.snapshots.parameters import Frozen, Parameters
+from paramserver.snapshots.parameters import Frozen
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.snapshots.transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import NotReady
 from paramserver.wire.job.schema import Job
@@ -38,13 +38,16 @@ class SavedResult:
     outcome: JobOutcome
     state: EngineState
     history: History
-    #: The last snapshot of each partition.
-    snapshots: Sequence[Snapshot]
+    #: This server's last snapshot. The other servers stream theirs when they are needed.
+    snapshot: Snapshot
+    #: What each server keeps, this one first.
+    parts: Sequence[pb.FinishedPart]
+    followers: Followers
 
-    @property
-    def parameters(self) -> list[Parameters]:
-        """The parameters of each partition."""
-        return [snapshot.parameters for snapshot in self.snapshots if snapshot.parameters is not None]
+    def read_request(self, capture: pb.Capture) -> pb.ReadRequest:
+        """Return the request for the followers' parts, and raise `Unreachable` while a follower is missing."""
+        self.followers.check()
+        return pb.ReadRequest(finished_job_id=self.job_id, capture=capture)
 
 
 AnyJob = RunningJob | SavedResult
@@ -61,7 +64,7 @@ def outcome_of(job: AnyJob) -> JobOutcome | None:
 def statistics_of(job: AnyJob) -> tuple[pb.DatasetStats | None, Moments | None]:
     """Return the statistics and the moments of a job's data, as far as it has them."""
     if isinstance(job, SavedResult):
-        return job.snapshots[0].stats, job.snapshots[0].moments
+        return job.snapshot.stats, job.snapshot.moments
     if isinstance(job, Controller):
         return job.statistics.stats, job.statistics.moments
     return None, None
@@ -101,18 +104,36 @@ async def read_parameters(job: AnyJob, best: bool = False, selection: pb.Selecti
 
 
 def _saved_parameters(result: SavedResult, best: bool, selection: pb.Selection | None) -> Captured:
-    saved = result.parameters
     best_version = result.state.validation.best_version
-    parts = [part.best for part in saved if part.best is not None and part.best.version == best_version]
-    if not best or len(parts) < len(saved):
-        parts = [Frozen(result.state.version, part.theta, part.tables) for part in saved]
-    if selection is not None:
-        seed = result.job.train.seed
-        parts = [select_saved(part, Place(number, len(saved)), seed, selection) for number, part in enumerate(parts)]
-    layout = pb.Layout(tensors=saved[0].layout.whole.to_proto())
-    layout.tables.extend(tables_to_proto({name: contents.table for name, contents in parts[0].tables.items()}))
-    tables = [merge_pieces([stream(part.tables[name]) for part in parts]) for name in parts[0].tables]
-    return Captured(parts[0].version, layout, chain_pieces([in_chunks(part.theta) for part in parts]), tables)
+    has_best = best_version > 0 and all(part.best == best_version for part in result.parts)
+    capture = pb.Capture(best=best and has_best, selection=selection)
+    local = saved_part(result.snapshot, Place(0, len(result.parts)), capture)
+    assert result.snapshot.parameters is not None
+    layout = pb.Layout(tensors=result.snapshot.parameters.layout.whole.to_proto())
+    layout.tables.extend(tables_to_proto({name: contents.table for name, contents in local.tables.items()}))
+    return export.gather_parts(layout, local, result.followers.remotes, result.read_request(capture))
+
+
+def saved_part(snapshot: Snapshot, place: Place, capture: pb.Capture) -> Frozen:
+    """Return the θ that a capture asks for from one server's snapshot, which must have parameters."""
+    saved = snapshot.parameters
+    assert saved is not None
+    part = (
+        saved.best if capture.best and saved.best is not None else Frozen(snapshot.version, saved.theta, saved.tables)
+    )
+    if capture.HasField("selection"):
+        return select_saved(part, place, snapshot.job.train.seed, capture.selection)
+    return part
+
+
+def describe_part(snapshot: Snapshot) -> pb.FinishedPart:
+    """Return what one server's snapshot holds."""
+    part = pb.FinishedPart(version=snapshot.version)
+    if (saved := snapshot.parameters) is not None:
+        part.best = 0 if saved.best is None else saved.best.version
+        part.table_rows.extend(contents.keys.size for contents in saved.tables.values())
+        part.removed_rows = sum(contents.removed for contents in saved.tables.values())
+    return part
 
 
 def read_snapshots(job: AnyJob) -> AsyncIterator[pb.SnapshotChunk]:
@@ -122,13 +143,8 @@ def read_snapshots(job: AnyJob) -> AsyncIterator[pb.SnapshotChunk]:
         NotReady: if the job has no parameters, or is the current job and has failed.
     """
     if isinstance(job, SavedResult):
-        return _saved_chunks(job)
+        request = job.read_request(pb.Capture(snapshot=True))
+        return export.gather_snapshots(job.snapshot, job.followers.remotes, request)
     if isinstance(job, Controller):
         return export.snapshot_chunks(job)
     raise export.nothing_to_copy(job.engine.phase)
-
-
-async def _saved_chunks(result: SavedResult) -> AsyncIterator[pb.SnapshotChunk]:
-    for partition, snapshot in enumerate(result.snapshots):
-        for chunk in chunks(snapshot, partition):
-            yield chunk

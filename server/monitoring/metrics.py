@@ -13,7 +13,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from paramserver.server.partition.totals import Totals
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import enum_name
 
 JOB_STATES = ("idle", "statistics", "initialise", "train", "done", "failed", "stopped")
@@ -70,8 +69,8 @@ def training_metrics(totals: Totals, status: pb.StatusResponse, unix_time: float
         )
         yield GaugeMetricFamily(
             "paramserver_snapshot_interval_seconds",
-            "The current job's server.snapshot_every_s.",
-            Job.from_json(status.job_json).server.snapshot_every_s,
+            "The current time between the job's snapshots.",
+            status.snapshot_every_s,
         )
 
 

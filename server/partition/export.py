@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -47,6 +48,18 @@ class Captured(NamedTuple):
     tables: list[AsyncIterator[TablePiece]]
 
 
+async def peek(pieces: AsyncIterator[TablePiece]) -> tuple[TablePiece, AsyncIterator[TablePiece]]:
+    """Return the first piece of a table, and all pieces including that one."""
+    first = await _next_piece(pieces)
+
+    async def all_pieces() -> AsyncIterator[TablePiece]:
+        yield first
+        async for piece in pieces:
+            yield piece
+
+    return first, all_pieces()
+
+
 async def in_chunks(theta: Array) -> AsyncIterator[memoryview]:
     """Yield the bytes of a vector in pieces that fit a message."""
     data = theta.view(np.uint8).data
@@ -63,10 +76,15 @@ async def chain_pieces(parts: Sequence[AsyncIterator[memoryview]]) -> AsyncItera
 
 async def stream(contents: Contents) -> AsyncIterator[TablePiece]:
     """Yield a table in pieces that fit a message."""
+    total = contents.keys.size
+    contents = replace(contents, state={})
+    if not total:
+        yield TablePiece(0, *contents.as_rows())
+        return
     # In a thread, so that workers continue while millions of keys are sorted.
-    rows = await asyncio.to_thread(contents.in_order)
-    for piece in _split_rows(rows.keys.size, rows):
-        yield piece
+    blocks = await asyncio.to_thread(contents.sorted_blocks, _rows_per_piece(contents.as_rows()))
+    for block in blocks:
+        yield TablePiece(total, *block.as_rows())
 
 
 async def receive_pieces(replies: AsyncIterator[pb.ReadResponse], like: Contents) -> AsyncIterator[TablePiece]:
@@ -114,6 +132,10 @@ async def _next_piece(part: AsyncIterator[TablePiece]) -> TablePiece:
 
 
 def _split_rows(total: int, rows: TableRows) -> Iterator[TablePiece]:
-    step = max(1, BLOCK_BYTES // rows.row_bytes)
+    step = _rows_per_piece(rows)
     for start in range(0, max(1, rows.keys.size), step):
         yield TablePiece(total, *rows.select(slice(start, start + step)))
+
+
+def _rows_per_piece(rows: TableRows) -> int:
+    return max(1, BLOCK_BYTES // rows.row_bytes)

@@ -113,3 +113,5 @@ def _receive_rows(draft: InitialInProgress, initial: pb.Initial, payload: memory
     if rows := draft.tables.parse_rows(initial, payload, draft.arrived[initial.table]):
         draft.tables.insert(initial.table, *rows)
         draft.arrived[initial.table] += initial.count
+        if shortage := draft.tables.memory_shortage():
+            raise MemoryError(f"the server {shortage}")

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 import numpy as np
 
 from paramserver.server.engine import events as ev
 from paramserver.server.partition import delivery
+from paramserver.server.partition.embeddings.memory import ADVICE
 from paramserver.server.partition.first_parameters import receive_parameters
 from paramserver.server.partition.intake import Admission, Received, open_slot, receive_rows
 from paramserver.server.partition.store import Store
@@ -46,6 +49,7 @@ class Partition:
         self.job = job
         #: None before the first parameters.
         self.store: Store | None = None
+        self._scratch_folder: Path | None = None
         self._methods = methods
         self._sessions = sessions
 
@@ -53,6 +57,12 @@ class Partition:
     def has_tables(self) -> bool:
         """Whether the first parameters have arrived, and include embedding tables."""
         return self.store is not None and self.store.tables is not None
+
+    def use_folder(self, folder: Path) -> None:
+        """Keep large copies of θ in this folder from now on, instead of in the user's cache."""
+        self._scratch_folder = folder
+        if self.store is not None:
+            self.store.scratch_folder = folder
 
     def on_message(
         self, session: Session, message: pb.TrainRequest, payload: memoryview, engine: Admission
@@ -91,6 +101,7 @@ class Partition:
         if not isinstance(outcome, Store):
             return outcome
         self.store = outcome
+        self.store.scratch_folder = self._scratch_folder
         return ev.Initialised(session.name, initial.shard, initial.term, initial.divides_validation)
 
     def hold(self, received: Received) -> None:
@@ -153,10 +164,13 @@ def discard_push(session: Session, engine: Admission, shard: int | None = None) 
         delivery.send_refusal(session, refusal)
 
 
-def log_failure(error: Exception, version: int) -> str:
+def log_failure(error: Exception, version: int, has_tables: bool = False) -> str:
     """Log an error that ends the job, and return the reason for clients."""
     log.error("the job cannot continue", exc_info=error)
     if isinstance(error, ModelError):
         # Raised by a user-defined method.
         return str(error)
-    return f"the server failed at version {version}: {type(error).__name__}: {error}"
+    reason = f"the server failed at version {version}: {type(error).__name__}: {error}"
+    if has_tables and (isinstance(error, MemoryError) or getattr(error, "errno", None) == errno.ENOMEM):
+        return f"{reason}. {ADVICE}"
+    return reason

@@ -11,7 +11,7 @@ from paramserver.wire.errors import RequestError, did_you_mean
 from paramserver.wire.job.program import tables_of
 from paramserver.wire.job.schema import Job
 from paramserver.wire.limits import MAX_SELECTED_KEYS, MAX_SELECTED_VALUES
-from paramserver.wire.tensors.embeddings import Keys, initial_rows, is_ascending
+from paramserver.wire.tensors.embeddings import Keys, is_ascending, look_up_rows
 from paramserver.wire.tensors.partitions import Place, partition_of
 
 
@@ -54,9 +54,7 @@ def select_saved(saved: Frozen, place: Place, seed: int, selection: pb.Selection
     tables = {}
     for name, contents in saved.tables.items():
         keys = _keys_on(place, selection, name)
-        rows = initial_rows(seed, name, contents.table, keys, contents.rows.dtype)
-        is_selected = np.isin(contents.keys, keys)
-        rows[np.searchsorted(keys, contents.keys[is_selected])] = contents.rows[is_selected]
+        rows = look_up_rows(seed, name, contents.table, contents.as_rows(), keys)
         tables[name] = Contents(contents.table, keys, rows, {}, None)
     return Frozen(saved.version, saved.theta if selection.dense else saved.theta[:0], tables)
 

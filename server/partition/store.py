@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from weakref import ref
 
 import numpy as np
@@ -17,16 +19,21 @@ from paramserver.server.partition.norms import partial_squares
 from paramserver.server.partition.round_sum import GradientBlocks, GradientValues, PendingGradients
 from paramserver.server.partition.update import BLOCK_BYTES, CHUNK_BYTES, Updater
 from paramserver.snapshots.parameters import Contents, Frozen
+from paramserver.snapshots.table_files import copy_to_disk, vector_on_disk
+from paramserver.system.file_writer import cache_folder
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
+from paramserver.wire.logs import warn_once
 from paramserver.wire.tensors.codecs import Origin, chunk_elements, pull_codecs
 from paramserver.wire.tensors.embeddings import tables_to_proto
 from paramserver.wire.tensors.layout import Array, Layout
 from paramserver.wire.tensors.sum_tree import Node
 from paramserver.wire.transport.framing import Message, SplitMessage, frame
 from paramserver.wire.transport.shared_memory import MemorySocket, SharedVectorWriter
+
+log = logging.getLogger(__name__)
 
 
 class Store:
@@ -78,6 +85,8 @@ class Store:
         self._zero_copy_messages: list[ref[SplitMessage]] = []
         #: The version and the array that `copy_theta` returned last.
         self._last_copy: tuple[int, ref[Array]] | None = None
+        #: Where large copies of θ lie; see `ScratchFile`.
+        self.scratch_folder: Path | None = None
         #: The θ with the best validation score; None before the first validation.
         self.best: Frozen | None = None
         #: The best θ before an extra validation of the last θ replaced it. A longer job restores it.
@@ -128,22 +137,65 @@ class Store:
             self._last_copy = self.version, ref(shared)
         return shared
 
-    def copy_tables(self) -> dict[str, Contents]:
-        """Return copies of the tables, by name."""
+    def table_views(self) -> dict[str, Contents]:
+        """Return the tables by name, without a copy. They are valid until the next update."""
         return {} if self.tables is None else self.tables.contents()
 
+    def copy_tables(self, on_disk: bool = False, with_state: bool = True) -> dict[str, Contents]:
+        """Return copies of the tables by name. If the memory or the disk is full, they go to the other one.
+
+        Only a snapshot may ask for memory, because snapshots are taken one at a time and their copies do not last.
+
+        Raises:
+            StateError: if there is no room in either.
+        """
+        if self.tables is None:
+            return {}
+        views = self.table_views()
+        if not with_state:
+            views = {name: replace(contents, state={}) for name, contents in views.items()}
+        if not on_disk and (copies := self.tables.memory.copy(views)) is not None:
+            return copies
+        try:
+            return {name: copy_to_disk(contents, self.scratch_folder) for name, contents in views.items()}
+        except OSError as error:
+            fault = self._describe_disk_error(error)
+        if on_disk and (copies := self.tables.memory.copy(views)) is not None:
+            warn_once(log, f"{fault}; it is kept in memory instead")
+            return copies
+        raise StateError(f"{fault}, and there is no room for it in memory: free some space")
+
+    def _describe_disk_error(self, error: OSError) -> str:
+        return (
+            f"a copy of the parameters cannot be written to {self.scratch_folder or cache_folder()}: {error.strerror}"
+        )
+
     def frozen(self, best: bool, is_final: bool = False) -> Frozen:
-        """Return the current or the best θ for a reader. With `is_final`, the flat vector is not copied."""
+        """Return the current or the best θ for a reader. With `is_final`, no update follows, so nothing is copied."""
         if best:
             assert self.best is not None
             return self.best
-        return Frozen(self.version, self.theta if is_final else self.copy_theta(), self.copy_tables())
+        if is_final:
+            return Frozen(self.version, self.theta, self.table_views())
+        return Frozen(self.version, self.copy_theta(), self.copy_tables(on_disk=True, with_state=False))
 
     def keep_best(self, version: int, is_extra: bool = False) -> None:
-        """Keep a copy of θ, which has the best validation score so far; `version` was validated."""
+        """Keep a copy of θ, which has the best validation score so far; `version` was validated.
+
+        A large copy lies on disk.
+        """
+        tables = self.copy_tables(on_disk=True, with_state=False)
+        try:
+            theta = vector_on_disk(self.theta, self.scratch_folder)
+        except OSError as error:
+            warn_once(log, f"{self._describe_disk_error(error)}; it is kept in memory instead")
+            theta = self.copy_theta()
         self.former_best = self.best if is_extra else None
-        tables_without_state = {name: replace(contents, state={}) for name, contents in self.copy_tables().items()}
-        self.best = Frozen(version, self.copy_theta(), tables_without_state)
+        self.best = Frozen(version, theta, tables)
+
+    def memory_shortage(self) -> str:
+        """Return why this server is about to run out of memory, see `TableMemory.shortage`; usually empty."""
+        return "" if self.tables is None else self.tables.memory_shortage()
 
     def hold(self, node: Node, values: GradientValues, rows: Sequence[RowGradients] = ()) -> None:
         """Hold the next gradient of a shard, or a sum of several, until an update applies it.

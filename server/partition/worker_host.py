@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import math
+import time
 from abc import ABC, abstractmethod
 
 from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.worker_session import MessageHandler, Session
+from paramserver.system.memory import available_bytes, used_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Busy, ProtocolError, Unreachable
 from paramserver.wire.security.named_keys import ROOT
@@ -21,6 +24,9 @@ _MAX_REFUSALS = 8
 
 #: Maximum number of the fallback messages that the status shows.
 _MAX_FALLBACKS = 8
+
+#: The figures of the memory are at most this old. Reading them takes a millisecond.
+_MEMORY_INTERVAL_S = 1.0
 
 
 class WorkerHost(ABC):
@@ -39,6 +45,8 @@ class WorkerHost(ABC):
         self.max_state_bytes = 0
         #: Why the last workers of another protocol version were refused, by name.
         self.refusals: dict[str, str] = {}
+        self._memory = 0, 0
+        self._memory_read_at = -math.inf
 
     def check_protocol(self, join: pb.Join) -> None:
         """Refuse a worker of another protocol version, which would compute different gradients for the same job.
@@ -122,6 +130,13 @@ class WorkerHost(ABC):
                 f"{self.max_state_bytes / 1e6:,.1f} MB, half of `serve --quota` or a quarter of the server's memory, "
                 "whichever is less. Use a smaller model, or the server's own key for the job and its workers"
             )
+
+    def memory(self) -> tuple[int, int]:
+        """Return the bytes of memory that this process uses, and how many more it could use."""
+        if time.monotonic() >= self._memory_read_at + _MEMORY_INTERVAL_S:
+            self._memory = used_bytes(), available_bytes()
+            self._memory_read_at = time.monotonic()
+        return self._memory
 
     def end_streams(self) -> None:
         """End the streams of all workers, which then try to reconnect."""

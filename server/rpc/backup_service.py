@@ -52,7 +52,8 @@ class BackupService(rpc.BackupServiceServicer):
                     first_messages.append(await anext(stream))
             address = caller_address(context)
             log.info("a backup was started by %s", address, extra=event("backup_started", address=address))
-            yield first_messages[0]
+            total_bytes = sum(message.total_bytes for message in first_messages)
+            yield pb.BackupResponse(signer=first_messages[0].signer, total_bytes=total_bytes)
             for partition, stream in enumerate(streams):
                 async for piece in stream:
                     if len(streams) > 1:
@@ -66,7 +67,7 @@ class BackupService(rpc.BackupServiceServicer):
         with closing(OpenFiles(directory.path)) as files:
             await files.open_all()
             key = own_key()
-            yield pb.BackupResponse(signer=signer_of(key) if key else "")
+            yield pb.BackupResponse(signer=signer_of(key) if key else "", total_bytes=files.nbytes)
             async for path, payload in files.pieces():
                 yield pb.BackupResponse(path=path, payload=payload)
 

@@ -18,6 +18,7 @@ from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.kinds import exit_status_of
 from paramserver.server.jobs.readers import Readers
 from paramserver.server.jobs.results import AnyJob, history_after, read_parameters, read_snapshots, statistics_of
+from paramserver.server.partition.export import peek
 from paramserver.server.rpc.caller import (
     AbortOnError,
     Context,
@@ -30,6 +31,7 @@ from paramserver.server.rpc.caller import (
 from paramserver.server.rpc.status import SharedStatus, add_data, describe, describe_waiting, list_jobs, summarise
 from paramserver.server.rpc.timeline import describe_timeline
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
+from paramserver.snapshots.files import theta_sha256_of
 from paramserver.snapshots.snapshot import Snapshot as JobSnapshot
 from paramserver.system.linux.progress import Meter
 from paramserver.v1 import paramserver_pb2 as pb
@@ -141,12 +143,13 @@ class ControlService(rpc.ControlServiceServicer):
     async def _receive(
         self, first: pb.ResumeRequest, others: AsyncIterator[pb.ResumeRequest], meter: Meter, key: str
     ) -> list[JobSnapshot]:
-        receiver = SnapshotReceiver(self._jobs.place.partitions)
-        receiver.add(first.chunk)
-        while (message := await next_message(others, meter)) is not None:
-            receiver.add(message.chunk)
-            self._jobs.check_state(key, receiver.nbytes)
-        return await run_to_completion(asyncio.get_running_loop().run_in_executor(None, receiver.finish))
+        folder = None if self._jobs.directory is None else self._jobs.directory.path
+        with SnapshotReceiver(self._jobs.place.partitions, folder=folder) as receiver:
+            receiver.add(first.chunk)
+            while (message := await next_message(others, meter)) is not None:
+                receiver.add(message.chunk)
+                self._jobs.check_state(key, receiver.nbytes)
+            return await run_to_completion(asyncio.get_running_loop().run_in_executor(None, receiver.finish))
 
     async def ReadSnapshot(
         self, request: pb.ReadSnapshotRequest, context: Context
@@ -289,7 +292,11 @@ class ControlService(rpc.ControlServiceServicer):
         async with AbortOnError(context):
             self._jobs.current_job(self._authorized_job_id(context, self._id_of(request.job_id)))
             saved = await self._jobs.persistence.save()
-        return pb.SnapshotResponse(version=saved.version, theta_sha256=saved.theta_sha256, file=str(saved.file))
+            theta_sha256 = saved.theta_sha256
+            if not theta_sha256 and self._jobs.place.partitions == 1:
+                # A snapshot with tables has no hash of θ, so compute one from the file.
+                theta_sha256 = await asyncio.to_thread(theta_sha256_of, saved.file)
+        return pb.SnapshotResponse(version=saved.version, theta_sha256=theta_sha256, file=str(saved.file))
 
     async def Timeline(self, request: pb.TimelineRequest, context: Context) -> pb.TimelineResponse:
         """Return which worker computed which step, and when."""
@@ -323,14 +330,18 @@ async def stream_parameters(
     with _readers_of(jobs, controller).pulling() as note_sent:
         captured = await read_parameters(controller, best, selection)
         response = partial(pb.PullResponse, job_id=controller.job_id, key=owner, dtype=dtype, version=captured.version)
+        tables = [await peek(table) for table in captured.tables]
+        sizes = [first.to_proto(number)[0] for number, (first, _) in enumerate(tables)]
         async for piece in captured.theta:
-            layout = captured.layout if start == 0 else None
-            yield response(layout=layout, offset=start // np.dtype(dtype).itemsize, payload=bytes(piece))
+            chunk_of_vector = response(offset=start // np.dtype(dtype).itemsize, payload=bytes(piece))
+            if start == 0:
+                chunk_of_vector.MergeFrom(pb.PullResponse(layout=captured.layout, tables=sizes))
+            yield chunk_of_vector
             note_sent()
             start += len(piece)
         if start == 0:
-            yield response(layout=pb.Layout(tables=captured.layout.tables))
-        for number, table in enumerate(captured.tables):
+            yield response(layout=pb.Layout(tables=captured.layout.tables), tables=sizes)
+        for number, (_, table) in enumerate(tables):
             async for rows in table:
                 chunk, payload = rows.to_proto(number)
                 yield pb.PullResponse(rows=chunk, payload=payload)

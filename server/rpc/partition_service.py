@@ -11,11 +11,13 @@ import grpc
 
 from paramserver.server.controller.remote.outbox import Outbox
 from paramserver.server.follower.follower import Follower
+from paramserver.server.jobs.results import describe_part, saved_part
 from paramserver.server.partition.export import in_chunks, stream
 from paramserver.server.rpc.caller import AbortOnError, Context
 from paramserver.server.storage.key_list import KeyList
+from paramserver.snapshots.parameters import Frozen
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.snapshots.transfer import chunks
+from paramserver.snapshots.transfer import chunks, in_thread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError, status_code
@@ -113,33 +115,36 @@ class PartitionService(rpc.PartitionServiceServicer):
         return channel
 
     async def Read(self, request: pb.ReadRequest, context: Context) -> AsyncIterator[pb.ReadResponse]:
-        """Stream the flat vector or a table as of a capture, or a snapshot."""
-        if request.finished_job_id:
-            async with AbortOnError(context):
-                snapshot = await self._follower.read_finished(request.finished_job_id)
-            if snapshot is None:
+        """Stream the flat vector, a table or a snapshot, as of a capture or of the end of an earlier job."""
+        async with AbortOnError(context):
+            if request.finished_job_id and not request.HasField("capture"):
+                if (snapshot := await self._follower.read_finished(request.finished_job_id)) is not None:
+                    yield pb.ReadResponse(finished=describe_part(snapshot))
                 return
-            for part in chunks(snapshot, self._follower.place.partition):
-                yield pb.ReadResponse(chunk=part)
-            return
+            part = await self._find_part(request)
+            if isinstance(part, Snapshot):
+                async for chunk in in_thread(chunks(part, self._follower.place.partition)):
+                    yield pb.ReadResponse(chunk=chunk)
+            elif not request.HasField("table"):
+                async for piece in in_chunks(part.theta):
+                    yield pb.ReadResponse(payload=bytes(piece))
+            elif request.table < len(part.tables):
+                async for rows in stream(list(part.tables.values())[request.table]):
+                    table_chunk, payload = rows.to_proto(request.table)
+                    yield pb.ReadResponse(rows=table_chunk, payload=payload)
+            else:
+                raise NotReady(f"the job has no table {request.table}")
+
+    async def _find_part(self, request: pb.ReadRequest) -> Frozen | Snapshot:
+        if request.finished_job_id:
+            snapshot = await self._follower.read_finished(request.finished_job_id)
+            if snapshot is None or snapshot.parameters is None:
+                raise NotReady(f"the result of job {request.finished_job_id} is not here any more")
+            return snapshot if request.capture.snapshot else saved_part(snapshot, self._follower.place, request.capture)
         runner = self._follower.runner
-        copied = None if runner is None else await runner.read_capture(request.number)
-        table = request.table if request.HasField("table") else -1
-        if isinstance(copied, Snapshot):
-            for part in chunks(copied, self._follower.place.partition):
-                yield pb.ReadResponse(chunk=part)
-            return
-        if copied is None or table >= len(copied.tables):
-            error = NotReady(f"there is no capture {request.number} of θ here any more")
-            await context.abort(status_code(error), str(error))
-            return
-        if table < 0:
-            async for piece in in_chunks(copied.theta):
-                yield pb.ReadResponse(payload=bytes(piece))
-            return
-        async for rows in stream(list(copied.tables.values())[table]):
-            chunk, payload = rows.to_proto(table)
-            yield pb.ReadResponse(rows=chunk, payload=payload)
+        if runner is None or (copied := await runner.read_capture(request.number)) is None:
+            raise NotReady(f"there is no capture {request.number} of θ here any more")
+        return copied
 
     async def _send_heartbeats(self) -> None:
         while True:

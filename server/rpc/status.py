@@ -61,6 +61,7 @@ def add_data(status: pb.StatusResponse, job: AnyJob) -> None:
 def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool = True) -> pb.StatusResponse:
     """Return the status of the server, its workers and the job of `controller`, by default the current job."""
     controller = controller or jobs.controller
+    memory_bytes, free_memory_bytes = jobs.memory()
     if controller is None:
         workers = [_idle_worker(session) for session in jobs.sessions.values()]
         return pb.StatusResponse(
@@ -71,8 +72,12 @@ def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool
             refusals=jobs.refusals.values(),
             fallbacks=jobs.fallbacks(),
             waiting_jobs=len(jobs.job_list.waiting),
+            memory_bytes=memory_bytes,
+            free_memory_bytes=free_memory_bytes,
         )
     reply = describe_job(controller, with_data)
+    reply.memory_bytes = memory_bytes
+    reply.free_memory_bytes = free_memory_bytes
     reply.reason = reply.reason or jobs.wait_reason
     reply.waiting_jobs = len(jobs.job_list.waiting)
     if (record := jobs.job_list.get(controller.job_id)) is not None:
@@ -88,6 +93,10 @@ def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool
         if (saver := jobs.persistence.saver) is not None:
             reply.snapshot_age_s = time.monotonic() - saver.saved_at
             reply.disk_error = saver.disk_error
+            checkpointer = jobs.persistence.checkpointer
+            reply.snapshot_every_s = (
+                jobs.controller.job.server.snapshot_interval_s() if checkpointer is None else checkpointer.interval_s
+            )
     return reply
 
 
@@ -165,14 +174,16 @@ def _describe_saved(result: SavedResult) -> pb.StatusResponse:
         engine.handle(ev.Broken(result.outcome.reason, result.outcome.failure), now)
     reply = _describe_progress(engine, engine.phase, now)
     reply.total_steps = 0 if result.job.train.steps == MAX_STEPS else engine.total_steps
-    snapshot = result.snapshots[0]
+    snapshot = result.snapshot
     reply.submitted_by = snapshot.submitted_by
     _add_platforms(reply, [Platform(*fields) for fields in snapshot.platforms], result.job)
     _add_training(reply, engine, result.history)
-    for part in result.parameters:
-        for name, contents in part.tables.items():
-            reply.table_rows[name] += contents.keys.size
-            reply.removed_rows += contents.removed
+    assert snapshot.parameters is not None
+    reply.snapshot_bytes = snapshot.parameters.nbytes * len(result.parts)
+    for part in result.parts:
+        reply.removed_rows += part.removed_rows
+        for name, rows in zip(snapshot.parameters.tables, part.table_rows, strict=False):
+            reply.table_rows[name] += rows
     return reply
 
 

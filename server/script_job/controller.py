@@ -78,6 +78,7 @@ class ScriptController:
         self.job_id = start.job_id
         self.submitted = start.job
         self.submitted_by = start.submitted_by
+        self.last_state: Snapshot | None = None
         self.owner = record.key
         self.sessions = sessions
         self.clock = clock

@@ -3,7 +3,7 @@
     jobs.json                  a `JobRecord` for each job, in order
     waiting-<sha256>.snapshot  a snapshot that a record names; it is written before that record
 
-Without a state directory, both are only in memory.
+Without a state directory, neither survives the process.
 """
 
 from __future__ import annotations
@@ -16,7 +16,11 @@ from typing import NamedTuple
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
 from paramserver.server.storage.state_directory import StateDirectory
+from paramserver.snapshots.files import sha256_of
 from paramserver.snapshots.snapshot import Snapshot, parse
+from paramserver.snapshots.transfer import FileReceiver
+from paramserver.system.file_writer import ScratchFile
+from paramserver.system.mapped_files import Content, content_of
 from paramserver.wire.errors import Busy, StateError
 
 RECORDS_FILE = "jobs.json"
@@ -75,7 +79,7 @@ class JobRecords:
     def __init__(self, directory: StateDirectory | None) -> None:
         self._directory = directory
         #: The waiting snapshots of a server without a state directory, by checksum.
-        self._in_memory: dict[str, bytes] = {}
+        self._unnamed: dict[str, Content] = {}
         #: The content of the file; None if it is unknown.
         self._written: bytes | None = None
 
@@ -106,7 +110,7 @@ class JobRecords:
             StateError: if they cannot be written.
         """
         needed = {checksum for record in records for checksum in record.waiting}
-        self._in_memory = {checksum: data for checksum, data in self._in_memory.items() if checksum in needed}
+        self._unnamed = {checksum: data for checksum, data in self._unnamed.items() if checksum in needed}
         if self._directory is None or (text := _LIST.dump_json(records, indent=1)) == self._written:
             return
         self._written = None
@@ -126,16 +130,15 @@ class JobRecords:
         """
         checksums = []
         for snapshot in snapshots:
-            pieces = [*snapshot.pieces("")]
             digest = hashlib.sha256()
-            for piece in pieces:
+            for piece in snapshot.pieces(""):
                 digest.update(piece)
             checksum = digest.hexdigest()
             checksums.append(checksum)
             if self._directory is None:
-                self._in_memory[checksum] = b"".join(pieces)
+                self._unnamed[checksum] = _in_scratch_file(snapshot)
             else:
-                self._directory.write_file(waiting_name(checksum), pieces)
+                self._directory.write_file(waiting_name(checksum), snapshot.pieces(""))
         return tuple(checksums)
 
     def read_snapshots(self, checksums: Sequence[str]) -> list[Snapshot]:
@@ -147,18 +150,26 @@ class JobRecords:
         """
         return [parse(self._bytes_of(checksum)) for checksum in checksums]
 
-    def _bytes_of(self, checksum: str) -> bytes:
+    def _bytes_of(self, checksum: str) -> Content:
         if self._directory is None:
-            return self._in_memory[checksum]
+            return self._unnamed[checksum]
         file = self._directory.path / waiting_name(checksum)
         try:
-            data = file.read_bytes()
+            data = content_of(file)
+            digest = sha256_of(data)
         except OSError as error:
             kind = StateError if isinstance(error, FileNotFoundError) else Busy
             raise kind(f"{file} cannot be read: {error.strerror}") from None
-        if hashlib.sha256(data).hexdigest() != checksum:
+        if digest != checksum:
             raise StateError(f"{file} is damaged")
         return data
+
+
+def _in_scratch_file(snapshot: Snapshot) -> Content:
+    with FileReceiver(lambda _: ScratchFile(), "keeping a snapshot") as receiver:
+        for piece in snapshot.pieces(""):
+            receiver.add("the snapshot", piece)
+        return receiver.finish()[0].content()
 
 
 def waiting_name(checksum: str) -> str:

@@ -77,6 +77,11 @@ class OpenFiles:
                 if file.fileno() > highest:
                     raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), f"the {len(listing)} files in {self._path}")
 
+    @property
+    def nbytes(self) -> int:
+        """The size of all files."""
+        return sum(size for _, size in self._opened.values())
+
     async def pieces(self) -> AsyncIterator[tuple[str, bytes]]:
         """Yield the content of one file after another, with its path. An empty file has one empty piece.
 

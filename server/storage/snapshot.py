@@ -2,32 +2,34 @@
 
 from __future__ import annotations
 
+from paramserver.server.partition.embeddings.memory import check_room
 from paramserver.server.partition.embeddings.tablestore import TableStore
 from paramserver.server.partition.store import Store
-from paramserver.snapshots.parameters import Parameters
+from paramserver.snapshots.parameters import Contents, Frozen, Parameters
 from paramserver.snapshots.snapshot import Snapshot
+from paramserver.system.mapped_files import is_mapped
 from paramserver.wire.errors import StateError
 from paramserver.wire.job.methods import Methods
 from paramserver.wire.job.schema import Job
+from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.partitions import partition_layouts
 
 
-def copy_parameters(store: Store, is_still: bool = False) -> Parameters:
-    """Copy the parameters of a store. With `is_still`, no update follows, so the flat vectors are not copied."""
-    theta = store.theta
-    state = store.optimizer_state
-    if not is_still:
-        theta = theta.copy()
-        state = {name: array.copy() for name, array in state.items()}
-    return Parameters(store.layout, theta, state, store.copy_tables(), store.best, store.former_best)
+def copy_parameters(store: Store, is_still: bool = False, on_disk: bool = False) -> Parameters:
+    """Copy the parameters of a store; for `on_disk` see `Store.copy_tables`.
 
-
-def restore_store(snapshot: Snapshot, job: Job, methods: Methods, partition: int, total_steps: int) -> Store:
-    """Return a store with a copy of a snapshot's parameters.
-
-    Raises:
-        StateError: if they belong to another server.
+    With `is_still`, no update follows, so nothing is copied.
     """
+    state = store.optimizer_state
+    if is_still:
+        return Parameters(store.layout, store.theta, state, store.table_views(), store.best, store.former_best)
+    state = {name: array.copy() for name, array in state.items()}
+    tables = store.copy_tables(on_disk)
+    return Parameters(store.layout, store.theta.copy(), state, tables, store.best, store.former_best)
+
+
+def check_partition(snapshot: Snapshot, job: Job, partition: int) -> None:
+    """Check that a snapshot with parameters belongs to this partition; raise `StateError` if it does not."""
     parameters = snapshot.parameters
     assert parameters is not None
     part = partition_layouts(parameters.layout.whole, job)[partition]
@@ -37,13 +39,41 @@ def restore_store(snapshot: Snapshot, job: Job, methods: Methods, partition: int
             f"{parameters.layout.start}, that of partition {partition} at {part.start}; start every server "
             "with its own directory"
         )
+
+
+def restore_store(snapshot: Snapshot, job: Job, methods: Methods, partition: int, total_steps: int) -> Store:
+    """Return a store with a copy of a snapshot's parameters.
+
+    Raises:
+        StateError: if they belong to another server.
+        JobError: if its tables do not fit in memory.
+    """
+    parameters = snapshot.parameters
+    assert parameters is not None
+    check_partition(snapshot, job, partition)
     tables = None
     if parameters.tables:
+        check_room(parameters.tables)
         described = {name: contents.table for name, contents in parameters.tables.items()}
         tables = TableStore(job, described, total_steps, partition)
         tables.restore(parameters.tables)
     store = Store(job, methods, parameters.layout, [parameters.theta], total_steps, tables)
     store.restore(snapshot.version, parameters.optimizer_state)
-    store.best = None if parameters.best is None else parameters.best.copy()
-    store.former_best = None if parameters.former_best is None else parameters.former_best.copy()
+    store.best = _detached(parameters.best)
+    store.former_best = _detached(parameters.former_best)
     return store
+
+
+def _detached(best: Frozen | None) -> Frozen | None:
+    """Return a best θ that does not keep the bytes of a whole snapshot in memory. Views of a file stay on disk."""
+    if best is None:
+        return None
+
+    def detach(values: Array) -> Array:
+        return values if is_mapped(values) else values.copy()
+
+    tables = {
+        name: Contents.from_columns(contents.table, {key: detach(each) for key, each in contents.columns.items()})
+        for name, contents in best.tables.items()
+    }
+    return Frozen(best.version, detach(best.theta), tables)

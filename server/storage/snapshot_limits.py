@@ -11,11 +11,13 @@ import numpy as np
 from google.protobuf.message import Message
 from pydantic import BaseModel
 
-from paramserver.snapshots.snapshot import Snapshot, header_of
+from paramserver.snapshots.snapshot import Snapshot
+from paramserver.system.mapped_files import Content
 from paramserver.wire import limits
 from paramserver.wire.errors import StateError
 from paramserver.wire.statistics.message_size import check_statistics
 from paramserver.wire.tensors.layout import Layout
+from paramserver.wire.tensors.tensor_file import header_text
 
 #: These fields may hold any number, even NaN. All other numbers are counts or times.
 _UNBOUNDED_FIELDS = {"loss", "value", "best_loss", "best_losses", "test", "best_test", "denominator", "scale", "keys"}
@@ -25,14 +27,14 @@ _UNBOUNDED_FIELDS |= {"labels", "label_mean", "label_deviation", "weight", "feat
 _CHECKED_ELSEWHERE = {"job", "train", "elapsed_s", "optimizer_state"}
 
 
-def check_header(data: bytes, partitions: int | None) -> None:
+def check_header(data: Content, partitions: int | None) -> None:
     """Check that a file is cheap to parse. `partitions` is the number of servers, if it is known.
 
     Raises:
         StateError: if it is not. A malformed header can raise any error.
     """
     _check_limit(int.from_bytes(data[:8], "little"), limits.MAX_SNAPSHOT_HEADER_BYTES, "bytes in its header")
-    record = _parse_bounded_json(_parse_bounded_json(header_of(data))["__metadata__"]["snapshot"])
+    record = _parse_bounded_json(_parse_bounded_json(header_text(data))["__metadata__"]["snapshot"])
     _check_limit(len(json.dumps([record["job"], record["train"]])), limits.MAX_JOB_CHARS, "characters in its job")
     _check_limit(len(record["validations"]), limits.MAX_ENTRIES, "validations")
     engine = record["engine"]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-import io
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
@@ -13,13 +14,15 @@ from paramserver.server.partition.optimizers import make_optimizer
 from paramserver.server.storage.snapshot_limits import check_header, check_values
 from paramserver.snapshots.parameters import Contents, Parameters
 from paramserver.snapshots.snapshot import HISTORY_COLUMNS, Snapshot, array_signatures, parse, versions_compatible
+from paramserver.snapshots.transfer import FileReceiver
+from paramserver.system.file_writer import ScratchFile
 from paramserver.system.memory import physical_bytes
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ParamserverError, StateError
 from paramserver.wire.job.schema import LENGTH_KEYS, MAX_STEPS, Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.limits import MAX_COUNT
-from paramserver.wire.tensors.embeddings import Table, check_tables
+from paramserver.wire.tensors.embeddings import Table, check_tables, is_ascending
 from paramserver.wire.tensors.partitions import partition_layouts
 
 #: Keys of the train section that `SetPolicy` changes.
@@ -27,57 +30,66 @@ _POLICY_KEYS = {"mode", "backup_workers", "staleness", "max_delay"}
 
 
 def max_bytes() -> int:
-    """Return the limit for snapshots from a peer: half of the memory, since restoring them makes a copy."""
+    """Return the limit for a snapshot without its tables: half of the memory, since restoring it makes a copy."""
     return physical_bytes() // 2
 
 
-class SnapshotReceiver:
-    """Collects snapshot chunks from `count` servers, which arrive in partition order."""
+class SnapshotReceiver(AbstractContextManager["SnapshotReceiver"]):
+    """Collects snapshot chunks from `count` servers, which arrive in partition order.
 
-    def __init__(self, count: int, first_partition: int = 0) -> None:
+    Large snapshots go to files in `folder`, see `ScratchFile`. `total_bytes` is an estimate for the progress.
+    """
+
+    def __init__(self, count: int, first_partition: int = 0, folder: Path | None = None, total_bytes: int = 0) -> None:
         self._partitions = range(first_partition, first_partition + count)
-        self._limit = max_bytes()
-        self._complete: list[bytes] = []
-        self._data = io.BytesIO()
+        self._files = FileReceiver(lambda _: ScratchFile(folder), "copying the snapshot", total_bytes)
+        self._complete = 0
         self._digest = hashlib.sha256()
-        #: Number of bytes that have arrived.
-        self.nbytes = 0
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Discard an incomplete snapshot. The result of `finish` stays valid."""
+        self._files.close()
+
+    @property
+    def nbytes(self) -> int:
+        """Number of bytes that have arrived."""
+        return self._files.nbytes
 
     def add(self, chunk: pb.SnapshotChunk) -> None:
         """Add a chunk.
 
         Raises:
-            StateError: if it is out of order, completes a damaged snapshot, or exceeds `max_bytes`.
+            StateError: if it is out of order, completes a damaged snapshot, or cannot be written.
         """
         payload = chunk.payload
-        expected = self._partitions.start + len(self._complete)
-        self.nbytes += len(payload)
-        if self.nbytes > self._limit:
-            raise StateError(f"the snapshot has more than {self._limit:,} bytes, half of this machine's memory")
+        expected = self._partitions.start + self._complete
         if chunk.partition != expected or expected not in self._partitions:
             raise StateError(f"a chunk of the snapshot of partition {chunk.partition} is out of order")
-        self._data.write(payload)
+        self._files.add(f"the snapshot of partition {expected}", payload)
         self._digest.update(payload)
         if chunk.sha256:
             if chunk.sha256 != self._digest.digest():
                 raise StateError("the snapshot was damaged in transit: its checksum does not match")
-            self._complete.append(self._data.getvalue())
-            self._data = io.BytesIO()
+            self._complete += 1
             self._digest = hashlib.sha256()
 
     def finish(self) -> list[Snapshot]:
-        """Parse, validate and return the snapshots in order. This consumes the buffers, so call it only once.
+        """Parse, validate and return the snapshots in order.
 
         Raises:
             StateError: if one is missing or invalid.
         """
-        if len(self._complete) != len(self._partitions):
-            raise StateError(f"the snapshots of {len(self._complete)} of {len(self._partitions)} servers have arrived")
+        if self._complete != len(self._partitions):
+            raise StateError(f"the snapshots of {self._complete} of {len(self._partitions)} servers have arrived")
+        files = self._files.finish()
         try:
             parsed: list[Snapshot] = []
-            for partition in self._partitions:
-                check_header(self._complete[0], None if self._partitions.start else len(self._partitions))
-                part = parse(self._complete.pop(0))
+            for partition, file in zip(self._partitions, files, strict=True):
+                check_header(file.content(), None if self._partitions.start else len(self._partitions))
+                part = parse(file.content())
                 # Validate each follower's snapshot against the coordinator's job, which is the job that it will run.
                 parsed.append(replace(part, job=parsed[0].job, train=parsed[0].train) if parsed else part)
                 _check(parsed[-1], partition)
@@ -152,6 +164,11 @@ def _check_parameters(parameters: Parameters, job: Job, partition: int) -> None:
     part = partition_layouts(parameters.layout.whole, job)[partition]
     _require((layout.start, layout.size) == (part.start, part.size), f"it is not that of partition {partition}")
     _require(layout.dtype == job.train.dtype, f"its parameters are {layout.dtype}, its job's {job.train.dtype}")
+    dense_bytes = parameters.theta.nbytes + sum(values.nbytes for values in parameters.optimizer_state.values())
+    limit = max_bytes()
+    _require(
+        dense_bytes <= limit, f"its dense parameters have more than {limit:,} bytes, half of this machine's memory"
+    )
     check_tables(dict(_tables_of(parameters)), (tensor.name for tensor in layout.whole.tensors))
     for copy in (parameters, parameters.best, parameters.former_best):
         if copy is None:
@@ -178,7 +195,8 @@ def _is_consistent(contents: Contents, dtype: np.dtype[np.generic]) -> bool:
     shape = (contents.keys.size, contents.table.dim)
     return (
         keys.dtype == np.int64
-        and np.unique(keys).shape == keys.shape
+        and keys.ndim == 1
+        and is_ascending(keys)
         and all((array.shape, array.dtype) == (shape, dtype) for array in (contents.rows, *contents.state.values()))
         and (contents.touched is None or (contents.touched.shape, contents.touched.dtype) == (keys.shape, keys.dtype))
     )

@@ -64,7 +64,7 @@ class Saved(NamedTuple):
 
     file: Path
     version: int
-    #: Hash of θ; empty before the first θ.
+    #: Hash of θ; see `Snapshot.dense_sha256`.
     theta_sha256: str
 
 
@@ -159,7 +159,7 @@ class StateDirectory:
             JobError: see `Snapshot.pieces`.
         """
         partial = self.path / PARTIAL_FILE
-        theta = snapshot.theta_sha256
+        theta = snapshot.dense_sha256
         with self._writing:
             try:
                 sha256 = self.write_synced(partial, snapshot.pieces(theta))

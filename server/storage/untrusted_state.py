@@ -49,7 +49,7 @@ def rewrite(
                 disk.replace(partial, file)
                 os.fsync(folder)
         for file, snapshot in changed.items():
-            sha256 = StateDirectory.write_synced(partial, snapshot.pieces(snapshot.theta_sha256))
+            sha256 = StateDirectory.write_synced(partial, snapshot.pieces(snapshot.dense_sha256))
             disk.replace(partial, path / f"{file.name[:10]}-{tag}-{sha256}.safetensors")
             os.fsync(folder)
             file.unlink()

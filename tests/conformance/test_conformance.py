@@ -34,8 +34,8 @@ from paramserver.pull_push.connection import Connection
 from paramserver.server.engine.engine import Engine
 from paramserver.server.jobs import followers
 from paramserver.server.storage.state_directory import StateDirectory
-from paramserver.snapshots.parameters import theta_by_name
 from paramserver.snapshots.repartition import repartition
+from paramserver.snapshots.table_files import whole_theta
 from paramserver.training.in_process.client import LocalStream
 from paramserver.wire.errors import JobError
 from paramserver.wire.tensors.codecs import codec_named
@@ -135,9 +135,7 @@ def reference(number: int) -> Outcome:
     assert controller.store is not None
     last = controller.store.frozen(best=False)
     best = controller.store.best or last
-    last_hash, best_hash = (
-        theta_sha256(theta_by_name(controller.store.layout, each.theta, each.tables)) for each in (last, best)
-    )
+    last_hash, best_hash = (theta_sha256(whole_theta(controller.store.layout, [each])) for each in (last, best))
     validations = tuple(
         (v.step, v.version, {"loss": v.loss} | {metric.name: metric.value for metric in v.metrics})
         for v in controller.history.validations

@@ -13,7 +13,7 @@ import pytest
 import paramserver as ps
 from paramserver.launch.local.cluster import LocalCluster
 from paramserver.models.loading.access import Access
-from paramserver.snapshots.parameters import theta_by_name
+from paramserver.snapshots.table_files import whole_theta
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.tensors.layout import theta_sha256
 from paramserver.worker.blas_threads import single_threaded_blas
@@ -168,7 +168,7 @@ def test_tables_are_validated_and_kept_too(tmp_path: Path) -> None:
         assert validation is not None
         assert run.store is not None
         assert run.store.best is not None
-        theta = theta_by_name(run.store.layout, run.store.best.theta, run.store.best.tables)
+        theta = whole_theta(run.store.layout, [run.store.best])
         validation.seconds = 0
         return validation, theta_sha256(theta), run.engine.version
 

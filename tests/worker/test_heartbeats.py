@@ -12,10 +12,10 @@ import pytest
 
 from paramserver import Table
 from paramserver.models.batches import Batch
-from paramserver.models.files.progress import reading
 from paramserver.models.loading.access import Access
 from paramserver.server.engine import events as ev
 from paramserver.wire.job.schema import Job
+from paramserver.wire.progress import reading
 from paramserver.worker.data.job_data import JobData
 from tests.support.server.in_process import Training
 from tests.worker.script import followed, work

@@ -6,8 +6,9 @@ import logging
 import threading
 import time
 
-from paramserver.models.files.progress import ProgressLines, ReadProgress
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job.reading import READING
+from paramserver.wire.progress import ProgressLines, ReadProgress
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +42,9 @@ class ReadingMonitor:
 
     def observe(self, progress: ReadProgress) -> None:
         """Record the progress of the calling thread."""
+        if progress.activity != READING:
+            # A server in the same process is copying its tables.
+            return
         with self._lock:
             if progress.total_bytes >= MIN_TIMED_BYTES:
                 now = time.monotonic()
@@ -71,7 +75,7 @@ class ReadingMonitor:
             self._server_expects_end = self.is_reading
             report = pb.Reading(reading_s=self._turn_s, finished=not self.is_reading)
             if self.discloses_sizes:
-                report.done_bytes, report.total_bytes = self._total()
+                report.done_bytes, report.total_bytes, _ = self._total()
             return report
 
     def _total(self) -> ReadProgress:

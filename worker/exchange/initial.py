@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import partial
+from typing import Any
 
 import numpy as np
 
+from paramserver.system.mapped_files import row_blocks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.tensors.embeddings import Table, TableRows, tables_to_proto, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array, Layout
-from paramserver.wire.tensors.partitions import partition_layouts, partition_of
-from paramserver.worker.exchange.chunks import Chunk, block_slices
+from paramserver.wire.tensors.partitions import partition_layouts, partition_of, rows_by_partition
+from paramserver.worker.exchange.chunks import Chunk
 from paramserver.worker.exchange.servers import Servers
 
 
@@ -25,22 +27,26 @@ async def send_initial(
     divides_validation: bool = False,
 ) -> None:
     """Send the initial θ. `arrays` has its tensors, and the keys and rows of tables that do not start empty."""
-    rows = [
-        TableRows(arrays.pop(keys), arrays.pop(values), arrays.pop(versions_name(name), None))
-        for name, (keys, values) in zip(tables, map(tensor_names, tables), strict=True)
+    rows = {
+        number: TableRows(arrays.pop(keys), arrays.pop(values), arrays.pop(versions_name(name), None))
+        for number, (name, (keys, values)) in enumerate(zip(tables, map(tensor_names, tables), strict=True))
         if keys in arrays
-    ]
+    }
+    counts = np.zeros(len(servers), np.int64)
+    for table in rows.values():
+        counts += rows_by_partition(table.keys, len(servers))
     layout = Layout.of(arrays, job.train.dtype)
     header = partial(pb.Initial, shard=assignment.shard, term=assignment.term, divides_validation=divides_validation)
-    first, *others = zip(servers, partition_layouts(layout, job), _count_rows(rows, len(servers)), strict=True)
+    first, *others = zip(servers, partition_layouts(layout, job), counts.tolist(), strict=True)
     for server, part, count in (*others, first):
         for start, chunk in chunks_of(arrays, part, server.welcome.chunk_bytes):
             message = header(offset=start)
             if start == 0:
                 message.MergeFrom(pb.Initial(tensors=layout.to_proto(), tables=tables_to_proto(tables), rows=count))
             await server.stream.send(pb.TrainRequest(initial=message), chunk)
-    for number, table in enumerate(rows):
-        await _send_rows(servers, header(table=number), table)
+    dims = [table.dim for table in tables.values()]
+    for number, table in rows.items():
+        await _send_rows(servers, header(table=number), table, dims[number], layout.dtype)
 
 
 def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> Iterator[Chunk]:
@@ -59,26 +65,32 @@ def chunks_of(arrays: Mapping[str, Array], part: Layout, chunk_bytes: int) -> It
         yield start, np.concatenate(pieces or [np.empty(0)], dtype=part.dtype)
 
 
-async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows) -> None:
+async def _send_rows(servers: Servers, header: pb.Initial, table: TableRows, dim: int, dtype: np.dtype[Any]) -> None:
     streams = [server.stream for server in servers]
     rows_sent = [0] * len(servers)
     header.has_versions = table.versions is not None
-    # Copy one message's worth of rows at a time, because there may be millions.
-    for block in block_slices(table.keys.size, servers.first.welcome.chunk_bytes // table.row_bytes):
-        owners = partition_of(table.keys[block], len(servers))
+    newest = 0 if table.versions is None else int(table.versions.max(initial=0))
+    row_bytes = _adapted(table.select(slice(0)), dim, dtype, newest).row_bytes
+    columns = [values for values in table if values is not None]
+    # Copy one message's worth of rows at a time, because they may not fit in memory.
+    for block in row_blocks(*columns, rows=max(1, servers.first.welcome.chunk_bytes // row_bytes)):
+        rows = _adapted(table.select(block), dim, dtype, newest)
+        owners = partition_of(rows.keys, len(servers))
         for owner in np.unique(owners).tolist():
-            row_indices = block.start + np.flatnonzero(owners == owner)
+            row_indices = np.flatnonzero(owners == owner)
             header.count = row_indices.size
             header.offset = rows_sent[owner]
-            payload = np.frombuffer(table.select(row_indices).payload(), np.uint8)
+            payload = np.frombuffer(rows.select(row_indices).payload(), np.uint8)
             await streams[owner].send(pb.TrainRequest(initial=header), payload)
             rows_sent[owner] += row_indices.size
 
 
-def _count_rows(rows: Sequence[TableRows], servers: int) -> list[int]:
-    """Return how many of these rows each server holds."""
-    counts = np.zeros(servers, np.int64)
-    for keys, _, _ in rows:
-        for block in block_slices(keys.size, 1 << 20):
-            counts += np.bincount(partition_of(keys[block], servers), minlength=servers)
-    return counts.tolist()
+def _adapted(earlier: TableRows, dim: int, dtype: np.dtype[Any], newest_version: int) -> TableRows:
+    """Return rows of an earlier job as this job holds them.
+
+    The `memory` columns are dropped, or added as zeros. The newest version becomes 0, where this job begins.
+    """
+    rows = np.zeros((earlier.keys.size, dim), dtype)
+    shared = min(dim, earlier.rows.shape[1])
+    rows[:, :shared] = earlier.rows[:, :shared]
+    return TableRows(earlier.keys, rows, None if earlier.versions is None else earlier.versions - newest_version)

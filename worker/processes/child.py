@@ -12,16 +12,17 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.models.files.progress import observing
 from paramserver.models.loading.error_text import describe_error, exception_to_log, redact_errors
 from paramserver.models.loading.user_code import only_the_main_thread_starts
 from paramserver.system.linux.malloc import keep_freed_memory
+from paramserver.system.mapped_files import FileView
 from paramserver.system.processes import inherited_connection
 from paramserver.system.signals import exit_now
 from paramserver.wire import errors
 from paramserver.wire.errors import ParamserverError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import log_to_stderr
+from paramserver.wire.progress import observing
 from paramserver.wire.tensors.layout import Array, pack
 from paramserver.worker import user_warnings
 from paramserver.worker.blas_threads import single_threaded_blas
@@ -73,6 +74,11 @@ class Callee:
             theta, shard, step, shapes_and_dtypes = call.arguments
             out = {name: np.empty(*shape_and_dtype) for name, shape_and_dtype in shapes_and_dtypes.items()}
             return _packed_gradient(computation, theta, shard, step, out), out
+        if call.method == "initial":
+            # The tables of an earlier model may not fit in memory, so the worker reads them from their file.
+            return {
+                name: FileView.of(values) or values for name, values in computation.initial(*call.arguments).items()
+            }
         member = getattr(computation, call.method)
         return member(*call.arguments) if callable(member) else member
 

@@ -13,16 +13,17 @@ from functools import cached_property
 from multiprocessing import Pipe
 from typing import Any, cast
 
-from paramserver.models.files.progress import ReadProgress, notify
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.import_path import program_path
 from paramserver.system.linux.malloc import NO_TCACHE_ENVIRONMENT
+from paramserver.system.mapped_files import FileView
 from paramserver.system.processes import start_module
 from paramserver.system.supervisor import MAX_RESTARTS, Supervised, Supervisor
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema import HeldOut, Job
 from paramserver.wire.logs import log_format
+from paramserver.wire.progress import ReadProgress, notify
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array
@@ -220,7 +221,11 @@ class _RemoteComputation(GradientComputation):
         return tuple(self.call(shard, f"reading shard {shard}", "shard_stats", shard))
 
     def initial(self, shard: int) -> dict[str, Array]:
-        return dict(self.call(shard, "the first θ", "initial", shard))
+        initial = self.call(shard, "the first θ", "initial", shard)
+        try:
+            return {name: each.read() if isinstance(each, FileView) else each for name, each in initial.items()}
+        except OSError as error:
+            raise ModelError(f"the earlier model cannot be read: {error}") from None
 
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         return dict(self.call(shard, f"step {step} of shard {shard}", "keys", shard, step))

@@ -14,13 +14,12 @@ import grpc
 
 from paramserver.server.controller.remote.outbox import Outbox
 from paramserver.server.engine import events as ev
-from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.snapshots.transfer import chunks
+from paramserver.snapshots.transfer import chunks, in_thread
 from paramserver.system.linux.progress import limit_unsent
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import PartitionServiceStub
-from paramserver.wire.errors import ParamserverError, Unreachable, from_rpc_error
+from paramserver.wire.errors import ParamserverError, StateError, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import TrainSection
 from paramserver.wire.logs import warn_once
 from paramserver.wire.transport.address import port_of
@@ -40,6 +39,9 @@ OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
 )
+
+#: Chunks of a snapshot that may be on their way to a follower. The others stay on disk.
+_CHUNKS_IN_FLIGHT = 8
 
 Answer = asyncio.Future[pb.FollowResponse]
 
@@ -161,11 +163,20 @@ class RemotePartition:
         return self.ask("saved", pb.FollowRequest(save=pb.Save(common=common)))
 
     async def send_snapshot(self, snapshot: Snapshot) -> None:
-        """Send the snapshot from which the follower's next job begins."""
+        """Send the snapshot from which the follower's next job begins.
+
+        Raises:
+            StateError: if the follower cannot store it.
+            Unreachable: if the follower is lost.
+        """
         limit_unsent(port_of(self.address))
-        for chunk in chunks(snapshot, self.partition):
-            self.send(pb.FollowRequest(chunk=chunk))
-            await asyncio.sleep(0)
+        unanswered = deque[Answer]()
+        async for chunk in in_thread(chunks(snapshot, self.partition)):
+            unanswered.append(self.ask("received", pb.FollowRequest(chunk=chunk)))
+            # Only the last chunk has a checksum.
+            while len(unanswered) > (0 if chunk.sha256 else _CHUNKS_IN_FLIGHT):
+                if error := (await unanswered.popleft()).received.error:
+                    raise StateError(f"{self.name}: {error}")
 
     def send(self, command: pb.FollowRequest) -> None:
         """Send a command that has no answer."""
@@ -182,26 +193,24 @@ class RemotePartition:
             self._outbox.send(command)
         return answer
 
-    async def finished(self, job_id: str) -> Snapshot | None:
-        """Fetch the follower's last snapshot of an earlier job; None if it has none.
+    async def finished(self, job_id: str) -> pb.FinishedPart | None:
+        """Describe the follower's last snapshot of an earlier job; None if it has none.
 
         Raises:
-            ParamserverError: if the follower cannot be reached, or the snapshot is invalid.
+            ParamserverError: if the follower cannot be reached.
         """
-        receiver = SnapshotReceiver(1, self.partition)
-        async for reply in self._replies(self._stub.Read(pb.ReadRequest(finished_job_id=job_id))):
-            receiver.add(reply.chunk)
-        if not receiver.nbytes:
-            return None
-        return (await asyncio.get_running_loop().run_in_executor(None, receiver.finish))[0]
+        parts = [reply.finished async for reply in self.read(pb.ReadRequest(finished_job_id=job_id))]
+        return parts[0] if parts else None
 
-    def read(self, number: int, table: int | None = None) -> AsyncIterator[pb.ReadResponse]:
-        """Stream what the follower has copied for a capture: its flat vector, one of its tables, or a snapshot."""
-        return self._replies(self._stub.Read(pb.ReadRequest(number=number, table=table)))
+    def read(self, request: pb.ReadRequest, table: int | None = None) -> AsyncIterator[pb.ReadResponse]:
+        """Stream the follower's flat vector, one of its tables, or a snapshot."""
+        with_table = pb.ReadRequest(table=table)
+        with_table.MergeFrom(request)
+        return self._replies(self._stub.Read(with_table))
 
-    def read_vector(self, number: int) -> AsyncIterator[memoryview]:
-        """Stream the bytes of the follower's flat vector as of a capture."""
-        return (memoryview(reply.payload) async for reply in self.read(number))
+    def read_vector(self, request: pb.ReadRequest) -> AsyncIterator[memoryview]:
+        """Stream the bytes of the follower's flat vector."""
+        return (memoryview(reply.payload) async for reply in self.read(request))
 
     async def _replies(self, call: AsyncIterator[pb.ReadResponse]) -> AsyncIterator[pb.ReadResponse]:
         try:

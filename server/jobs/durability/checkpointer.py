@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from paramserver.server.controller.remote.remote_partition import Answer, RemotePartition
-from paramserver.server.controller.running_job import RunningJob
+from paramserver.server.controller.running_job import RunningJob, has_valid_state
 from paramserver.server.engine import events as ev
 from paramserver.server.storage.state_directory import Saved, StateDirectory
 from paramserver.server.storage.wal import WriteAheadLog
@@ -27,10 +27,10 @@ _MILESTONE_PHASES = ("train", "done", "stopped")
 
 
 class Checkpointer:
-    """Takes snapshots of one job: of the first θ, every `snapshot_every_s` seconds, of the last θ, and on request.
+    """Takes snapshots of one job: of the first θ, every `interval_s` seconds, of the last θ, and on request.
 
     A snapshot that fails (a full disk, no memory for the copy) does not end training. The log file and the status
-    report it, and another is tried after `snapshot_every_s`, even if the job has ended.
+    report it, and another is tried after `interval_s`, even if the job has ended.
 
     A snapshot has the same version on all partitions, and one is written at a time. This server writes last, so any
     snapshot that it has exists on all servers.
@@ -77,13 +77,15 @@ class Checkpointer:
         self.error = ""
         #: When the current series of failures began.
         self._failing_since = 0.0
+        #: How long the last snapshot took on all servers, from the copy until it was on disk.
+        self._cost_s = 0.0
         self._timer = self._start_timer()
 
     def save_if_due(self) -> None:
         """Take a snapshot if the job has reached a milestone or has a new policy."""
         phase = self._controller.engine.phase
         job = self._controller.job
-        if (phase != self._phase and phase in _MILESTONE_PHASES) or job is not self._job:
+        if (phase != self._phase and self._has_parameters) or job is not self._job:
             self._start_snapshot()
         self._phase = phase
         self._job = job
@@ -95,7 +97,7 @@ class Checkpointer:
             NotReady: if there are no parameters yet.
             StateError: if it cannot be written.
         """
-        if self._controller.engine.phase not in _MILESTONE_PHASES:
+        if not self._has_parameters:
             raise NotReady(f"the job is in its {self._controller.engine.phase} phase: there is nothing to save")
         # Snapshots are taken one at a time, because each holds a copy of θ.
         async with self._manual_save_lock:
@@ -167,6 +169,11 @@ class Checkpointer:
         return self._began_at if self._last is None else self._last[1]
 
     @property
+    def interval_s(self) -> float:
+        """The current time between snapshots."""
+        return self._controller.job.server.snapshot_interval_s(self._cost_s)
+
+    @property
     def disk_error(self) -> str:
         """Why the log or the last snapshot could not be written; empty if both were."""
         log_error = "" if self._wal is None or self._controller.engine.ended else self._wal.error
@@ -181,7 +188,7 @@ class Checkpointer:
             newest = self._initial_version if self._last is None else self._last[0].version
             return (
                 f"snapshots have failed for {since_s:.0f} s: {self.error}; the newest is of version {newest}; "
-                f"the next is tried within {self._controller.job.server.snapshot_every_s:g} s"
+                f"the next is tried within {self.interval_s:g} s"
             )
         logged = "" if self._wal is None else f"log of every gradient up to version {self._wal.durable}, "
         if self._last is None:
@@ -190,7 +197,7 @@ class Checkpointer:
         return f"{logged}snapshot of version {saved.version}, taken {time.monotonic() - taken_at:.0f} s ago"
 
     def _start_timer(self) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(self._controller.job.server.snapshot_every_s, self._on_timer)
+        return asyncio.get_running_loop().call_later(self.interval_s, self._on_timer)
 
     def _on_timer(self) -> None:
         # If the disk takes longer than the interval, snapshots become rarer instead of piling up.
@@ -206,7 +213,7 @@ class Checkpointer:
 
     def _on_request(self) -> None:
         self._requested = None
-        if self._controller.engine.phase not in _MILESTONE_PHASES:
+        if not self._has_parameters:
             # Never snapshot a failed job: the snapshot would have no parameters, and would replace usable ones.
             return
         if self._pending is None:
@@ -218,8 +225,12 @@ class Checkpointer:
     def _state(self) -> tuple[int, str, Job]:
         return self._controller.engine.version, self._controller.engine.phase, self._controller.job
 
+    @property
+    def _has_parameters(self) -> bool:
+        return self._controller.engine.phase in _MILESTONE_PHASES or self._controller.last_state is not None
+
     def _is_due(self) -> bool:
-        return self._controller.engine.phase in _MILESTONE_PHASES and self._saved_state != self._state
+        return self._has_parameters and self._saved_state != self._state
 
     def _start_snapshot(self) -> asyncio.Future[Saved]:
         if self._pending is not None:
@@ -232,7 +243,7 @@ class Checkpointer:
 
     def _copy(self) -> tuple[Snapshot, list[Answer]]:
         """Copy this server's state, and tell the others to save theirs."""
-        if self._controller.engine.phase == "failed":
+        if not has_valid_state(self._controller):
             # Never snapshot a failed job: the snapshot would have no parameters, and would replace usable ones.
             raise StateError("the job has failed; its earlier snapshots stay")
         snapshot = self._controller.snapshot()
@@ -252,6 +263,13 @@ class Checkpointer:
         self._common_version = None if snapshot.engine is None else snapshot.version
         # With followers, omit the hash, because it covers only this server's partition of θ.
         return saved._replace(theta_sha256="") if answers else saved
+
+    def _adapt_interval(self, cost_s: float) -> None:
+        before_s = self.interval_s
+        self._cost_s = cost_s
+        if self.interval_s != before_s and not self._timer.cancelled():
+            self._timer.cancel()
+            self._timer = self._start_timer()
 
     def _describe_effect(self) -> str:
         """Describe what a failed snapshot means for training; empty if the job has ended."""
@@ -289,6 +307,7 @@ class Checkpointer:
             log.log(level, "saved version %d in %.3f s", done.result().version, time.monotonic() - taken_at)
             self.error = ""
             self._last = (done.result(), taken_at)
+            self._adapt_interval(time.monotonic() - taken_at)
             if self._wal is not None:
                 self._wal.snapshot_saved(done.result().version)
         if self._became_due:
@@ -296,7 +315,7 @@ class Checkpointer:
             if (
                 self._controller.inbox.closed_by is None
                 and self._saved_state != self._state
-                and self._controller.engine.phase != "failed"
+                and has_valid_state(self._controller)
             ):
                 self._start_snapshot()
         if self._log_needs_another:

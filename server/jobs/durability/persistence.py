@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import partial
 
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.running_job import RunningJob, WorkerStateSaver, is_given_up
@@ -70,6 +71,8 @@ class Persistence:
         """Start saving a job that has just become the current one."""
         self.checkpointer = None
         directory = self._directory
+        if directory is not None and isinstance(controller, Controller):
+            controller.partition.use_folder(directory.path)
         if directory is None or controller.job.server.durability == "none":
             log.warning("durability is %s", self.describe())
             return
@@ -208,8 +211,10 @@ class Persistence:
         """Return the state from which the current job can continue, which may be its beginning."""
         if is_given_up(controller):
             return Snapshot.first(controller.job_id, controller.submitted)
-        snapshot = await controller.inbox.between_events(controller.snapshot)
-        if snapshot.engine is not None or controller.engine.phase != "failed" or not isinstance(controller, Controller):
+        if not isinstance(controller, Controller):
+            return await controller.inbox.between_events(controller.snapshot)
+        snapshot = await controller.inbox.between_events(partial(controller.snapshot, on_disk=True))
+        if snapshot.engine is not None or controller.engine.phase != "failed":
             return snapshot
         # Read the state from disk, because the failure may have corrupted θ in memory.
         await self.until_idle()

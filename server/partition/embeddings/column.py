@@ -15,6 +15,16 @@ from paramserver.wire.tensors.layout import Array
 HUGE_PAGE_MIN_BYTES = 4 << 20
 
 
+def private_array(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
+    """Return an array whose memory goes back to the system when it is freed. The allocator would keep it."""
+    count = math.prod(shape)
+    if count * dtype.itemsize < HUGE_PAGE_MIN_BYTES:
+        return np.empty(shape, dtype)
+    memory = anonymous(count * dtype.itemsize)
+    prefer_huge_pages(memory)
+    return np.frombuffer(memory, dtype, count).reshape(shape)
+
+
 class GrowingColumn:
     """Values of one dtype for each row of a table, shape (rows, *shape), in anonymous memory.
 

@@ -13,6 +13,7 @@ import os
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.server.partition.embeddings.column import private_array
 from paramserver.wire.tensors.embeddings import Keys, mix
 from paramserver.wire.tensors.layout import Array
 
@@ -24,7 +25,7 @@ MAX_ROWS = 2**31 - 1
 
 _MIN_SLOTS = 1024
 #: Keys inserted at once when the index grows, which bounds the temporary memory.
-_INSERT_BATCH_SIZE = 1 << 20
+_INSERT_BATCH_SIZE = 1 << 17
 _EMPTY = -1
 
 RowIndices = NDArray[np.int64]
@@ -37,7 +38,7 @@ class KeyIndex:
     """
 
     def __init__(self) -> None:
-        self._slots = np.full(_MIN_SLOTS, _EMPTY, np.int32)
+        self._slots: Array = np.full(_MIN_SLOTS, _EMPTY, np.int32)
         # Secret, so that no client can choose keys that all collide.
         self._secret = np.frombuffer(os.urandom(8), np.uint64)
 
@@ -61,17 +62,26 @@ class KeyIndex:
             slot = slot[collisions]
         return row_indices
 
+    @property
+    def nbytes(self) -> int:
+        """The memory of the index."""
+        return self._slots.nbytes
+
     def add(self, column: Array, start: int, stop: int) -> None:
         """Add the keys in rows start … stop − 1, which must be new."""
-        if stop > MAX_ROWS:
-            raise OverflowError(f"{stop} rows are more than the {MAX_ROWS} of a table")
+        self.reserve(column, start, stop)
+        self._put(column, start, stop)
+
+    def reserve(self, column: Array, indexed: int, rows: int) -> None:
+        """Make room for `rows` keys in all, of which the first `indexed` were added already."""
+        if rows > MAX_ROWS:
+            raise OverflowError(f"{rows} rows are more than the {MAX_ROWS} of a table on one server")
         capacity = self._slots.size
-        while stop > MAX_LOAD * capacity:
+        while rows > MAX_LOAD * capacity:
             capacity *= 2
         if capacity > self._slots.size:
-            self._slots = np.full(capacity, _EMPTY, np.int32)
-            start = 0
-        self._put(column, start, stop)
+            self._slots = private_array((capacity,), self._slots.dtype)
+            self.rebuild(column, indexed)
 
     def rebuild(self, column: Array, rows: int) -> None:
         """Index only the keys in rows 0 … rows − 1."""

@@ -15,6 +15,8 @@ from paramserver.server.partition.embeddings.column import GrowingColumn
 from paramserver.server.partition.embeddings.index import KeyIndex
 from paramserver.server.partition.optimizers import Optimizer, StepInfo
 from paramserver.snapshots.parameters import Contents
+from paramserver.system.mapped_files import row_blocks
+from paramserver.wire.progress import reading
 from paramserver.wire.tensors.embeddings import Keys, Table, initial_rows
 from paramserver.wire.tensors.layout import Array, is_finite
 
@@ -78,13 +80,20 @@ class EmbeddingTable:
         self._columns = [self._keys, self._rows, *self._state]
         if self._touched is not None:
             self._columns.append(self._touched)
+        self._row_bytes = sum(column.values[0].nbytes for column in self._columns)
         self._block = max(1, BLOCK_VALUES // table.dim)
         self._scratch = np.empty((optimizer.scratch_rows, self._block * table.dim), dtype)
 
     @property
+    def nbytes(self) -> int:
+        """The memory of the rows, with their keys, their state and the index."""
+        return self.count * self._row_bytes + self._index.nbytes
+
+    @property
     def is_finite(self) -> bool:
         """Whether no row holds NaN or infinity."""
-        return is_finite(self._rows.values[: self.count].reshape(-1))
+        rows = self._rows.values[: self.count]
+        return all(is_finite(rows[block].reshape(-1)) for block in row_blocks(rows))
 
     def read(self, keys: Keys) -> Array:
         """Return the current rows of these keys, shape (n, dim)."""
@@ -129,29 +138,31 @@ class EmbeddingTable:
             self._evict(info.number)
 
     def contents(self) -> Contents:
-        """Return a copy of the whole table."""
+        """Return views of the whole table, which are valid until the next update."""
         state = dict(zip(self._state_type._fields, self._state, strict=True))
         return Contents(
             self.table,
-            self._keys.values[: self.count].copy(),
-            self._rows.values[: self.count].copy(),
-            {name: column.values[: self.count].copy() for name, column in state.items()},
-            None if self._touched is None else self._touched.values[: self.count].copy(),
+            self._keys.values[: self.count],
+            self._rows.values[: self.count],
+            {name: column.values[: self.count] for name, column in state.items()},
+            None if self._touched is None else self._touched.values[: self.count],
             self.removed,
         )
 
     def restore(self, contents: Contents) -> None:
         """Fill the table, which must be empty, with a copy of `contents`."""
         self._reserve(contents.keys.size)
-        stop = self.count = contents.keys.size
+        self._index.reserve(self._keys.values, 0, contents.keys.size)
+        self.count = contents.keys.size
         self.removed = contents.removed
-        self._keys.values[:stop] = contents.keys
-        self._rows.values[:stop] = contents.rows
-        for name, column in zip(self._state_type._fields, self._state, strict=True):
-            column.values[:stop] = contents.state[name]
-        if self._touched is not None and contents.touched is not None:
-            self._touched.values[:stop] = contents.touched
-        self._index.add(self._keys.values, 0, stop)
+        sources = contents.columns
+        targets = self.contents().columns
+        with reading(contents.nbytes, "restoring a table") as report:
+            for block in row_blocks(*sources.values()):
+                for name, target in targets.items():
+                    target[block] = sources[name][block]
+                self._index.add(self._keys.values, block.start, block.stop)
+                report(contents.nbytes * block.stop // self.count)
 
     def _initial_rows(self, keys: Keys) -> Array:
         return initial_rows(self._seed, self.name, self.table, keys, self.dtype)

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from paramserver.server.engine.events import GradientHeader
+from paramserver.server.partition.embeddings.memory import TableMemory
 from paramserver.server.partition.embeddings.rows import EmbeddingTable, EvictionLimits
 from paramserver.server.partition.norms import clip_factor, needs_norm
 from paramserver.server.partition.optimizers.groups import optimizer_of
@@ -53,6 +54,7 @@ class TableStore:
             assert optimizer is not None
             self._rows.append(EmbeddingTable(name, table, job.train.seed, self.dtype, optimizer, limits))
             self._rates.append(rate)
+        self.memory = TableMemory()
         #: Pending gradients, by shard.
         self._held: dict[int, RowGradients] = {}
         #: Sums of `sum_up` for the next `apply`, by table.
@@ -62,6 +64,11 @@ class TableStore:
     def counts(self) -> dict[str, int]:
         """The number of rows of each table, by name."""
         return {rows.name: rows.count for rows in self._rows}
+
+    @property
+    def nbytes(self) -> int:
+        """The memory of all tables."""
+        return sum(rows.nbytes for rows in self._rows)
 
     @property
     def removed(self) -> int:
@@ -179,12 +186,16 @@ class TableStore:
             rows.update(keys, gradient, info._replace(learning_rate=info.learning_rate * rate))
         self._summed = None
 
+    def memory_shortage(self) -> str:
+        """Return why this server is about to run out of memory; usually empty. Call this when rows were added."""
+        return self.memory.shortage(sum(rows.count for rows in self._rows), self.nbytes)
+
     def first_not_finite(self) -> str:
         """Return the name of the first table that holds NaN or infinity; empty if none does."""
         return next((rows.name for rows in self._rows if not rows.is_finite), "")
 
     def contents(self) -> dict[str, Contents]:
-        """Return copies of all tables, by name."""
+        """Return views of all tables by name, which are valid until the next update."""
         return {rows.name: rows.contents() for rows in self._rows}
 
     def restore(self, contents: Mapping[str, Contents]) -> None:

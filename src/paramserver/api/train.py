@@ -126,9 +126,9 @@ def train(
     with exit_on_sigterm() if server is None else nullcontext(), open_run(run, arguments, job_name) as directory:
         if (result := finished_result(directory, arguments)) is not None:
             return result
-        if server is not None:
-            return train_on_server(arguments, directory, server, job_name, show, dashboard)
         with reading_on_stderr() if is_displayed else nullcontext():
+            if server is not None:
+                return train_on_server(arguments, directory, server, job_name, show, dashboard)
             return train_locally(arguments, directory, workers, show, restarts, transport, on_start, dashboard)
 
 

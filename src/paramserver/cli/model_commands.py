@@ -16,6 +16,7 @@ from paramserver.cli.output import print_json, print_metrics
 from paramserver.cli.server_commands import AsJson, open_job_client
 from paramserver.system.new_files import atomically
 from paramserver.system.streams import print_data_as_utf8
+from paramserver.training.progress.stderr import transfers_on_stderr
 from paramserver.wire.errors import RequestError
 from paramserver.wire.transport.address import DEFAULT_SERVER
 
@@ -56,7 +57,8 @@ def predict(
     """Predict the label of new rows with a trained model."""
     from paramserver.training.results.trained_model import load
 
-    model = load(run, server=server, base=base)
+    with transfers_on_stderr():
+        model = load(run, server=server, base=base)
     blocks = model.predict_blocks(data, probabilities)
     # Most mistakes show in the first block, so predict it before anything is written.
     blocks = chain([next(blocks)], blocks)
@@ -110,7 +112,9 @@ def evaluate(
     from paramserver.training.results.trained_model import load
 
     if data is not None and run is not None:
-        metrics = load(run, server=server, base=base).evaluate(data)
+        with transfers_on_stderr():
+            model = load(run, server=server, base=base)
+        metrics = model.evaluate(data)
     elif run is None or server:
         with open_job_client(run or "", server or DEFAULT_SERVER) as client:
             metrics = client.evaluate(base)

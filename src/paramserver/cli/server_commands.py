@@ -20,7 +20,7 @@ from paramserver.client.connection.ownership import check_job_ownership
 from paramserver.client.connection.status import Status
 from paramserver.client.script import fetch_results
 from paramserver.training.client import Client
-from paramserver.training.progress.stderr import progress_on_stderr
+from paramserver.training.progress.stderr import progress_on_stderr, transfers_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
 from paramserver.wire.logs import NOTICE_PREFIX
@@ -188,10 +188,9 @@ def export(
         print_answer(as_json, {"files": [*map(str, files)]}, *files)
         return
     check_format(out)
-    with Client(server, TIMEOUT_S) as client:
-        status, theta, version = client.result(job)
+    with Client(server, TIMEOUT_S) as client, transfers_on_stderr():
+        status, theta, version = client.result(job, file=out)
     epoch = status.best.epoch if status.HasField("best") and status.best.version == version else None
-    write_theta(out, theta)
     scaling = out.with_name(f"{out.stem}.scaling.npz")
     if scaling_arrays := scaling_for_export(status):
         write_theta(scaling, scaling_arrays)
@@ -248,7 +247,8 @@ def backup(
 
     This needs the server's own key. To restore the server, start it with a copy of the folder as its --state.
     """
-    has_key = back_up(server, folder, TIMEOUT_S)
+    with transfers_on_stderr():
+        has_key = back_up(server, folder, TIMEOUT_S)
     print(f"the backup is in {folder}" + ("; it holds the server's key, so keep it secret" if has_key else ""))
 
 

@@ -23,7 +23,8 @@ def summary(status: Status) -> dict[str, Any]:
     and `partitions` the servers that share the parameters, the coordinator first. `validation` is the latest
     validation, and `best` the one with the best score. `idle_workers` is advice if there are more workers than shards.
     `cause` is `reason` in one word, and `refusals` names the workers that have another version of the protocol.
-    `fallbacks` says which connections are slower than they could be, and what helps.
+    `fallbacks` says which connections are slower than they could be, and what helps. `memory_bytes` is the memory of
+    the server's process, and `free_memory_bytes` how much more its machine or container allows.
 
     A worker's `activity` is "computes" (`work` says what, such as "step 7"), "waits" (`waits_for` lists the workers it
     waits for, the slowest first) or "finished" (all its steps are done). `activity_s` says for how long.
@@ -66,6 +67,8 @@ def summary(status: Status) -> dict[str, Any]:
         "rejected": dict(sorted(status.rejected.items())),
         "bytes": {"received": status.bytes_received, "sent": status.bytes_sent},
         "tables": dict(sorted(status.table_rows.items())),
+        "memory_bytes": status.memory_bytes,
+        "free_memory_bytes": status.free_memory_bytes,
         "durability": status.durability or None,
         "partitions": [_fields(partition, "address") for partition in status.partitions],
     }

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.models.model import as_numpy, checked_loss
+from paramserver.system.mapped_files import mapping_of, row_blocks
 from paramserver.wire.errors import ModelError, NotFinite, RequestError, did_you_mean
 from paramserver.wire.limits import MAX_PROGRAM_SAMPLES
 from paramserver.wire.tensors.embeddings import Keys, Table, TableRows, is_ascending, tensor_names, versions_name
@@ -41,6 +42,8 @@ def first_parameters(
 ) -> tuple[dict[str, Array], dict[str, Array]]:
     """Return copies of the dense tensors in `init`, and of the keys and rows with which each table starts.
 
+    Sorted rows in a read-only file are not copied.
+
     Raises:
         RequestError: if a value is not a finite number, or rows do not fit their table.
     """
@@ -48,17 +51,35 @@ def first_parameters(
     rows: dict[str, Array] = {}
     for name, table in tables.items():
         keys_name, rows_name = tensor_names(name)
-        keys = checked_keys(name, rest.pop(keys_name, NO_KEYS))
-        values = _finite_copy(rows_name, rest.pop(rows_name, np.empty((0, table.dim))), dtype)
+        keys = rest.pop(keys_name, NO_KEYS)
+        values = rest.pop(rows_name, np.empty((0, table.dim)))
+        if not _is_on_disk(keys) or keys.dtype != np.int64:
+            keys = checked_keys(name, keys)
+        if _is_on_disk(values) and values.dtype == dtype:
+            for block in row_blocks(values):
+                _finite_copy(rows_name, values[block], dtype)
+        else:
+            values = _finite_copy(rows_name, values, dtype)
         # Drop the row versions that `read` also returns, because they are meaningless in another job.
         rest.pop(versions_name(name), None)
-        if keys.ndim != 1 or values.shape != (keys.size, table.dim) or not is_ascending(np.sort(keys)):
+        if keys.ndim != 1 or values.shape != (keys.size, table.dim) or not _are_distinct(keys):
             raise RequestError(
                 f"in init, {keys_name!r} has the shape {keys.shape} and {rows_name!r} has {values.shape}, but the "
                 f"table needs n different keys, and rows of the shape (n, {table.dim})"
             )
         rows |= TableRows(keys, values).in_order().tensors(name)
     return {name: _finite_copy(name, value, dtype) for name, value in rest.items()}, rows
+
+
+def _is_on_disk(value: Any) -> bool:
+    """Return whether a value is a read-only array in a file, such as a large table that `read` has returned."""
+    return (
+        isinstance(value, np.ndarray) and value.ndim > 0 and not value.flags.writeable and mapping_of(value) is not None
+    )
+
+
+def _are_distinct(keys: Keys) -> bool:
+    return is_ascending(keys) or is_ascending(np.sort(keys))
 
 
 def _finite_copy(name: str, value: Any, dtype: str) -> Array:

@@ -142,8 +142,8 @@ class Calls:
     def read(self, job: str, selection: pb.Selection | None) -> tuple[dict[str, Array], int]:
         """Return θ or a part of it, and its version."""
         request = pb.ReadProgramRequest(job_id=job, selection=selection)
-        theta, version, _ = self._call(lambda: assemble(each.chunk for each in self._stub.ReadProgram(request)))
-        return theta, version
+        pulled = self._call(lambda: assemble(each.chunk for each in self._stub.ReadProgram(request)))
+        return pulled.theta, pulled.version
 
     def read_rows(self, job: str, wanted: Mapping[str, DistinctKeys]) -> tuple[dict[str, Array], int]:
         """Return the rows of the distinct keys by table, shape (n, dim), and their version."""

@@ -36,7 +36,8 @@ def read(
 
     Returns:
         With `rows`, an array of the shape `(*keys.shape, dim)` for each of these tables. Otherwise all tensors, and for
-        each table `t` the rows that it stores: `t.keys`, shape (n,), and `t.rows`, shape (n, dim).
+        each table `t` the rows that it stores: `t.keys`, shape (n,), and `t.rows`, shape (n, dim). Large tables are
+        read-only views of a temporary file, so they need not fit in memory.
 
     Raises:
         JobFailed: if the server does not have the job.

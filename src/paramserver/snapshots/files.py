@@ -11,12 +11,15 @@ import logging
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from paramserver.snapshots.snapshot import Snapshot, parse, read_metadata, versions_compatible
+from paramserver.system.mapped_files import BLOCK_BYTES, Content, MappedFile, content_of
 from paramserver.wire.errors import StateError
+from paramserver.wire.progress import reading
 
 log = logging.getLogger(__name__)
 
@@ -27,21 +30,47 @@ SNAPSHOT_NAME = re.compile(r"\d{10}-[0-9a-f]{8}-[0-9a-f]{64}\.safetensors")
 
 
 def read_snapshot(file: Path) -> tuple[Snapshot | None, str]:
-    """Return the snapshot, or None and what is wrong with the file."""
+    """Return the snapshot, or None and what is wrong with the file. The parameters of a large file are mapped."""
     try:
-        # Hold the bytes in a list, so that `parse` gets the only reference and can free them early.
-        data = [file.read_bytes()]
+        content = content_of(file)
+        digest = sha256_of(content)
     except OSError as error:
         return None, f"snapshot {file}: {error.strerror}"
-    digest = hashlib.sha256(data[0]).hexdigest()
     promised = file.name.split("-")[2].removesuffix(".safetensors")
     if digest != promised:
-        return None, f"snapshot {file} is damaged: {len(data[0])} bytes with SHA-256 {digest}, its name says {promised}"
+        return None, f"snapshot {file} is damaged: {len(content)} bytes with SHA-256 {digest}, its name says {promised}"
     try:
-        return parse(data.pop()), ""
+        return parse(content), ""
     except StateError as error:
         # The file is undamaged, so falling back to an older snapshot would only hide the error.
         raise StateError(f"snapshot {file}: {error}") from None
+
+
+def sha256_of(content: Content) -> str:
+    """Return the SHA-256 of the result of `content_of` in hexadecimal, and raise `OSError` if it cannot be read."""
+    if not isinstance(content, MappedFile) or content.path is None:
+        return hashlib.sha256(content).hexdigest()
+    return _sha256_of_file(content.path, content.fingerprint)
+
+
+@lru_cache(maxsize=64)
+def _sha256_of_file(path: Path, _fingerprint: tuple[int, ...]) -> str:
+    """Hash a large file, once for each fingerprint. A restart looks at its snapshot several times."""
+    digest = hashlib.sha256()
+    # Read the file instead of its mapping, where a faulty disk would kill the process.
+    with path.open("rb") as file, reading(path.stat().st_size, "checking a snapshot") as report:
+        while block := file.read(BLOCK_BYTES):
+            digest.update(block)
+            report(file.tell())
+    return digest.hexdigest()
+
+
+def theta_sha256_of(file: Path) -> str:
+    """Return the hash of θ in a snapshot that was just written; empty if a newer snapshot has replaced it already."""
+    try:
+        return parse(content_of(file)).theta_sha256
+    except OSError:
+        return ""
 
 
 def snapshot_files(folder: Path) -> list[Path]:

@@ -1,24 +1,29 @@
 """Turns the snapshots of a job on m servers into the snapshots that n servers would have taken at the same version.
 
 This is possible because no bit of a job depends on the number of servers. θ and the optimizer's state are cut at other
-places, and the rows of embedding tables are redistributed by their keys. This module reads and writes no files.
+places, and the rows of embedding tables are redistributed by their keys. Large tables pass through files.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
 from paramserver.snapshots.engine_state import EngineState
 from paramserver.snapshots.parameters import Contents, Frozen, Parameters
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.wire.errors import JobError
+from paramserver.snapshots.table_files import TableWriter, merged_blocks
+from paramserver.system.file_writer import ScratchFile, cache_folder
+from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.progress import reading
 from paramserver.wire.tensors.layout import Array, Layout
-from paramserver.wire.tensors.partitions import partition_layouts, partition_of
+from paramserver.wire.tensors.partitions import partition_layouts, partition_of, rows_by_partition
 
 
 def with_partitions(job: Job, partitions: int) -> Job:
@@ -45,14 +50,16 @@ def check_partitionable(job: Job, option: str) -> None:
         raise JobError(f"this job cannot use several servers, so leave out {option}. {error}") from None
 
 
-def repartition(snapshots: Sequence[Snapshot], partitions: int) -> list[Snapshot]:
+def repartition(snapshots: Sequence[Snapshot], partitions: int, folder: Path | None = None) -> list[Snapshot]:
     """Return one snapshot for each of `partitions` servers.
 
     Args:
         snapshots: one version of a job with parameters, one snapshot for each server, in the order of the partitions.
+        folder: where the new tables lie; see `ScratchFile`.
 
     Raises:
         JobError: see `with_partitions`.
+        StateError: if the tables cannot be written.
     """
     if len(snapshots) == partitions:
         return list(snapshots)
@@ -62,14 +69,16 @@ def repartition(snapshots: Sequence[Snapshot], partitions: int) -> list[Snapshot
     assert len(stored) == first.job.server.partitions
     job = with_partitions(first.job, partitions)
     state = first.engine
-    whole = _merge_parameters(stored)
-    if whole.best is None and state.validation.best_version:
+    try:
+        coordinator, *others = _divide_parameters(stored, job, folder)
+    except OSError as error:
+        raise StateError(
+            f"the job cannot move to {partitions} servers, because its tables cannot be written to "
+            f"{folder or cache_folder()}: {error.strerror}; nothing was changed"
+        ) from None
+    if coordinator.best is None and state.validation.best_version:
         # As after a restart at which the servers' parts of the best θ do not match, see `Validation.forget_best`.
         state = state.model_copy(update={"validation": state.validation.without_best()})
-    coordinator, *others = (
-        _extract_partition(whole, job, number, layout)
-        for number, layout in enumerate(partition_layouts(whole.layout, job))
-    )
     followers = (Snapshot(first.job_id, job, _follower_state(state, job), each, train=first.train) for each in others)
     return [replace(first, job=job, engine=state, parameters=coordinator), *followers]
 
@@ -85,85 +94,79 @@ def _follower_state(state: EngineState, job: Job) -> EngineState:
     )
 
 
-def _merge_parameters(parts: Sequence[Parameters]) -> Parameters:
-    """Return the parameters that a single server would hold."""
+def _divide_parameters(parts: Sequence[Parameters], job: Job, folder: Path | None) -> list[Parameters]:
+    """Return the parameters of each server of `job`."""
     first = parts[0]
+    layouts = partition_layouts(first.layout.whole, job)
+
+    def divide(same_version: Sequence[Frozen]) -> list[Frozen]:
+        theta = np.concatenate([each.theta for each in same_version])
+        tables = {
+            name: _divide_table([each.tables[name] for each in same_version], len(layouts), folder)
+            for name in same_version[0].tables
+        }
+        return [
+            Frozen(same_version[0].version, layout.part_of(theta), {name: tables[name][number] for name in tables})
+            for number, layout in enumerate(layouts)
+        ]
+
+    def divide_best(of_coordinator: Frozen | None) -> Sequence[Frozen | None]:
+        same_version = _parts_of_best(of_coordinator, parts)
+        return divide(same_version) if same_version else [None] * len(layouts)
+
     # Skip servers with an empty range, whose optimizer state may still hold scalars.
     states = [part.optimizer_state for part in parts if part.layout.size] or [first.optimizer_state]
-    return Parameters(
-        first.layout.whole,
-        np.concatenate([part.theta for part in parts]),
-        _concatenate_states(states),
-        _merge_tables([part.tables for part in parts]),
-        _merge_best(first.best, parts),
-        _merge_best(first.former_best, parts),
-    )
+    state = {name: np.concatenate([each[name] for each in states]) for name in states[0]}
+    current = divide([Frozen(0, part.theta, part.tables) for part in parts])
+    best = divide_best(first.best)
+    former_best = divide_best(first.former_best)
+    return [
+        Parameters(
+            layout,
+            current[number].theta,
+            _part_of_state(state, job, number, layout),
+            current[number].tables,
+            best[number],
+            former_best[number],
+        )
+        for number, layout in enumerate(layouts)
+    ]
 
 
-def _merge_best(first: Frozen | None, parts: Sequence[Parameters]) -> Frozen | None:
-    """Assemble the full θ at the version of `first`, the coordinator's part; None if any part is missing.
+def _parts_of_best(first: Frozen | None, parts: Sequence[Parameters]) -> list[Frozen]:
+    """Return all parts of the θ at the version of `first`, the coordinator's part; empty if any part is missing.
 
     When a job becomes longer, only the first server's snapshot returns to its former best θ, so parts go by version.
     """
-    if first is None:
-        return None
     by_version = [{each.version: each for each in (part.former_best, part.best) if each is not None} for part in parts]
-    if not all(first.version in each for each in by_version):
-        return None
-    same = [each[first.version] for each in by_version]
-    theta = np.concatenate([each.theta for each in same])
-    return Frozen(first.version, theta, _merge_tables([each.tables for each in same]))
+    if first is None or not all(first.version in each for each in by_version):
+        return []
+    return [each[first.version] for each in by_version]
 
 
-def _merge_tables(parts: Sequence[Mapping[str, Contents]]) -> dict[str, Contents]:
-    def joined(shares: list[Contents]) -> Contents:
-        touched = [share.touched for share in shares if share.touched is not None]
-        return Contents(
-            shares[0].table,
-            np.concatenate([share.keys for share in shares]),
-            np.concatenate([share.rows for share in shares]),
-            _concatenate_states([share.state for share in shares]),
-            np.concatenate(touched) if touched else None,
-            sum(share.removed for share in shares),
-        )
-
-    return {name: joined([part[name] for part in parts]) for name in parts[0]}
-
-
-def _concatenate_states(states: Sequence[Mapping[str, Array]]) -> dict[str, Array]:
-    return {name: np.concatenate([state[name] for state in states]) for name in states[0]}
-
-
-def _extract_partition(whole: Parameters, job: Job, partition: int, layout: Layout) -> Parameters:
-    """Return the parameters of one server, whose range of θ is `layout`."""
-
-    def tables(of: Mapping[str, Contents]) -> dict[str, Contents]:
-        return {name: _extract_table_rows(contents, partition, job.server.partitions) for name, contents in of.items()}
-
-    def best(of: Frozen | None) -> Frozen | None:
-        return None if of is None else Frozen(of.version, layout.part_of(of.theta), tables(of.tables))
-
+def _part_of_state(state: Mapping[str, Array], job: Job, partition: int, layout: Layout) -> dict[str, Array]:
+    """Return the optimizer's state of one server, whose range of θ is `layout`."""
     if not job.optimizer.uses_line_search:
-        state = {name: layout.part_of(values) for name, values in whole.optimizer_state.items()}
-    elif partition == 0:
+        return {name: layout.part_of(values) for name, values in state.items()}
+    if partition == 0:
         # The state of a line search is not elementwise, so the first server has all of it.
-        state = dict(whole.optimizer_state)
-    else:
-        # The other servers have the state of a new search over no elements: empty vectors, and scalars of zero.
-        state = {name: np.zeros(0) for name in whole.optimizer_state}
-        state["progress"] = np.zeros_like(whole.optimizer_state["progress"])
-    theta = layout.part_of(whole.theta)
-    return Parameters(layout, theta, state, tables(whole.tables), best(whole.best), best(whole.former_best))
+        return dict(state)
+    # The other servers have the state of a new search over no elements: empty vectors, and scalars of zero.
+    return {name: np.zeros(0) for name in state} | {"progress": np.zeros_like(state["progress"])}
 
 
-def _extract_table_rows(contents: Contents, partition: int, partitions: int) -> Contents:
-    """Return the rows of a table that belong to one server. The first server counts all that were removed so far."""
-    indices = np.flatnonzero(partition_of(contents.keys, partitions) == partition)
-    return Contents(
-        contents.table,
-        contents.keys[indices],
-        contents.rows[indices],
-        {name: values[indices] for name, values in contents.state.items()},
-        None if contents.touched is None else contents.touched[indices],
-        0 if partition else contents.removed,
-    )
+def _divide_table(parts: Sequence[Contents], partitions: int, folder: Path | None) -> list[Contents]:
+    """Return each server's rows of a table. The first server counts all rows that were removed so far."""
+    counts = np.sum([rows_by_partition(part.keys, partitions) for part in parts], axis=0).tolist()
+    with ExitStack() as stack:
+        report = stack.enter_context(reading(sum(part.nbytes for part in parts), "dividing a table"))
+        writers = [TableWriter(stack.enter_context(ScratchFile(folder)), parts[0], count) for count in counts]
+        done_bytes = 0
+        for block in merged_blocks(parts):
+            owners = partition_of(block.keys, partitions)
+            for number, writer in enumerate(writers):
+                writer.append(block.select(np.flatnonzero(owners == number)))
+            done_bytes += block.nbytes
+            report(done_bytes)
+        removed = sum(part.removed for part in parts)
+        return [writer.finish(0 if number else removed) for number, writer in enumerate(writers)]

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import json
 import secrets
-import struct
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Self
 
@@ -19,22 +19,23 @@ import numpy as np
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from pydantic import ValidationError
 from safetensors import SafetensorError, safe_open
-from safetensors.numpy import load
 
 from paramserver.snapshots.engine_state import EngineState
-from paramserver.snapshots.parameters import Contents, Frozen, Parameters, theta_by_name
-from paramserver.system.linux.malloc import release_free_memory
+from paramserver.snapshots.parameters import Contents, Frozen, Parameters
+from paramserver.snapshots.table_files import whole_theta
+from paramserver.system.mapped_files import Content, mapping_of, range_in
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.schema import Job, TrainSection
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
 from paramserver.wire.statistics.moments import Moments
-from paramserver.wire.tensors.embeddings import Table, TableRows, concatenate_table_rows
+from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 from paramserver.wire.tensors.partitions import partition_layouts
+from paramserver.wire.tensors.tensor_file import Header, file_pieces, make_header, view_tensors
 
 #: Incremented whenever older releases can no longer read what this one writes.
-FORMAT = 1
+FORMAT = 2
 
 _PARSE_ERRORS = ValueError, KeyError, TypeError, RecursionError, StopIteration, ParseError
 
@@ -100,69 +101,70 @@ class Snapshot:
         params = self.parameters
         if params is None:
             return ""
-        return theta_sha256(theta_by_name(params.layout, params.theta, params.tables))
+        theta = params.layout.views(params.theta)
+        for name, contents in params.tables.items():
+            theta |= contents.as_rows().in_order().tensors(name)
+        return theta_sha256(theta)
+
+    @property
+    def dense_sha256(self) -> str:
+        """`theta_sha256` as a file records it: empty for a θ with tables, whose hash would double the cost."""
+        return "" if self.parameters is None or self.parameters.tables else self.theta_sha256
+
+    @property
+    def file_bytes(self) -> int:
+        """The size of `pieces` without a hash of θ; for the errors, see there."""
+        return self._header(self._arrays(), "").file_bytes
 
     def pieces(self, theta_hash: str) -> Iterator[memoryview]:
-        """Yield the bytes of the file without copying arrays; `theta_hash` is the snapshot's `theta_sha256`.
+        """Yield the bytes of the file, a few megabytes at a time; `theta_hash` is `dense_sha256` or empty.
 
         Raises:
             JobError: if the header would be too large to be read again.
         """
         arrays = self._arrays()
+        header = self._header(arrays, theta_hash)
+        orders: dict[str, Array] = {}
+        for prefix, contents in self._tables().items():
+            if (order := contents.order()) is not None:
+                orders |= {f"{prefix}/{column}": order for column in contents.columns}
+        yield from file_pieces(header, arrays, orders)
+
+    def _header(self, arrays: Mapping[str, Array], theta_hash: str) -> Header:
         record = self._record() | {"theta_sha256": theta_hash}
-        header: dict[str, Any] = {"__metadata__": {"format": str(FORMAT), "snapshot": json.dumps(record)}}
-        end = 0
-        for name, array in arrays.items():
-            start = end
-            end = end + array.nbytes
-            header[name] = {
-                "dtype": _DTYPE_CODES[array.dtype.newbyteorder("<")],
-                "shape": list(array.shape),
-                "data_offsets": [start, end],
-            }
-        text = json.dumps(header).encode()
-        # Spaces after the header align the data to 8 bytes.
-        text += b" " * (-len(text) % 8)
-        if len(text) > MAX_READABLE_HEADER_BYTES:
+        header = make_header(arrays, {"format": str(FORMAT), "snapshot": json.dumps(record)})
+        if len(header.data) > MAX_READABLE_HEADER_BYTES:
             raise JobError(
-                f"the job's statistics and scores take {len(text) / 1e6:,.0f} MB, but a snapshot has room for "
+                f"the job's statistics and scores take {len(header.data) / 1e6:,.0f} MB, but a snapshot has room for "
                 f"{MAX_READABLE_HEADER_BYTES / 1e6:,.0f} MB: use fewer columns, categories or metrics"
             )
-        yield memoryview(struct.pack("<Q", len(text)) + text)
-        for array in arrays.values():
-            if array.size:
-                yield memoryview(array.reshape(-1).data).cast("B")
+        return header
+
+    def _bests(self) -> dict[str, Frozen]:
+        params = self.parameters
+        bests = {} if params is None else {"best": params.best, "former_best": params.former_best}
+        return {key: best for key, best in bests.items() if best is not None}
+
+    def _tables(self) -> dict[str, Contents]:
+        """Return all copies of all tables, by the prefix of their arrays in the file."""
+        copies = {} if self.parameters is None else {"table": self.parameters.tables}
+        copies |= {f"{key}.table": best.tables for key, best in self._bests().items()}
+        return {f"{key}/{name}": contents for key, tables in copies.items() for name, contents in tables.items()}
 
     def _arrays(self) -> dict[str, Array]:
-        # Arrays with elements of 8 bytes come first, so that every array is aligned.
         arrays = {f"history/{name}": column for name, column in (self.history or {}).items()}
         if self.moments is not None:
             arrays |= {"moments/mean": self.moments.mean, "moments/m2": self.moments.m2}
-        if self.parameters is not None:
-            params = self.parameters
-            for name, contents in params.tables.items():
-                arrays[f"table/{name}/keys"] = contents.keys
-                if contents.touched is not None:
-                    arrays[f"table/{name}/touched"] = contents.touched
-                    arrays[f"table/{name}/removed"] = np.array([contents.removed], np.int64)
-            bests = {
-                key: best
-                for key, best in (("best", params.best), ("former_best", params.former_best))
-                if best is not None
-            }
-            for key, best in bests.items():
-                for name, contents in best.tables.items():
-                    arrays[f"{key}.table/{name}/keys"] = contents.keys
-                    if contents.touched is not None:
-                        arrays[f"{key}.table/{name}/touched"] = contents.touched
-            for name, contents in params.tables.items():
-                arrays[f"table/{name}/rows"] = contents.rows
-                arrays |= {f"table/{name}/state/{part}": array for part, array in contents.state.items()}
-            arrays |= {f"optimizer/{name}": array for name, array in params.optimizer_state.items()}
-            arrays |= {f"theta/{name}": array for name, array in params.layout.views(params.theta).items()}
-            for key, best in bests.items():
-                arrays |= {f"{key}.table/{name}/rows": contents.rows for name, contents in best.tables.items()}
-                arrays |= {f"{key}/{name}": array for name, array in params.layout.views(best.theta).items()}
+        if (params := self.parameters) is None:
+            return arrays
+        for prefix, contents in self._tables().items():
+            arrays |= {f"{prefix}/{column}": values for column, values in contents.columns.items()}
+        for name, contents in params.tables.items():
+            if contents.touched is not None:
+                arrays[f"table/{name}/removed"] = np.array([contents.removed], np.int64)
+        arrays |= {f"optimizer/{name}": array for name, array in params.optimizer_state.items()}
+        for key, theta in {"theta": params.theta, **{key: best.theta for key, best in self._bests().items()}}.items():
+            arrays |= {f"{key}/{name}": array for name, array in params.layout.views(theta).items()}
         return arrays
 
     def _record(self) -> dict[str, Any]:
@@ -193,26 +195,19 @@ def new_secret(job: Job) -> bytes:
     return b"" if job.privacy is None else secrets.token_bytes(32)
 
 
-def header_of(data: bytes) -> str:
-    """Return the JSON at the start of a file. The library returns its metadata only for files on disk."""
-    return data[8 : 8 + int.from_bytes(data[:8], "little")].decode()
-
-
-def parse(data: bytes | memoryview) -> Snapshot:
-    """Read an undamaged file. This takes twice its size in memory, if the caller keeps no reference to `data`.
+def parse(content: Content) -> Snapshot:
+    """Read an undamaged file. The parameters of the result are views of `content`.
 
     Raises:
         StateError: if it was written by a newer program, or is not a snapshot at all.
     """
     try:
-        data = bytes(data)
-        arrays = load(data)
-        metadata = json.loads(header_of(data))["__metadata__"]
+        arrays, metadata = view_tensors(content)
         written = int(metadata["format"])
-    except (SafetensorError, AttributeError, *_PARSE_ERRORS) as error:
+    except _PARSE_ERRORS as error:
         raise StateError(f"not a snapshot: {error!r}") from None
-    del data
-    release_free_memory()
+    if written < FORMAT and any(name.startswith("table/") for name in arrays):
+        raise StateError(f"has embedding tables in format {written}; start the version of paramserver that wrote it")
     if written > FORMAT:
         raise StateError(f"has format {written}, this program reads up to format {FORMAT}; use a newer one")
     try:
@@ -229,8 +224,6 @@ def parse(data: bytes | memoryview) -> Snapshot:
         raise StateError(f"a snapshot that this program cannot read: {faults}") from None
     except _PARSE_ERRORS as error:
         raise StateError(f"a snapshot that this program cannot read: {error}") from error
-    del arrays
-    release_free_memory()
     return snapshot
 
 
@@ -254,7 +247,6 @@ def read_metadata(file: Path) -> dict[str, Any]:
 
 
 def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapshot:
-    # Sort by name, because safetensors returns the arrays in arbitrary order.
     groups = defaultdict[str, dict[str, Array]](dict)
     for name in sorted(arrays):
         group, _, last = name.rpartition("/")
@@ -263,7 +255,8 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
     stats = ParseDict(record["stats"], pb.DatasetStats()) if record["stats"] else None
     moments = None
     if stats is not None and "moments/mean" in arrays:
-        moments = Moments(stats.rows, arrays["moments/mean"], arrays["moments/m2"])
+        # Copy them, because they last as long as the job, and a view would keep the whole file.
+        moments = Moments(stats.rows, arrays["moments/mean"].copy(), arrays["moments/m2"].copy())
     parameters = None
     if record["layout"] is not None:
         whole = Layout(record["layout"], job.train.dtype)
@@ -272,8 +265,7 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
         layout = next(part for part in partition_layouts(whole, job) if part.start == start)
 
         def flat(prefix: str) -> Array:
-            tensors = [arrays[f"{prefix}/{tensor.name}"] for tensor in layout.tensors]
-            return np.concatenate([np.empty(0, layout.dtype), *tensors], axis=None, casting="no")
+            return _joined([arrays[f"{prefix}/{tensor.name}"] for tensor in layout.tensors], layout.dtype)
 
         def tables(prefix: str) -> dict[str, Contents]:
             return {
@@ -302,6 +294,17 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
     )
 
 
+def _joined(tensors: Sequence[Array], dtype: np.dtype[Any]) -> Array:
+    """Return tensors as one flat vector. It is a view if they follow each other in a mapped file, as ours do."""
+    filled = [tensor for tensor in tensors if tensor.size]
+    mapping = mapping_of(filled[0]) if filled else None
+    if mapping is not None and all(tensor.dtype == dtype and mapping_of(tensor) is mapping for tensor in tensors):
+        ranges = [range_in(mapping, tensor) for tensor in filled]
+        if all(earlier[1] == later[0] for earlier, later in pairwise(ranges)):
+            return np.frombuffer(mapping, dtype, sum(tensor.size for tensor in filled), ranges[0][0])
+    return np.concatenate([np.empty(0, dtype), *tensors], axis=None, casting="no")
+
+
 def _contents(table: Table, arrays: Mapping[str, Array], state: Mapping[str, Array]) -> Contents:
     removed = int(arrays["removed"].sum()) if "removed" in arrays else 0
     return Contents(table, arrays["keys"], arrays["rows"], state, arrays.get("touched"), removed)
@@ -315,17 +318,9 @@ def versions_compatible(follower_version: int, version: int, job: Job) -> bool:
     return follower_version == version or (job.optimizer.uses_line_search and follower_version == version - 1)
 
 
-def whole_theta(snapshots: Sequence[Snapshot], best: bool) -> dict[str, Array]:
-    """Return θ by tensor name from `newest_snapshots`, as `Client.pull` does."""
+def theta_of(snapshots: Sequence[Snapshot], best: bool) -> dict[str, Array]:
+    """Return θ by tensor name from `newest_snapshots`; see `whole_theta`."""
     stored = [each.parameters for each in snapshots if each.parameters is not None]
     best = best and all(each.best is not None for each in stored)
-    parts = [each.best if best and each.best else Frozen(0, each.theta, dict(each.tables)) for each in stored]
-    theta = stored[0].layout.whole.views(np.concatenate([part.theta for part in parts]))
-    for name in parts[0].tables:
-        shares = [part.tables[name] for part in parts]
-        theta |= (
-            concatenate_table_rows([TableRows(each.keys, each.rows, each.touched) for each in shares])
-            .in_order()
-            .tensors(name)
-        )
-    return theta
+    parts = [each.best if best and each.best else Frozen(0, each.theta, each.tables) for each in stored]
+    return whole_theta(stored[0].layout.whole, parts)

@@ -37,6 +37,16 @@ def available_bytes() -> int:
     return available
 
 
+def used_bytes() -> int:
+    """Return the memory of this process, without the pages of files, which the system can drop."""
+    if sys.platform == "linux":
+        with suppress(OSError), open("/proc/self/status", "rb") as status:
+            return 1024 * sum(int(line.split()[1]) for line in status if line.startswith((b"RssAnon", b"RssShmem")))
+    import psutil
+
+    return int(psutil.Process().memory_info().rss)
+
+
 def anonymous(length: int) -> mmap.mmap:
     """Return private memory that is filled with zeros. A page is allocated when it is first written."""
     if sys.platform == "win32":
@@ -45,13 +55,13 @@ def anonymous(length: int) -> mmap.mmap:
 
 
 def grow_mapping(memory: mmap.mmap, length: int) -> mmap.mmap:
-    """Return an `anonymous` mapping, extended to `length` bytes. No view of the old mapping may exist any more.
+    """Return an `anonymous` mapping, extended to `length` bytes.
 
-    Linux remaps the pages. The other systems copy them.
+    Linux remaps the pages, unless a view of the old mapping still exists. The other systems copy them.
     """
     if sys.platform == "linux":
-        # Python raises this if it was built without `mremap`.
-        with suppress(SystemError):
+        # Python raises `SystemError` if it was built without `mremap`.
+        with suppress(SystemError, BufferError):
             memory.resize(length)
             return memory
     longer = anonymous(length)

@@ -6,6 +6,7 @@ points to.
 
 from __future__ import annotations
 
+import glob
 import logging
 import os
 import secrets
@@ -67,6 +68,13 @@ def atomically(path: Path, mode: int = 0o666, replace: bool = True, sync: bool =
                 os.link(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def remove_unfinished(path: Path) -> None:
+    """Remove the files that killed processes have left behind in `atomically(path)`. Errors are ignored."""
+    with suppress(OSError):
+        for file in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 16}"):
+            file.unlink()
 
 
 def _sync_with_mode(path: Path, mode: int) -> None:

@@ -3,7 +3,7 @@
     job.json              what was trained
     data.json             columns, categories and classes of the training data
     scaling.safetensors   `mean` and `deviation` of each column, if the job needs them
-    theta.safetensors     the parameters
+    theta.safetensors     the parameters, with the embedding tables
 
 Every run directory has these files too.
 """
@@ -22,12 +22,15 @@ from google.protobuf.json_format import ParseDict, ParseError
 from numpy.typing import NDArray
 
 from paramserver.models.loading.error_text import safe_error_text
-from paramserver.system.new_files import atomically
+from paramserver.system.mapped_files import content_of
+from paramserver.system.new_files import atomically, remove_unfinished
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.progress import reading
 from paramserver.wire.tensors.layout import Array
+from paramserver.wire.tensors.tensor_file import file_pieces, load_tensors, make_header
 
 JOB_FILE = "job.json"
 DATA_FILE = "data.json"
@@ -95,23 +98,20 @@ def _translate_read_errors(folder: Path) -> Iterator[None]:
 
 
 def read_tensors(path: Path) -> dict[str, Array]:
-    """Read named tensors from a `.safetensors` or `.npz` file.
+    """Read named tensors from a `.safetensors` or `.npz` file. Large tensors of the former are read-only views of it.
 
     Raises:
         RequestError: if it is malformed.
         FileNotFoundError: if it does not exist.
     """
-    from safetensors import SafetensorError
-    from safetensors.numpy import load_file
-
     try:
         if path.suffix == ".safetensors":
-            return load_file(path)
+            return load_tensors(content_of(path))
         archive = np.load(path, allow_pickle=False)
         if not isinstance(archive, np.lib.npyio.NpzFile):
             raise RequestError(f"{path}: a .npz or .safetensors file with named tensors is expected")
         return dict(archive)
-    except (SafetensorError, ValueError) as error:
+    except ValueError as error:
         raise RequestError(f"{path}: no readable tensors: {safe_error_text(error)}") from None
 
 
@@ -146,6 +146,7 @@ def write_theta(path: Path, theta: Mapping[str, NDArray[Any]]) -> None:
         RequestError: if the extension is unknown or the file cannot be written.
     """
     check_format(path)
+    remove_unfinished(path)
     try:
         with atomically(path) as file:
             _FORMATS[path.suffix](file, theta)
@@ -162,16 +163,15 @@ def _write_npz(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> None:
 
 
 def _write_safetensors(file: BinaryIO, theta: Mapping[str, NDArray[Any]]) -> None:
-    from safetensors import SafetensorError
-    from safetensors.numpy import save_file
-
-    # Close the file first: safetensors renames a temporary file over it, which fails on Windows if it is open.
-    file.close()
+    tensors = {name: np.asarray(values) for name, values in theta.items()}
     try:
-        # Save by path: writing to the open file would need three times the memory.
-        save_file({name: np.asarray(values, order="C") for name, values in theta.items()}, file.name)
-    except SafetensorError as error:
+        header = make_header(tensors)
+    except ValueError as error:
         raise OSError(str(error)) from None
+    with reading(header.file_bytes, "writing the parameters") as report:
+        for piece in file_pieces(header, tensors):
+            file.write(piece)
+            report(file.tell())
 
 
 _FORMATS = {".npz": _write_npz, ".safetensors": _write_safetensors}

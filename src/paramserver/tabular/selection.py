@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.models.files.progress import reading
-from paramserver.system.read_ahead import read_ahead
+from paramserver.system.mapped_files import read_ahead
 from paramserver.tabular.sparse import Features, copy_rows, row_range, rows_in_block
+from paramserver.wire.progress import reading
 
 #: Number of values in a block. It limits the memory for a memory-mapped matrix.
 BLOCK_VALUES = 1 << 20

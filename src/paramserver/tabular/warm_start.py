@@ -136,17 +136,18 @@ class WarmStart(NamedTuple):
             raise ModelError(
                 f"{self} has the parameters {_format_shapes(start)}, but this model and its data need "
                 + ", ".join([_format_shapes(initial), *sorted(table_tensors)])
+                + (". Only theta.safetensors has the tables of a run" if tables and self.name.endswith(".npz") else "")
             )
         for name, table in tables.items():
             keys, rows = tensor_names(name)
             theta[keys] = start[keys]
-            theta[rows] = self._adapt_rows(job, name, table, start[keys], start[rows])
+            theta[rows] = self._checked_rows(name, table, start[keys], start[rows])
             if (versions := start.get(versions_name(name))) is not None:
-                theta[versions_name(name)] = self._rebase_versions(name, start[keys], versions)
+                theta[versions_name(name)] = self._checked_versions(name, start[keys], versions)
         return theta
 
-    def _adapt_rows(self, job: Job, name: str, table: Table, keys: Keys, rows: Array) -> Array:
-        """Return the rows of a table, with the `memory` columns if this job uses them."""
+    def _checked_rows(self, name: str, table: Table, keys: Keys, rows: Array) -> Array:
+        """Return the rows of a table as they are. They may not fit in memory, so they are adapted while being sent."""
         dim_without_memory = table.dim - table.memory
         allowed = {table.dim, dim_without_memory}
         if self.job is not None:
@@ -156,19 +157,16 @@ class WarmStart(NamedTuple):
                 f"{self}: table {name!r} has keys of shape {keys.shape} and rows of shape {rows.shape}; "
                 f"ascending keys (n,) and rows (n, {' or '.join(map(str, sorted(allowed)))}) are expected"
             )
-        rows = rows.astype(job.train.dtype, copy=False)
-        if not job.train.uses_local_steps:
-            return rows[:, :dim_without_memory]
-        return np.pad(rows, ((0, 0), (0, table.dim - rows.shape[1]))) if rows.shape[1] < table.dim else rows
+        return rows
 
-    def _rebase_versions(self, name: str, keys: Keys, versions: Array) -> Array:
-        """Return the versions of the rows' last updates, shifted so that the newest is 0, where this job begins."""
+    def _checked_versions(self, name: str, keys: Keys, versions: Array) -> Array:
+        """Return the versions of the rows' last updates."""
         if versions.shape != keys.shape or versions.dtype != np.int64:
             raise ModelError(
                 f"{self}: table {name!r} has {keys.size} keys, but {versions.dtype} versions of shape "
                 f"{versions.shape}: give one int64 for each key, or remove {versions_name(name)!r}"
             )
-        return versions - int(versions.max(initial=0))
+        return versions
 
     def __str__(self) -> str:
         if not self.name:

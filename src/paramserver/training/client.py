@@ -68,40 +68,55 @@ class Client(ControlClient):
 
         return complete(super()._prepare(job, job_id, absent_s), Access.unrestricted(job.folder))
 
-    def pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
+    def pull(self, best: bool = False, *, file: str | Path | None = None) -> tuple[dict[str, Array], int]:
         """Return the parameters by name, and their version.
 
         With `best`, return those with the best validation score. Before the first validation, return the current
         ones. An embedding table `t` has two entries: `t.keys`, int64 in ascending order, shape (n,), and `t.rows`,
         shape (n, dim). The parameters of a built-in linear model apply to the data as it is, without scaling.
 
+        Large tables never have to fit in memory: they are read-only views of a file. With `file`, which ends in
+        `.safetensors` or `.npz`, the parameters are also saved there. An earlier file stays until they are complete.
+
         Raises:
+            RequestError: if a file cannot be written.
             NotReady: if the parameters are not initialised yet.
             JobLost: if the server no longer has the job.
             ProtocolError: if the answer is incomplete or malformed.
         """
+        _, theta, version = self._pull_in_data_units(self._job_id, best, file)
+        return theta, version
+
+    def _pull_in_data_units(
+        self, job_id: str, best: bool, file: str | Path | None
+    ) -> tuple[Status, dict[str, Array], int]:
+        from paramserver.tabular.saved_model import check_format, write_theta
         from paramserver.training.results.evaluate import in_data_units
 
-        theta, version, status = self._pull(self._job_id, best)
-        return in_data_units(status, theta), version
+        path = None if file is None else Path(file)
+        if path is not None:
+            check_format(path)
+        pulled, status = self._pull(job_id, best, path)
+        # A model with tables has the same parameters in both units, so a stored file is right as it is.
+        theta = in_data_units(status, pulled.theta)
+        if path is not None and not pulled.is_stored:
+            write_theta(path, theta)
+        return status, theta, pulled.version
 
-    def result(self, job: str = "") -> tuple[Status, dict[str, Array], int]:
+    def result(self, job: str = "", *, file: str | Path | None = None) -> tuple[Status, dict[str, Array], int]:
         """Return the status of a job, the parameters that `train` would return for it now, and their version.
 
-        Without a name or id, this is the job of this client, or else the current job.
+        Without a name or id, this is the job of this client, or else the current job. For `file`, see `pull`.
 
         Raises:
             RequestError: if that current job is somebody else's. Name it to get its parameters.
             NotReady, JobLost: as `pull`.
         """
-        from paramserver.training.results.evaluate import in_data_units
-
         job = job or self._job_id
         status = self.status(job)
         check_job_ownership(job, status, self.address)
         best = bool(status.job_json) and Job.from_json(status.job_json).returns_best
-        theta, version, status = self._pull(status.job_id, best)
-        return status, in_data_units(status, theta), version
+        return self._pull_in_data_units(status.job_id, best, file)
 
     def evaluate(self, base: str | Path | None = None) -> dict[str, float]:
         """Return the metrics of the parameters on the job's test data. Their names start with `test_`.
@@ -138,7 +153,7 @@ class Client(ControlClient):
                 "a job from a server may not read a URL with your credentials. Name the data yourself: "
                 f"paramserver evaluate {status.name} {job.data.test} --server {self.address}"
             )
-        theta, _, status = self._pull(status.job_id, best=True)
+        pulled, status = self._pull(status.job_id, best=True)
         access = Access.if_named(base) if sent is None else Access.unrestricted(Path(base or ".").resolve())
         model = load_model(job.task.use, job.task.options, access)
-        return evaluate(job, theta, HeldOutData(job, status, access, model), model)
+        return evaluate(job, pulled.theta, HeldOutData(job, status, access, model), model)

@@ -72,11 +72,13 @@ class BackupRequest(_message.Message):
     def __init__(self, is_from_coordinator: bool = ...) -> None: ...
 
 class BackupResponse(_message.Message):
-    __slots__ = ("signer", "path", "payload")
+    __slots__ = ("signer", "total_bytes", "path", "payload")
     SIGNER_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     PATH_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     signer: str
+    total_bytes: int
     path: str
     payload: bytes
-    def __init__(self, signer: _Optional[str] = ..., path: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, signer: _Optional[str] = ..., total_bytes: _Optional[int] = ..., path: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...

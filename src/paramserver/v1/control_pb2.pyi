@@ -158,7 +158,7 @@ class StatusRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., without_data: bool = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "total_epochs", "validation", "best", "test", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck", "name", "key", "waiting_jobs", "snapshot_age_s", "disk_error", "platforms", "unrepeatable")
+    __slots__ = ("job_id", "job_json", "state", "reason", "cause", "refusals", "fallbacks", "version", "clock", "total_steps", "workers", "shards", "waiting_for", "staleness", "rejected", "bytes_received", "bytes_sent", "loss", "seconds", "samples", "stats", "moments", "durability", "left", "table_rows", "removed_rows", "partitions", "failure", "steps_per_epoch", "total_epochs", "validation", "best", "test", "submitted_by", "bytes_shared", "snapshot_bytes", "lacks_state", "bottleneck", "name", "key", "waiting_jobs", "snapshot_age_s", "disk_error", "platforms", "unrepeatable", "memory_bytes", "free_memory_bytes", "snapshot_every_s")
     class StalenessEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -225,6 +225,9 @@ class StatusResponse(_message.Message):
     DISK_ERROR_FIELD_NUMBER: _ClassVar[int]
     PLATFORMS_FIELD_NUMBER: _ClassVar[int]
     UNREPEATABLE_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    FREE_MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_EVERY_S_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     job_json: str
     state: _common_pb2.JobState
@@ -270,10 +273,13 @@ class StatusResponse(_message.Message):
     disk_error: str
     platforms: _containers.RepeatedCompositeFieldContainer[_common_pb2.Platform]
     unrepeatable: str
-    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., cause: _Optional[_Union[_common_pb2.Cause, str]] = ..., refusals: _Optional[_Iterable[str]] = ..., fallbacks: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[_common_pb2.DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., removed_rows: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[_Union[_common_pb2.FailureKind, str]] = ..., steps_per_epoch: _Optional[float] = ..., total_epochs: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., test: _Optional[_Iterable[_Union[_common_pb2.Metric, _Mapping]]] = ..., submitted_by: _Optional[str] = ..., bytes_shared: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., lacks_state: bool = ..., bottleneck: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., waiting_jobs: _Optional[int] = ..., snapshot_age_s: _Optional[float] = ..., disk_error: _Optional[str] = ..., platforms: _Optional[_Iterable[_Union[_common_pb2.Platform, _Mapping]]] = ..., unrepeatable: _Optional[str] = ...) -> None: ...
+    memory_bytes: int
+    free_memory_bytes: int
+    snapshot_every_s: float
+    def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., state: _Optional[_Union[_common_pb2.JobState, str]] = ..., reason: _Optional[str] = ..., cause: _Optional[_Union[_common_pb2.Cause, str]] = ..., refusals: _Optional[_Iterable[str]] = ..., fallbacks: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., clock: _Optional[_Iterable[int]] = ..., total_steps: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ..., staleness: _Optional[_Mapping[int, int]] = ..., rejected: _Optional[_Mapping[str, int]] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., loss: _Optional[float] = ..., seconds: _Optional[float] = ..., samples: _Optional[int] = ..., stats: _Optional[_Union[_common_pb2.DatasetStats, _Mapping]] = ..., moments: _Optional[bytes] = ..., durability: _Optional[str] = ..., left: _Optional[_Iterable[_Union[WorkerStatus, _Mapping]]] = ..., table_rows: _Optional[_Mapping[str, int]] = ..., removed_rows: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., failure: _Optional[_Union[_common_pb2.FailureKind, str]] = ..., steps_per_epoch: _Optional[float] = ..., total_epochs: _Optional[float] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., best: _Optional[_Union[Validation, _Mapping]] = ..., test: _Optional[_Iterable[_Union[_common_pb2.Metric, _Mapping]]] = ..., submitted_by: _Optional[str] = ..., bytes_shared: _Optional[int] = ..., snapshot_bytes: _Optional[int] = ..., lacks_state: bool = ..., bottleneck: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., waiting_jobs: _Optional[int] = ..., snapshot_age_s: _Optional[float] = ..., disk_error: _Optional[str] = ..., platforms: _Optional[_Iterable[_Union[_common_pb2.Platform, _Mapping]]] = ..., unrepeatable: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., free_memory_bytes: _Optional[int] = ..., snapshot_every_s: _Optional[float] = ...) -> None: ...
 
 class PartitionStatus(_message.Message):
-    __slots__ = ("partition", "address", "state", "ready", "version", "start", "elements", "bytes_received", "bytes_sent")
+    __slots__ = ("partition", "address", "state", "ready", "version", "start", "elements", "bytes_received", "bytes_sent", "table_rows", "memory_bytes", "free_memory_bytes")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -283,6 +289,9 @@ class PartitionStatus(_message.Message):
     ELEMENTS_FIELD_NUMBER: _ClassVar[int]
     BYTES_RECEIVED_FIELD_NUMBER: _ClassVar[int]
     BYTES_SENT_FIELD_NUMBER: _ClassVar[int]
+    TABLE_ROWS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    FREE_MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     partition: int
     address: str
     state: str
@@ -292,7 +301,10 @@ class PartitionStatus(_message.Message):
     elements: int
     bytes_received: int
     bytes_sent: int
-    def __init__(self, partition: _Optional[int] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., ready: bool = ..., version: _Optional[int] = ..., start: _Optional[int] = ..., elements: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ...) -> None: ...
+    table_rows: int
+    memory_bytes: int
+    free_memory_bytes: int
+    def __init__(self, partition: _Optional[int] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., ready: bool = ..., version: _Optional[int] = ..., start: _Optional[int] = ..., elements: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., table_rows: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., free_memory_bytes: _Optional[int] = ...) -> None: ...
 
 class WorkerStatus(_message.Message):
     __slots__ = ("name", "host", "pid", "shards", "silent_s", "pushes", "rejected", "lag", "state", "failure", "site", "reasons", "waits", "activity", "activity_s", "work", "computes_step", "reading", "waits_for", "processes", "computing_s", "sending_s", "receiving_s", "waiting_s", "platform")
@@ -446,7 +458,7 @@ class PullRequest(_message.Message):
     def __init__(self, job_id: _Optional[str] = ..., best: bool = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("job_id", "layout", "dtype", "version", "offset", "rows", "key", "payload")
+    __slots__ = ("job_id", "layout", "dtype", "version", "offset", "rows", "key", "tables", "payload")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     DTYPE_FIELD_NUMBER: _ClassVar[int]
@@ -454,6 +466,7 @@ class PullResponse(_message.Message):
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    TABLES_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     layout: _common_pb2.Layout
@@ -462,8 +475,9 @@ class PullResponse(_message.Message):
     offset: int
     rows: _common_pb2.TableChunk
     key: str
+    tables: _containers.RepeatedCompositeFieldContainer[_common_pb2.TableChunk]
     payload: bytes
-    def __init__(self, job_id: _Optional[str] = ..., layout: _Optional[_Union[_common_pb2.Layout, _Mapping]] = ..., dtype: _Optional[str] = ..., version: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[_Union[_common_pb2.TableChunk, _Mapping]] = ..., key: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., layout: _Optional[_Union[_common_pb2.Layout, _Mapping]] = ..., dtype: _Optional[str] = ..., version: _Optional[int] = ..., offset: _Optional[int] = ..., rows: _Optional[_Union[_common_pb2.TableChunk, _Mapping]] = ..., key: _Optional[str] = ..., tables: _Optional[_Iterable[_Union[_common_pb2.TableChunk, _Mapping]]] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class StopRequest(_message.Message):
     __slots__ = ("reason", "job_id", "user", "interrupt")

@@ -144,8 +144,8 @@ class ControlServiceServicer(object):
 
     def ReadSnapshot(self, request, context):
         """Streams a snapshot of the job's current state, one for each server in order. NOT_FOUND: the job has no parameters
-        yet, or has failed. INVALID_ARGUMENT: the job is private. ALREADY_EXISTS: too many clients with the caller's key
-        are reading snapshots.
+        yet, or has failed and lost them. INVALID_ARGUMENT: the job is private.
+        ALREADY_EXISTS: too many clients with the caller's key are reading snapshots.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -42,7 +42,7 @@ class FollowRequest(_message.Message):
     def __init__(self, lead: _Optional[_Union[Lead, _Mapping]] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., apply: _Optional[_Union[Apply, _Mapping]] = ..., restage: _Optional[_Union[Restage, _Mapping]] = ..., save: _Optional[_Union[Save, _Mapping]] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., sum_up: _Optional[_Union[SumUp, _Mapping]] = ..., move: _Optional[_Union[_training_pb2.Move, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., check: _Optional[_Union[Check, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.SnapshotChunk, _Mapping]] = ..., keys: _Optional[_Union[_admin_pb2.KeyEntries, _Mapping]] = ...) -> None: ...
 
 class FollowResponse(_message.Message):
-    __slots__ = ("following", "begun", "prepared", "initialised", "held", "bad", "saved", "beat", "sums", "broken", "moved", "logged", "checked")
+    __slots__ = ("following", "begun", "prepared", "initialised", "held", "bad", "saved", "beat", "sums", "broken", "moved", "logged", "checked", "received", "out_of_memory")
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     PREPARED_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +56,8 @@ class FollowResponse(_message.Message):
     MOVED_FIELD_NUMBER: _ClassVar[int]
     LOGGED_FIELD_NUMBER: _ClassVar[int]
     CHECKED_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    OUT_OF_MEMORY_FIELD_NUMBER: _ClassVar[int]
     following: Following
     begun: Begun
     prepared: Prepared
@@ -69,7 +71,9 @@ class FollowResponse(_message.Message):
     moved: _training_pb2.Moved
     logged: Logged
     checked: Checked
-    def __init__(self, following: _Optional[_Union[Following, _Mapping]] = ..., begun: _Optional[_Union[Begun, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ..., initialised: _Optional[_Union[Initialised, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., bad: _Optional[_Union[Bad, _Mapping]] = ..., saved: _Optional[_Union[Saved, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., sums: _Optional[_Union[Sums, _Mapping]] = ..., broken: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ..., moved: _Optional[_Union[_training_pb2.Moved, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ..., checked: _Optional[_Union[Checked, _Mapping]] = ...) -> None: ...
+    received: Received
+    out_of_memory: _training_pb2.Failure
+    def __init__(self, following: _Optional[_Union[Following, _Mapping]] = ..., begun: _Optional[_Union[Begun, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ..., initialised: _Optional[_Union[Initialised, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., bad: _Optional[_Union[Bad, _Mapping]] = ..., saved: _Optional[_Union[Saved, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., sums: _Optional[_Union[Sums, _Mapping]] = ..., broken: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ..., moved: _Optional[_Union[_training_pb2.Moved, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ..., checked: _Optional[_Union[Checked, _Mapping]] = ..., received: _Optional[_Union[Received, _Mapping]] = ..., out_of_memory: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ...) -> None: ...
 
 class Lead(_message.Message):
     __slots__ = ("protocol", "partition", "partitions", "cluster")
@@ -137,6 +141,12 @@ class Begin(_message.Message):
     keeps: _containers.ScalarMap[str, bool]
     most_state_bytes: int
     def __init__(self, job_id: _Optional[str] = ..., job_json: _Optional[str] = ..., version: _Optional[int] = ..., term: _Optional[int] = ..., train_json: _Optional[str] = ..., total_steps: _Optional[int] = ..., best: _Optional[int] = ..., source: _Optional[_Union[Begin.Source, str]] = ..., owner: _Optional[str] = ..., keeps: _Optional[_Mapping[str, bool]] = ..., most_state_bytes: _Optional[int] = ...) -> None: ...
+
+class Received(_message.Message):
+    __slots__ = ("error",)
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    error: str
+    def __init__(self, error: _Optional[str] = ...) -> None: ...
 
 class Begun(_message.Message):
     __slots__ = ("error", "best", "is_invalid")
@@ -301,37 +311,57 @@ class Over(_message.Message):
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class Beat(_message.Message):
-    __slots__ = ("version", "bytes_received", "bytes_sent", "table_rows", "removed_rows", "fallbacks")
+    __slots__ = ("version", "bytes_received", "bytes_sent", "table_rows", "removed_rows", "fallbacks", "memory_bytes", "free_memory_bytes")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BYTES_RECEIVED_FIELD_NUMBER: _ClassVar[int]
     BYTES_SENT_FIELD_NUMBER: _ClassVar[int]
     TABLE_ROWS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_ROWS_FIELD_NUMBER: _ClassVar[int]
     FALLBACKS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    FREE_MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     version: int
     bytes_received: int
     bytes_sent: int
     table_rows: _containers.RepeatedScalarFieldContainer[int]
     removed_rows: int
     fallbacks: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, version: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., table_rows: _Optional[_Iterable[int]] = ..., removed_rows: _Optional[int] = ..., fallbacks: _Optional[_Iterable[str]] = ...) -> None: ...
+    memory_bytes: int
+    free_memory_bytes: int
+    def __init__(self, version: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., table_rows: _Optional[_Iterable[int]] = ..., removed_rows: _Optional[int] = ..., fallbacks: _Optional[_Iterable[str]] = ..., memory_bytes: _Optional[int] = ..., free_memory_bytes: _Optional[int] = ...) -> None: ...
 
 class ReadRequest(_message.Message):
-    __slots__ = ("number", "table", "finished_job_id")
+    __slots__ = ("number", "table", "finished_job_id", "capture")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
     FINISHED_JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    CAPTURE_FIELD_NUMBER: _ClassVar[int]
     number: int
     table: int
     finished_job_id: str
-    def __init__(self, number: _Optional[int] = ..., table: _Optional[int] = ..., finished_job_id: _Optional[str] = ...) -> None: ...
+    capture: Capture
+    def __init__(self, number: _Optional[int] = ..., table: _Optional[int] = ..., finished_job_id: _Optional[str] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ...) -> None: ...
 
 class ReadResponse(_message.Message):
-    __slots__ = ("rows", "chunk", "payload")
+    __slots__ = ("rows", "chunk", "finished", "payload")
     ROWS_FIELD_NUMBER: _ClassVar[int]
     CHUNK_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     rows: _common_pb2.TableChunk
     chunk: _common_pb2.SnapshotChunk
+    finished: FinishedPart
     payload: bytes
-    def __init__(self, rows: _Optional[_Union[_common_pb2.TableChunk, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.SnapshotChunk, _Mapping]] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, rows: _Optional[_Union[_common_pb2.TableChunk, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.SnapshotChunk, _Mapping]] = ..., finished: _Optional[_Union[FinishedPart, _Mapping]] = ..., payload: _Optional[bytes] = ...) -> None: ...
+
+class FinishedPart(_message.Message):
+    __slots__ = ("version", "best", "table_rows", "removed_rows")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    BEST_FIELD_NUMBER: _ClassVar[int]
+    TABLE_ROWS_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_ROWS_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    best: int
+    table_rows: _containers.RepeatedScalarFieldContainer[int]
+    removed_rows: int
+    def __init__(self, version: _Optional[int] = ..., best: _Optional[int] = ..., table_rows: _Optional[_Iterable[int]] = ..., removed_rows: _Optional[int] = ...) -> None: ...

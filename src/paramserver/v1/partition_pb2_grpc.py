@@ -64,7 +64,7 @@ class PartitionServiceServicer(object):
 
     def Read(self, request, context):
         """Streams the follower's part of the flat vector, or its rows of a table, as copied by a Capture. Each can be read
-        once. NOT_FOUND: there is no such capture.
+        once. It also reads the result of an earlier job. NOT_FOUND: there is no such capture or result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -10,7 +10,7 @@ import pytest
 from paramserver.server.storage.run_state import repair_state, replace_state
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.repartition import repartition
-from paramserver.snapshots.snapshot import whole_theta
+from paramserver.snapshots.snapshot import theta_of
 from paramserver.wire.tensors.layout import theta_sha256
 from tests.support.jobs import make_job
 from tests.support.server.in_process import Training, at_once
@@ -34,6 +34,6 @@ def test_a_kill_at_any_rename_leaves_one_whole_state(tmp_path: Path, monkeypatch
         repair_state(run / "state")
         assert [entry.name for entry in run.iterdir()] == ["state"]
         snapshots = newest_snapshots(run / "state")
-        assert theta_sha256(whole_theta(snapshots, best=False)) == snapshot.theta_sha256
+        assert theta_sha256(theta_of(snapshots, best=False)) == snapshot.theta_sha256
         counts.append(len(snapshots))
     assert counts == [1] * (len(killed) - 1) + [3]

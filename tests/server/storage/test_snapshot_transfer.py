@@ -16,10 +16,11 @@ import pytest
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage import snapshot_transfer
 from paramserver.server.storage.snapshot_transfer import SnapshotReceiver
-from paramserver.snapshots.snapshot import Snapshot, header_of
+from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.transfer import chunks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError, StateError
+from paramserver.wire.tensors.tensor_file import header_text
 from tests.support.storage.continuation import beginning, job_of, outcome, trained
 from tests.support.storage.snapshot_chunks import as_chunk, taken_apart
 
@@ -47,8 +48,8 @@ def test_a_snapshot_arrives_unchanged_in_small_chunks(snapshot: Snapshot, monkey
         received(*parts[:-1])
     with pytest.raises(StateError, match="out of order"):
         received(*parts, parts[0])
-    monkeypatch.setattr(snapshot_transfer, "max_bytes", lambda: 1500)
-    with pytest.raises(StateError, match="more than 1,500 bytes"):
+    monkeypatch.setattr(snapshot_transfer, "max_bytes", lambda: 3)
+    with pytest.raises(StateError, match="dense parameters have more than 3 bytes"):
         received(*parts)
 
 
@@ -105,7 +106,7 @@ def test_every_array_must_be_there_with_its_shape_and_type(snapshot: Snapshot) -
 
 def test_arrays_cannot_share_their_bytes(snapshot: Snapshot) -> None:
     data = b"".join(snapshot.pieces(""))
-    header = json.loads(before := header_of(data))
+    header = json.loads(before := header_text(data))
     text = json.dumps(header | {"history/version": header["history/step"]}).encode()
     data = struct.pack("<Q", len(text)) + text + data[8 + len(before) :]
     with pytest.raises(StateError, match="not a snapshot"):

@@ -12,8 +12,8 @@ from paramserver.models.loading.access import NO_CODE, Access
 from paramserver.server.controller.controller import Controller
 from paramserver.server.partition.store import Store
 from paramserver.snapshots.files import read_snapshot, snapshot_files
-from paramserver.snapshots.parameters import theta_by_name
 from paramserver.snapshots.snapshot import Snapshot
+from paramserver.snapshots.table_files import whole_theta
 from paramserver.training.in_process import client as in_process
 from paramserver.wire.errors import failure
 from paramserver.wire.job.schema import Job
@@ -106,7 +106,7 @@ def initialise(job: Job, access: Access = NO_CODE) -> tuple[Controller, Gradient
 
 def hash_parameters(store: Store) -> str:
     """Return the hash of the bits of θ, see `Snapshot.theta_sha256`."""
-    return theta_sha256(theta_by_name(store.layout, store.theta, store.copy_tables()))
+    return theta_sha256(whole_theta(store.layout, [store.frozen(best=False)]))
 
 
 def read_snapshots(path: Path) -> list[Snapshot]:

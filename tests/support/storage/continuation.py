@@ -6,8 +6,8 @@ from typing import Any
 
 from paramserver.models.loading.access import Access
 from paramserver.server.engine import events as ev
-from paramserver.snapshots.parameters import theta_by_name
 from paramserver.snapshots.snapshot import Snapshot, parse
+from paramserver.snapshots.table_files import whole_theta
 from paramserver.wire.job.schema import Job
 from tests.support.jobs import make_job
 from tests.support.server.in_process import Training
@@ -63,7 +63,7 @@ def outcome(snapshot: Snapshot) -> dict[str, Any]:
     assert p is not None
     assert state is not None
     assert history is not None
-    best = {} if p.best is None else theta_by_name(p.layout, p.best.theta, p.best.tables)
+    best = {} if p.best is None else whole_theta(p.layout, [p.best])
     return {
         "end": (state.phase, state.version, state.total_steps, state.reason.split()[0].rstrip(":")),
         "theta": snapshot.theta_sha256,

@@ -8,15 +8,16 @@ from typing import Any
 
 from safetensors.numpy import load, save
 
-from paramserver.snapshots.snapshot import Snapshot, header_of
+from paramserver.snapshots.snapshot import FORMAT, Snapshot
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.tensors.tensor_file import header_text
 
 
 def taken_apart(snapshot: Snapshot) -> tuple[dict[str, Any], dict[str, Any]]:
     data = b"".join(snapshot.pieces(""))
-    return json.loads(json.loads(header_of(data))["__metadata__"]["snapshot"]), load(data)
+    return json.loads(json.loads(header_text(data))["__metadata__"]["snapshot"]), load(data)
 
 
 def as_chunk(record: dict[str, Any] | str, arrays: dict[str, Any]) -> pb.SnapshotChunk:
-    data = save(arrays, {"format": "1", "snapshot": record if isinstance(record, str) else json.dumps(record)})
+    data = save(arrays, {"format": str(FORMAT), "snapshot": record if isinstance(record, str) else json.dumps(record)})
     return pb.SnapshotChunk(payload=data, sha256=hashlib.sha256(data).digest())

@@ -11,10 +11,10 @@ from unittest.mock import MagicMock
 import numpy as np
 import pytest
 
-from paramserver.models.files.progress import ReadProgress, observing, reading
 from paramserver.models.loading.access import Access
 from paramserver.models.loading.import_path import add_folder
 from paramserver.wire.job.schema import Job
+from paramserver.wire.progress import ReadProgress, observing, reading
 from paramserver.worker.processes import pool
 
 

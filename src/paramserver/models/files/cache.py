@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.models.files.cache_lock import locked
+from paramserver.system.file_writer import cache_folder
 from paramserver.system.temporary import TemporaryFolder
 
 #: Must change when the format of the files or the interpretation of cells changes.
@@ -24,8 +25,7 @@ MAX_ENTRIES_PER_FILE = 2
 
 def directory() -> Path:
     """Return the folder that holds all entries."""
-    home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    return Path(home) / "paramserver" / "tables"
+    return cache_folder() / "tables"
 
 
 def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:

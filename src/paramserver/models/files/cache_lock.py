@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from paramserver.models.files.progress import ReadProgress, notify, observing
 from paramserver.system import disk
+from paramserver.wire.progress import ReadProgress, notify, observing
 
 _POLL_INTERVAL_S = 0.02
 
@@ -30,7 +30,7 @@ def locked(path: Path) -> Iterator[None]:
             # On a full disk, the writer of the entry raises the more helpful error.
             with suppress(OSError):
                 file.seek(_RECORD_OFFSET)
-                file.write(_RECORD.pack(*progress, time.time_ns()))
+                file.write(_RECORD.pack(progress.done_bytes, progress.total_bytes, time.time_ns()))
 
         _acquire(file)
         with observing(publish):

@@ -7,7 +7,7 @@ import logging
 import re
 import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from itertools import chain
 from pathlib import Path
@@ -45,6 +45,7 @@ from paramserver.training.results.timeline import chrome_trace
 from paramserver.wire.errors import RequestError, RunInUse
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
+from paramserver.wire.tensors.embeddings import without_tables
 
 log = logging.getLogger(__name__)
 
@@ -69,8 +70,8 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
     no matter when an attempt was killed.
 
     The other files are `job.json`, `data.json` (columns and classes), `history.jsonl` (a point or a validation per
-    line), `theta.npz`, `theta.safetensors`, `result.json` and `logs/`. Runs with worker processes add
-    `trace.json`, and jobs with `data.standardize` add `scaling.safetensors`.
+    line), `theta.safetensors`, `theta.npz` (without tables), `result.json` and `logs/`. Runs with worker processes
+    add `trace.json`, and jobs with `data.standardize` add `scaling.safetensors`.
 
     Args:
         path: a run, an empty directory, or one that does not exist.
@@ -235,15 +236,22 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         result: Mapping[str, Any],
         timeline: Sequence[Span] = (),
         deaths: Sequence[Death] = (),
+        tables: Collection[str] = (),
+        is_stored: bool = False,
     ) -> None:
         """Write the parameters, if there are any, the timeline and, last, the result.
+
+        Args:
+            tables: the names of the embedding tables, which `theta.npz` leaves out.
+            is_stored: whether `theta.safetensors` has these parameters already.
 
         Raises:
             RequestError: if the disk is full.
         """
         with wrap_disk_errors(self.path):
             if theta:
-                write_theta(self.path / "theta.npz", theta)
+                write_theta(self.path / "theta.npz", without_tables(theta, tables))
+            if theta and not is_stored:
                 write_theta(self.path / THETA_FILE, theta)
             self.history.append([])
             if self.history.unwritten:

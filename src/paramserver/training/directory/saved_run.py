@@ -5,10 +5,9 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-import numpy as np
-
 from paramserver.snapshots.files import newest_snapshots
-from paramserver.snapshots.snapshot import Snapshot, whole_theta
+from paramserver.snapshots.snapshot import Snapshot, theta_of
+from paramserver.system.file_writer import cache_folder
 from paramserver.tabular.encoding import Encoding, Standardizer
 from paramserver.tabular.linear_units import to_data_units
 from paramserver.tabular.saved_model import JOB_FILE, THETA_FILE, SavedModel, read_saved
@@ -43,7 +42,10 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
     steps = first.engine.finished_steps
     total = first.engine.total_steps
     log.warning("the run in %s is not finished: this is its model after step %d of %d", folder, steps, total)
-    theta = {name: np.array(values) for name, values in whole_theta(snapshots, job.returns_best).items()}
+    try:
+        theta = theta_of(snapshots, job.returns_best)
+    except OSError as error:
+        raise RequestError(f"the tables of the run cannot be copied to {cache_folder()}: {error.strerror}") from None
     encoding = _encoding(job, first)
     return SavedModel(job, encoding, to_data_units(job, encoding, theta)), steps
 

@@ -26,8 +26,9 @@ from paramserver.server.partition.totals import Totals
 from paramserver.server.partition.update import CHUNK_BYTES
 from paramserver.server.partition.worker_session import Session
 from paramserver.server.rpc.status import describe_job
-from paramserver.snapshots.parameters import theta_by_name
 from paramserver.snapshots.snapshot import Snapshot
+from paramserver.snapshots.table_files import whole_theta
+from paramserver.system.file_writer import cache_folder
 from paramserver.system.signals import SignalGuard
 from paramserver.system.sockets import new_event_loop
 from paramserver.training.in_process.direct_steps import DirectSteps
@@ -35,7 +36,7 @@ from paramserver.training.in_process.speed import seconds_saved
 from paramserver.training.in_process.state import InProcessState
 from paramserver.training.results.evaluate import in_data_units
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import NotReady
+from paramserver.wire.errors import NotReady, StateError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.tensors.layout import Array
@@ -208,6 +209,8 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
                 start = replace(self._state.restore(method_loader(access)) or start, job_id=job_id, job=job)
             training = Training(start, access)
             on_error.pop_all()
+        if state is not None:
+            training.controller.partition.use_folder(state)
         training.direct = DirectSteps(training.controller)
         training.controller.engine.names_workers = False
         if training.controller.engine.ended:
@@ -307,20 +310,22 @@ class InProcessClient(AbstractContextManager["InProcessClient"]):
             self._training.feed(ev.StopRequested(reason, "interrupt" if interrupt else "request"))
         self._training.stop()
 
-    def pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
-        """Return the parameters by name, and their version; for `best` see `Client.pull`."""
-        theta, version = self._pull(best)
+    def pull(self, best: bool = False, *, file: Path | None = None) -> tuple[dict[str, Array], int]:
+        """Return the parameters by name, and their version; see `Client.pull`. Only a θ with tables has a `file`."""
+        theta, version = self._pull(best, file)
         return in_data_units(self._status(), theta), version
 
-    def _pull(self, best: bool = False) -> tuple[dict[str, Array], int]:
+    def _pull(self, best: bool = False, file: Path | None = None) -> tuple[dict[str, Array], int]:
         """Return the parameters as the server holds them, and their version."""
         store = self._training.controller.store
         if store is None:
             raise NotReady("the parameters are not initialised yet")
-        if best and store.best is not None:
-            return theta_by_name(store.layout, store.best.theta, store.best.tables), store.best.version
-        tables = {} if store.tables is None else store.tables.contents()
-        return theta_by_name(store.layout, store.theta, tables), store.version
+        # Nothing trains during this call.
+        part = store.frozen(best and store.best is not None, is_final=True)
+        try:
+            return whole_theta(store.layout, [part], file), part.version
+        except OSError as error:
+            raise StateError(f"{file or cache_folder()}: cannot be written: {error.strerror}") from None
 
     def timeline(self) -> tuple[list[Span], list[Death]]:
         """Return nothing: the only worker never waits or dies."""

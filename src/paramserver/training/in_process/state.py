@@ -53,15 +53,17 @@ class InProcessState:
         return snapshot
 
     def save_if_due(self, controller: Controller) -> None:
-        """Take a snapshot at the start, every `snapshot_every_s` seconds, and at the end. Call this between events."""
+        """Take a snapshot at the start, at regular intervals, and at the end. Call this between events."""
         if controller.engine.ended or time.monotonic() >= self._due_at:
             self.save(controller)
 
     def save(self, controller: Controller) -> None:
         """Take a snapshot unless nothing has changed. A failure is logged, and training continues."""
         engine = controller.engine
-        if engine.phase not in ("train", "done", "stopped") or self._last_saved_state == (engine.version, engine.phase):
+        has_parameters = engine.phase in ("train", "done", "stopped") or controller.last_state is not None
+        if not has_parameters or self._last_saved_state == (engine.version, engine.phase):
             return
+        began = time.monotonic()
         try:
             self._directory.save(controller.snapshot(is_brief=True))
             self._last_saved_state = (engine.version, engine.phase)
@@ -70,7 +72,7 @@ class InProcessState:
             if (reason := describe_snapshot_error(error)) != self._error:
                 log.warning("%s; an interruption would lose the steps since the last snapshot", reason)
             self._error = reason
-        self._due_at = time.monotonic() + controller.job.server.snapshot_every_s
+        self._due_at = time.monotonic() + controller.job.server.snapshot_interval_s(time.monotonic() - began)
 
     def close(self) -> None:
         """Release the directory."""

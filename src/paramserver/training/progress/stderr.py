@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, contextmanager
 
 from paramserver.client.connection.updates import Update
 from paramserver.client.progress.terminal import PlainLines, Progress
-from paramserver.models.files.progress import ProgressLines, observing
 from paramserver.tabular.training_data import TrainingData
+from paramserver.wire.progress import ProgressLines, observing
 
 
 @contextmanager
@@ -24,11 +24,28 @@ def progress_on_stderr(server: str | None = None, is_live: bool = True) -> Itera
 
         from paramserver.client.progress.live import live_view
 
-        with live_view(Console(stderr=True), server or "") as live, reading_on_stderr():
+        with live_view(Console(stderr=True), server or "") as live, observing(live.bar.observe):
             yield WithNotes(live.show)
     else:
         with reading_on_stderr():
             yield WithNotes(PlainLines(server=server or "").show)
+
+
+@contextmanager
+def transfers_on_stderr() -> Iterator[None]:
+    """Show the progress of long transfers: as a bar on a terminal, otherwise as lines of text."""
+    if not sys.stderr.isatty():
+        with reading_on_stderr():
+            yield
+        return
+    from rich.console import Console
+    from rich.live import Live
+
+    from paramserver.client.progress.bar import PassBar
+
+    bar = PassBar()
+    with Live(bar, console=Console(stderr=True), transient=True, redirect_stdout=False), observing(bar.observe):
+        yield
 
 
 def reading_on_stderr() -> AbstractContextManager[None]:

@@ -32,6 +32,7 @@ from paramserver.system.signals import CtrlC
 from paramserver.system.supervisor import MAX_RESTARTS
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.tabular.linear_units import to_training_units
+from paramserver.tabular.saved_model import THETA_FILE
 from paramserver.tabular.training_data import TrainingData, encoding_of
 from paramserver.training.client import Client
 from paramserver.training.directory.files import STATE_FOLDER, is_full
@@ -52,12 +53,13 @@ from paramserver.wire.errors import (
     NotSaved,
     ParamserverError,
     RequestError,
+    StateError,
     Unreachable,
     failure,
 )
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import warn_once
-from paramserver.wire.tensors.layout import theta_sha256
+from paramserver.wire.tensors.layout import Array, theta_sha256
 
 #: The advice in error messages on how to continue a run.
 CONTINUE_ADVICE = "run the same command again"
@@ -98,6 +100,10 @@ class TrainingAttempt:
         #: The step at which this attempt continued the job.
         self._resumed_step: int | None = None
         self._test: HeldOutData | None = None
+        #: The names of the job's embedding tables.
+        self._tables: list[str] = []
+        #: The parameters that went straight into the directory's file; empty if none did.
+        self._stored: dict[str, Array] = {}
         #: Workers whose refusal of the job has been logged.
         self._refusing_workers: set[str] = set()
 
@@ -229,6 +235,7 @@ class TrainingAttempt:
         ctrl_c = CtrlC(lambda: self.begun and self._returns_on_ctrl_c)
         with ctrl_c, closing(self._updates(client)) as updates:
             status = self._follow(client, updates, progress, ctrl_c)
+        self._tables = list(status.table_rows)
         if status.state == "failed":
             self._has_failed = True
             if self.begun:
@@ -237,6 +244,9 @@ class TrainingAttempt:
             raise failure(status.failure, status.reason)
         try:
             self._pull(client)
+        except StateError as error:
+            self._is_over = True
+            raise _cannot_write(status, error) from None
         except NotReady as error:
             # This is an error only for a finished job: a stopped job may not have had any parameters yet.
             if status.state == "done":
@@ -254,10 +264,7 @@ class TrainingAttempt:
         try:
             self._write(result)
         except RequestError as error:
-            raise RequestError(
-                f"the job is {status.state}, but its results cannot be written: {error}; free some space, then "
-                f"{CONTINUE_ADVICE}"
-            ) from None
+            raise _cannot_write(status, error) from None
         return result
 
     def _submit(self, client: Client | InProcessClient) -> None:
@@ -310,7 +317,10 @@ class TrainingAttempt:
 
     def _pull(self, client: Client | InProcessClient) -> None:
         """Fetch the parameters with the best validation score, or the last ones."""
-        theta, version = client.pull(best=self._job.returns_best)
+        # Tables go straight to their file, because they may fit neither in memory nor twice on the disk.
+        file = self._directory.path / THETA_FILE if self._directory and self._tables else None
+        theta, version = client.pull(best=self._job.returns_best, file=file)
+        self._stored = {} if file is None else theta
         best = next((each for each in self._result.validations if each.version == version), None)
         self._update_result(theta=theta, theta_sha256=theta_sha256(theta), best=best)
 
@@ -331,7 +341,10 @@ class TrainingAttempt:
         if self._directory:
             if result.data is not None:
                 self._directory.write_data(result.data)
-            self._directory.finish(result.theta, result.summary(), result.timeline, result.deaths)
+            theta = result.theta
+            # A PyTorch module may have added or converted tensors.
+            is_stored = theta.keys() == self._stored.keys() and all(theta[name] is self._stored[name] for name in theta)
+            self._directory.finish(theta, result.summary(), result.timeline, result.deaths, self._tables, is_stored)
 
     def _follow(
         self, client: Client | InProcessClient, updates: Iterator[Update], progress: Progress | None, ctrl_c: CtrlC
@@ -400,3 +413,10 @@ class TrainingAttempt:
         if steps:
             self._resumed_step = steps
             log.warning("continuing the run in %s at step %d", self._result.run, steps)
+
+
+def _cannot_write(status: Status, error: RequestError) -> RequestError:
+    return RequestError(
+        f"the job is {status.state}, but its results cannot be written: {error}; free some space, then "
+        f"{CONTINUE_ADVICE}"
+    )

@@ -7,6 +7,7 @@ import math
 import threading
 import time
 from contextlib import AbstractContextManager, ExitStack
+from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +43,15 @@ FREE_BYTES_PER_S = 4_000
 IDLE_TIMEOUT_S = 60.0
 
 
+def has_unfinished_tables(status: Status) -> bool:
+    """Return whether a job with tables has ended early. Its state is then copied, whatever that costs.
+
+    Steps exchange so little of a large table that the budget may never allow a copy, and without one the job could not
+    continue on another number of servers.
+    """
+    return bool(status.table_rows) and status.state in ("stopped", "failed")
+
+
 class CopyBudget:
     """Decides from the statuses of a job when a copy is due. Times are monotonic seconds."""
 
@@ -64,6 +74,8 @@ class CopyBudget:
 
     def is_due(self, status: Status, now: float) -> bool:
         """Return whether a copy may begin now. The final copy does not wait for the interval."""
+        if has_unfinished_tables(status):
+            return True
         budget_bytes = MAX_TRAFFIC_SHARE * self._traffic + FREE_BYTES + FREE_BYTES_PER_S * (now - self._started_at)
         is_time = status.state in FINAL_STATES or now >= self._copied_at + self._every_s
         return is_time and self._bytes_spent + status.snapshot_bytes + self._underestimate <= budget_bytes
@@ -92,7 +104,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         self._client = client
         self._job = job
         self._state = state
-        self._budget = CopyBudget(job.server.snapshot_every_s, time.monotonic())
+        self._budget = CopyBudget(job.server.snapshot_interval_s(), time.monotonic())
         self._is_enabled = job.privacy is None and job.server.durability != "none"
         self._status = Status()
         #: Version and state of the job at the last copy.
@@ -152,17 +164,19 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
     def _copy_if_due(self) -> None:
         status = self._status
         now = time.monotonic()
-        is_new = (
-            status.version and status.state != "failed" and (status.version, status.state) != self._last_copied_state
-        )
+        # A job that has failed for lack of memory keeps its state. After other failures, the server refuses the copy.
+        may_have_state = status.state != "failed" or has_unfinished_tables(status)
+        is_new = status.version and may_have_state and (status.version, status.state) != self._last_copied_state
         if is_new and self._budget.is_due(status, now):
             self._budget.begin(status, now)
             self._last_copied_state = status.version, status.state
-            self._thread = threading.Thread(target=self._copy, args=(status,), name="copy", daemon=True)
+            self._thread = threading.Thread(
+                target=copy_context().run, args=(self._copy, status), name="copy", daemon=True
+            )
             self._thread.start()
 
     def _copy(self, status: Status) -> None:
-        receiver = SnapshotReceiver(self._job.server.partitions)
+        receiver = SnapshotReceiver(self._job.server.partitions, 0, self._state.parent, status.snapshot_bytes)
         try:
             self._call = self._client.read_snapshot(status.job_id)
             if self._is_cancelled:
@@ -181,6 +195,7 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
                     f"no recent copy of the server's snapshot is kept in {self._state}: {error}; training continues"
                 )
         finally:
+            receiver.close()
             self._budget.spend(receiver.nbytes)
 
     def _warn(self, message: str) -> None:

@@ -96,7 +96,7 @@ class Settings(TypedDict, total=False):
     watch: str
     partitions: int
     durability: Literal["none", "snapshot", "log"]
-    snapshot_every_s: float
+    snapshot_every_s: float | None
     lease_s: float
     stuck_s: float
     absent_s: float

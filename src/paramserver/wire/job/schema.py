@@ -344,8 +344,8 @@ class ServerSection(Section):
     partitions: int = Field(default=1, ge=1, le=1024)
     #: What survives a crash of a server that has a state directory. See docs/guarantees.md#what-survives-a-failure.
     durability: Literal["none", "snapshot", "log"] = "snapshot"
-    #: Seconds between two snapshots.
-    snapshot_every_s: float = Field(default=30.0, gt=0, le=86_400)
+    #: Seconds between two snapshots. By default 30, or 20 times as long as the last snapshot took if that is more.
+    snapshot_every_s: float | None = Field(default=None, gt=0, le=86_400)
     #: The longest silence of a worker before others take over its shards. It is shorter if steps are short, see
     #: docs/guarantees.md#deadlines.
     lease_s: float = Field(default=10.0, ge=0.1)
@@ -362,6 +362,10 @@ class ServerSection(Section):
     table_max_rows: int = Field(default=0, ge=0)
     #: A row of an embedding table may be dropped if this many updates of θ in a row do not touch it; 0: never.
     table_max_age: int = Field(default=0, ge=0, le=MAX_STEPS)
+
+    def snapshot_interval_s(self, cost_s: float = 0.0) -> float:
+        """Return the seconds until the next snapshot, given how long the last one took."""
+        return self.snapshot_every_s or max(30.0, round(20 * cost_s))
 
 
 class WireSection(Section):

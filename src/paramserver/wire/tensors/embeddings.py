@@ -15,11 +15,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.system.mapped_files import expect_random_reads, is_large, row_blocks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, RequestError, TensorError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.tensors.layout import MAX_NAME, Array
+from paramserver.wire.tensors.tensor_file import TensorSpec
 
 #: int64, of any shape; some functions require sorted unique keys.
 Keys = NDArray[np.int64]
@@ -203,6 +205,21 @@ def tensor_names(table: str) -> tuple[str, str]:
     return f"{table}.keys", f"{table}.rows"
 
 
+def table_specs(name: str, rows: int, dim: int, dtype: np.dtype[Any], has_versions: bool) -> dict[str, TensorSpec]:
+    """Return the types and shapes of `TableRows.tensors`, in the order of its fields."""
+    keys_name, rows_name = tensor_names(name)
+    specs = {keys_name: TensorSpec(np.dtype("<i8"), (rows,)), rows_name: TensorSpec(dtype, (rows, dim))}
+    if has_versions:
+        specs[versions_name(name)] = specs[keys_name]
+    return specs
+
+
+def without_tables(theta: Mapping[str, Array], tables: Iterable[str]) -> dict[str, Array]:
+    """Return the dense tensors of θ."""
+    names = {tensor for table in tables for tensor in (table, *tensor_names(table), versions_name(table))}
+    return {name: values for name, values in theta.items() if name not in names}
+
+
 def versions_name(table: str) -> str:
     """Return the name of `TableRows.versions` among the tensors of θ."""
     return f"{table}.versions"
@@ -258,4 +275,25 @@ def read_keys(payload: memoryview, count: int) -> Keys:
 
 def is_ascending(keys: Keys) -> bool:
     """Return whether keys, shape (n,), are sorted and unique."""
-    return bool((keys[1:] > keys[:-1]).all())
+    earlier = keys[:-1]
+    later = keys[1:]
+    if not is_large(keys.nbytes):
+        return bool((later > earlier).all())
+    return all((later[block] > earlier[block]).all() for block in row_blocks(later))
+
+
+def look_up_rows(seed: int, name: str, table: Table, stored: TableRows, keys: Keys) -> Array:
+    """Return the rows of keys, shape (n, dim), from rows that are sorted by key. An absent key gets its initial row.
+
+    If `stored` is a view of a file, only the pages with these rows and those of the binary search are read. Its rows
+    may have more columns than `table`.
+    """
+    expect_random_reads(stored.keys)
+    expect_random_reads(stored.rows)
+    places = np.searchsorted(stored.keys, keys)
+    is_known = places < stored.keys.size
+    is_known[is_known] = stored.keys[places[is_known]] == keys[is_known]
+    rows = np.empty((keys.size, table.dim), stored.rows.dtype)
+    rows[~is_known] = initial_rows(seed, name, table, keys[~is_known], rows.dtype)
+    rows[is_known] = stored.rows[places[is_known], : table.dim]
+    return rows

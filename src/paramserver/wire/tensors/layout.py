@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.system.mapped_files import row_blocks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import TensorError
 from paramserver.wire.limits import MAX_TOTAL_NAME_CHARS
@@ -191,7 +192,10 @@ def theta_sha256(theta: Mapping[str, NDArray[Any]]) -> str:
     digest = hashlib.sha256()
     for name in sorted(theta):
         values = np.asarray(theta[name])
-        values = np.asarray(values, values.dtype.newbyteorder("<"), order="C")
-        digest.update(json.dumps([name, values.dtype.str, list(values.shape)]).encode() + b"\n")
-        digest.update(values.data if values.size else b"")
+        dtype = values.dtype.newbyteorder("<")
+        digest.update(json.dumps([name, dtype.str, list(values.shape)]).encode() + b"\n")
+        if values.size:
+            rows = np.atleast_1d(values)
+            for block in row_blocks(rows):
+                digest.update(np.ascontiguousarray(rows[block], dtype).data)
     return digest.hexdigest()

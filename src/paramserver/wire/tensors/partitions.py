@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paramserver.system.mapped_files import row_blocks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError
 from paramserver.wire.job.schema import Job
@@ -116,3 +117,11 @@ def partition_of(keys: Keys, partitions: int) -> NDArray[np.int64]:
     """
     upper = mix(keys.view(np.uint64)) >> np.uint64(32)
     return ((upper * np.uint64(partitions)) >> np.uint64(32)).view(np.int64)
+
+
+def rows_by_partition(keys: Keys, partitions: int) -> NDArray[np.int64]:
+    """Return how many of these keys each partition has, shape (partitions,)."""
+    counts = np.zeros(partitions, np.int64)
+    for block in row_blocks(keys):
+        counts += np.bincount(partition_of(keys[block], partitions), minlength=partitions)
+    return counts

@@ -181,10 +181,10 @@ def test_neither_arrival_order_nor_copying_changes_any_bit(monkeypatch: pytest.M
     for table in tables:
         # Now some rows must be evicted.
         table.update(keys[100:450], gradient[100:450].copy(), StepInfo(2, 0.1))
-    expected = at_once.contents().in_order()
+    expected = at_once.contents().as_rows().in_order()
     assert expected[0].size == 300 - 300 // SWEEPS
     for table in tables[1:]:
-        for found, wanted in zip(table.contents().in_order(), expected, strict=True):
+        for found, wanted in zip(table.contents().as_rows().in_order(), expected, strict=True):
             np.testing.assert_array_equal(found, wanted)
 
 

@@ -150,10 +150,10 @@ def test_partitioned_tables_together_equal_the_table_of_one_server(partitions: i
                 part.hold(shard, {0: (keys[home == number], gradient[home == number])})
         for store in (whole, *parts):
             store.apply(version, version, [header(s, 2) for s in range(3)])
-    contents = [part.contents()["t"].in_order() for part in parts]
+    contents = [part.contents()["t"].as_rows().in_order() for part in parts]
     keys, rows, versions = (np.concatenate(columns) for columns in zip(*contents, strict=True))
     order = np.argsort(keys)
-    expected = whole.contents()["t"].in_order()
+    expected = whole.contents()["t"].as_rows().in_order()
     np.testing.assert_array_equal(versions[np.argsort(keys)], expected.versions)
     np.testing.assert_array_equal(keys[order], expected[0])
     np.testing.assert_array_equal(rows[order], expected[1])

@@ -16,7 +16,6 @@ import pyarrow as pa
 
 from paramserver.models.files import cache
 from paramserver.models.files.data_file import DataFile, are_large
-from paramserver.models.files.progress import reading
 from paramserver.tabular.columns.column_roles import ColumnChoice
 from paramserver.tabular.readers import npy_folder
 from paramserver.tabular.readers.tables.pieces import Group, Piece, deal
@@ -24,6 +23,7 @@ from paramserver.tabular.source import Rows, SharedSource, Source
 from paramserver.wire.errors import DataError
 from paramserver.wire.job.file_names import is_url
 from paramserver.wire.logs import warn_once
+from paramserver.wire.progress import reading
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Progress in reading data. Readers report it, and workers and displays observe it."""
+"""The progress of a long pass over data or parameters. The pass reports it, and workers and displays observe it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import NamedTuple
 
-from paramserver.wire.job.reading import SHOWN_AFTER_S, describe_reading
+from paramserver.wire.job.reading import READING, SHOWN_AFTER_S, describe_reading
 
 _LINE_INTERVAL_S = 10.0
 
@@ -19,6 +19,8 @@ class ReadProgress(NamedTuple):
 
     done_bytes: int
     total_bytes: int
+    #: What the pass does, such as "fetching the parameters".
+    activity: str = READING
 
 
 Observer = Callable[[ReadProgress], None]
@@ -27,20 +29,20 @@ _observers: ContextVar[tuple[Observer, ...]] = ContextVar("observers of reading"
 
 
 @contextmanager
-def reading(total_bytes: int) -> Iterator[Callable[[int], None]]:
+def reading(total_bytes: int, activity: str = READING) -> Iterator[Callable[[int], None]]:
     """Announce that files of this size are being read. Call the result with the number of bytes read so far.
 
     Every call counts as progress, even with the same number, because one compressed piece may hold many blocks.
     """
 
     def report(done_bytes: int) -> None:
-        notify(ReadProgress(max(0, min(done_bytes, total_bytes - 1)), total_bytes))
+        notify(ReadProgress(max(0, min(done_bytes, total_bytes - 1)), total_bytes, activity))
 
     report(0)
     try:
         yield report
     finally:
-        notify(ReadProgress(total_bytes, total_bytes))
+        notify(ReadProgress(total_bytes, total_bytes, activity))
 
 
 def notify(progress: ReadProgress) -> None:

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from paramserver.models.files import cache_lock
-from paramserver.models.files.progress import ProgressLines, ReadProgress, observing, reading
+from paramserver.wire.progress import ProgressLines, ReadProgress, observing, reading
 
 
 @pytest.mark.parametrize(
