@@ -32,7 +32,7 @@ from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.transport.features import PROTOCOL
 from tests.support.processes.cluster import DEADLINE_S, Cluster, Control, until
 from tests.support.processes.raw_worker import RawWorker
-from tests.support.processes.servers import start_servers
+from tests.support.processes.servers import changed_server, start_servers
 from tests.support.security.members import connect, files, has_result, members, upload
 from tests.support.security.named_keys import add, using
 from tests.support.workloads.regression import data, job
@@ -40,16 +40,6 @@ from tests.support.workloads.regression import data, job
 pytestmark = pytest.mark.ci
 
 SMALL_QUOTA = "--state", "state", "--quota", "0.001"
-
-
-def changed_server(cluster: Cluster, change: str, *options: str) -> Control:
-    """Start a server after running the statement `change` in its process."""
-    address, code = f"127.0.0.1:{cluster.port()}", "runpy.run_module('paramserver.server', run_name='__main__')"
-    options += "--listen", address, "--address-file", "ready"
-    process = cluster.popen("-c", f"import runpy; {change}; {code}", *options)
-    until((cluster.folder / "ready").exists, "the server")
-    cluster.controls.append(Control(address, process))
-    return cluster.controls[-1]
 
 
 def with_coordinator(cluster: Cluster, follower: Control) -> list[Control]:

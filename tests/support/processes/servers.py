@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from tests.support.processes.cluster import Cluster, Control
+from tests.support.processes.cluster import Cluster, Control, until
 from tests.support.processes.forked import Process
 
 
@@ -84,3 +84,13 @@ def start_servers(cluster: Cluster, count: int) -> list[Control]:
     first = cluster.server("127.0.0.1:0", "--state", "state", *peers)
     first.when_open()
     return [first, *followers]
+
+
+def changed_server(cluster: Cluster, change: str, *options: str) -> Control:
+    """Start a server after running the statement `change` in its process."""
+    address, code = f"127.0.0.1:{cluster.port()}", "runpy.run_module('paramserver.server', run_name='__main__')"
+    options += "--listen", address, "--address-file", "ready"
+    process = cluster.popen("-c", f"import runpy; {change}; {code}", *options)
+    until((cluster.folder / "ready").exists, "the server")
+    cluster.controls.append(Control(address, process))
+    return cluster.controls[-1]
