@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows bench large-data proto clean
+.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows bench large-data large-model proto clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -113,6 +113,9 @@ bench: $(VENV)/.with-peers ## time the rounds and update the docs; NAME=network,
 
 large-data: $(READY) ## train on 4 GB from S3 in containers of 750 MB, and kill one; needs Docker and SeaweedFS; see OPTIONS=--help
 	$(BIN)/python -m benchmarks.large_data.containers $(OPTIONS)
+
+large-model: $(READY) ## train a table of 2 GB on servers of 1.5 GB, kill one, and add one; needs Docker; see OPTIONS=--help
+	$(BIN)/python -m benchmarks.large_data.model_containers $(OPTIONS)
 
 # The oldest supported protobuf generates the stubs, so that old and new runtimes both accept them.
 proto: ## generate the stubs from the .proto; needs Python 3.11 to 3.13

@@ -12,19 +12,26 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
+from unittest import mock
 
 import psutil
 
 from benchmarks.large_data.table import MB, size_mb
 from benchmarks.memory import family
+from paramserver import Client
+from paramserver.client.connection.status import Status
 
 SAMPLE_EVERY_S = 0.05
 #: Finding a process's children is slow, so it is done less often.
 LIST_CHILDREN_EVERY_S = 1.0
-DEADLINE_S = 900
+DEADLINE_S = 1800
+STATUS_TIMEOUT_S = 120
 
 #: The names of the figures for private memory, mapped files and shared memory, by their field in /proc/PID/status.
 MEMORY_FIELDS = {"RssAnon": "peak_mb", "RssFile": "mapped_mb", "RssShmem": "shared_mb"}
+
+#: The figures that only grow while a process runs.
+COUNTERS = ("cpu_s", "read_mb")
 
 Figures = dict[str, float]
 
@@ -63,6 +70,8 @@ class MeasuredProcess:
         self._family = [self.pid]
         self._listed_at = time.monotonic()
         self._peaks: Figures = defaultdict(float)
+        #: The counters at the last `reset`.
+        self._counted: Figures = {}
 
     def sample(self) -> Figures:
         """Return the current usage of the process and its descendants, and update the peaks."""
@@ -71,8 +80,14 @@ class MeasuredProcess:
             self._listed_at = time.monotonic()
         usage = read_usage(self._family)
         for name, value in usage.items():
-            self._peaks[name] = max(self._peaks[name], round(value, 2))
+            self._peaks[name] = max(self._peaks[name], round(value - self._counted.get(name, 0), 2))
         return usage
+
+    def reset(self) -> None:
+        """Forget the peaks, and count reads and processor time from now."""
+        usage = read_usage(self._family)
+        self._counted = {name: usage[name] for name in COUNTERS}
+        self._peaks.clear()
 
     def figures(self) -> Figures:
         """Return the peaks so far, and the size of the cache."""
@@ -108,63 +123,116 @@ class MeasuredCluster(AbstractContextManager["MeasuredCluster"]):
         self._folder = tempfile.TemporaryDirectory()
         #: Has the home folders, and is deleted with the cluster.
         self.root = Path(self._folder.name)
+        self.servers: list[MeasuredProcess] = []
         self.workers: list[MeasuredProcess] = []
         self._addresses: list[str] = []
+        self._client: Client | None = None
         #: The latest process of each name, even if it has ended.
         self._processes: dict[str, MeasuredProcess] = {}
         self._running: list[MeasuredProcess] = []
 
     def __exit__(self, *_: object) -> None:
+        self._disconnect()
         for process in self._running:
             process.kill()
         self._folder.cleanup()
 
     def serve(self, servers: int, workers: int) -> None:
         """Start servers and workers."""
-        # The coordinator starts last, because it needs the addresses of the others.
-        for number in reversed(range(servers)):
-            home = self.root / f"server{number}"
-            address_file = home / "address"
-            options = ["--state", home / "state", "--address-file", address_file, "--partition", f"{number}/{servers}"]
-            if number == 0 and servers > 1:
-                options += ["--peers", ",".join(self._addresses)]
-            self._start(home.name, "serve", "--listen", "127.0.0.1:0", *options)
-            self.wait_until(address_file.exists)
-            self._addresses.insert(0, address_file.read_text(encoding="utf-8").strip())
+        self._addresses = ["127.0.0.1:0"] * servers
+        self._start_servers()
         for number in range(workers):
             name = f"worker{number}"
             options = ["--server", ",".join(self._addresses), "--name", name, "--transport", "stream"]
             self.workers.append(self._start(name, "work", *options))
         self.wait_until(lambda: all(worker.log() for worker in self.workers))
 
-    def train(self, job: str, run: Path) -> None:
-        """Train the job file with the text `job`, in a process named `client`."""
+    def restart_servers(self) -> None:
+        """Kill all servers, start them with the same addresses and states, and wait until they are ready."""
+        self._disconnect()
+        for server in self.servers:
+            self._running.remove(server)
+            server.kill()
+        self._start_servers()
+        self.wait_until(lambda: all(partition.ready for partition in self.status().partitions))
+
+    @property
+    def address(self) -> str:
+        """The address of the coordinator."""
+        return self._addresses[0]
+
+    def status(self) -> Status:
+        """Return the status of the current job."""
+        with mock.patch.dict(os.environ, PARAMSERVER_KEY_FILE=str(self.root / "key")):
+            os.environ.pop("PARAMSERVER_KEY", None)
+            if self._client is None:
+                self._client = Client(self.address, timeout_s=STATUS_TIMEOUT_S)
+            return self._client.status()
+
+    def start_training(self, job: str, run: Path) -> MeasuredProcess:
+        """Start to train the job file with the text `job`, in a process named `client`."""
         (self._base / "job.toml").write_text(job, encoding="utf-8")
-        options = ["--server", self._addresses[0], "--servers", len(self._addresses), "--run", run]
-        self.run("client", "train", "job.toml", *options)
+        options = ["--server", self.address, "--servers", len(self._addresses), "--run", run]
+        return self._start("client", "train", "job.toml", *options)
+
+    def train(self, job: str, run: Path) -> None:
+        """Like `start_training`, but wait for the end."""
+        self.finish(self.start_training(job, run))
 
     def run(self, name: str, *words: object) -> None:
         """Run a command to its end. Raise `RuntimeError` if it fails."""
-        process = self._start(name, *words)
+        self.finish(self._start(name, *words))
+
+    def finish(self, process: MeasuredProcess) -> None:
+        """Wait for the end of a process. Raise `RuntimeError` if it fails."""
         self.wait_until(process.has_ended)
         self._sample()
         self._running.remove(process)
         if status := process.kill():
-            raise RuntimeError(f"{name} has ended with status {status}:\n{process.log()[-3000:]}")
+            raise RuntimeError(f"{process.home.name} has ended with status {status}:\n{process.log()[-3000:]}")
+
+    def reset(self) -> None:
+        """Begin a new measurement: forget the processes that have ended, and the figures of the others."""
+        self._processes = {process.home.name: process for process in self._running}
+        for process in self._running:
+            process.reset()
 
     def figures(self) -> dict[str, Figures]:
         """Return the figures of each process, by its name."""
         return {name: self._processes[name].figures() for name in sorted(self._processes)}
 
-    def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Sample the processes until a condition holds. Raise `TimeoutError` after `DEADLINE_S`."""
-        deadline = time.monotonic() + DEADLINE_S
+    def wait_until(self, condition: Callable[[], bool], timeout_s: float = DEADLINE_S) -> None:
+        """Sample the processes until a condition holds. Raise `TimeoutError`, or `RuntimeError` if a server ends."""
+        deadline = time.monotonic() + timeout_s
         while not condition():
             if time.monotonic() > deadline:
                 logs = "\n".join(f"{process.home.name}: {process.log()[-300:]}" for process in self._running)
-                raise TimeoutError(f"still waiting after {DEADLINE_S} s:\n{logs}")
+                raise TimeoutError(f"still waiting after {timeout_s} s:\n{logs}")
+            for server in self.servers:
+                if server.has_ended():
+                    raise RuntimeError(f"{server.home.name} has ended:\n{server.log()[-3000:]}")
             time.sleep(SAMPLE_EVERY_S)
             self._sample()
+
+    def _start_servers(self) -> None:
+        count = len(self._addresses)
+        self.servers = []
+        # The coordinator starts last, because it needs the addresses of the others.
+        for number in reversed(range(count)):
+            home = self.root / f"server{number}"
+            address_file = home / "address"
+            address_file.unlink(missing_ok=True)
+            options = ["--state", home / "state", "--address-file", address_file, "--partition", f"{number}/{count}"]
+            if number == 0 and count > 1:
+                options += ["--peers", ",".join(self._addresses[1:])]
+            self.servers.insert(0, self._start(home.name, "serve", "--listen", self._addresses[number], *options))
+            self.wait_until(address_file.exists)
+            self._addresses[number] = address_file.read_text(encoding="utf-8").strip()
+
+    def _disconnect(self) -> None:
+        if self._client is not None:
+            self._client.close()
+            self._client = None
 
     def _sample(self) -> None:
         total_mb = sum(process.sample()["peak_mb"] for process in self._running)

@@ -1,31 +1,18 @@
-"""Runs the project's Compose file with memory limits and an S3 server, and reads the counters of its containers."""
+"""Runs the project's Compose file with memory limits, and reads the counters of its containers."""
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import secrets
 import subprocess
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from benchmarks.large_data.table import MB
-from benchmarks.page import ROOT
-
-FILES = ("docker-compose.yml", "examples/s3/compose.yml", "benchmarks/large_data/compose.yml")
-BUCKET = "tables"
-
-UPLOAD = f"""
-import os
-from pyarrow import fs
-
-endpoint = os.environ["AWS_ENDPOINT_URL"]
-store = fs.S3FileSystem(endpoint_override=endpoint, allow_bucket_creation=True, request_timeout=60)
-store.create_dir("{BUCKET}")
-fs.copy_files("/data", "{BUCKET}", destination_filesystem=store, use_threads=False)
-"""
+from benchmarks.page import ROOT, table
 
 SAMPLE_EVERY_S = 0.5
 #: Prints a container's counters until it ends. The first `grep` is for cgroup v2, and the second for v1.
@@ -70,34 +57,28 @@ class Compose(AbstractContextManager["Compose"]):
     """A Compose project with a name of its own. Its containers, volumes and image are removed at the end.
 
     Args:
-        folder: gets the subfolders `data` for the bucket's files, `job` for `job.toml`, and `runs`.
-        weed: the SeaweedFS executable. It is linked statically, so it runs in the project's image.
-        memory_mb: the limit for each worker, the server and the client.
+        folder: gets the subfolder `job` for job files.
+        files: the Compose files, relative to the repository.
+        memory_mb: the value of the files' memory limit.
+        variables: further variables for these files.
     """
 
-    def __init__(self, folder: Path, weed: Path, memory_mb: int) -> None:
+    def __init__(self, folder: Path, files: Sequence[str], memory_mb: int, variables: Mapping[str, str]) -> None:
         self.folder = folder
-        for name in ("data", "job", "runs"):
-            (folder / name).mkdir()
-        self._name = f"paramserver-benchmark-{secrets.token_hex(4)}"
+        (folder / "job").mkdir()
+        self.name = f"paramserver-benchmark-{secrets.token_hex(4)}"
         self._started: list[subprocess.Popen[bytes]] = []
-        self._variables = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
-        self._variables |= {
-            "COMPOSE_PROJECT_NAME": self._name,
-            "COMPOSE_FILE": os.pathsep.join(FILES),
+        #: The environment of Docker commands.
+        self.variables = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+        self.variables |= {
+            "COMPOSE_PROJECT_NAME": self.name,
+            "COMPOSE_FILE": os.pathsep.join(files),
             # Ignore the user's .env file.
             "COMPOSE_ENV_FILES": os.devnull,
-            "EXTRAS": "sklearn",
             "FOLDER": str(folder / "job"),
             "JOB": "job.toml",
-            "SCRATCH": str(folder),
-            "WEED": str(weed),
             "MEMORY_BYTES": str(memory_mb * MB),
-            "DATA_URL": f"s3://{BUCKET}",
-            "AWS_ENDPOINT_URL": "http://s3:8333",
-            "AWS_DEFAULT_REGION": "us-east-1",
-            "AWS_ACCESS_KEY_ID": secrets.token_hex(8),
-            "AWS_SECRET_ACCESS_KEY": secrets.token_hex(16),
+            **variables,
         }
 
     def __exit__(self, *_: object) -> None:
@@ -105,13 +86,13 @@ class Compose(AbstractContextManager["Compose"]):
             process.kill()
             process.wait()
         self.docker("compose down --volumes --remove-orphans --timeout 0")
-        self.docker("image rm --force", self._name)
+        self.docker("image rm --force", self.name)
 
     def docker(self, words: str, *arguments: str) -> str:
         """Run a Docker command and return its output. Raise `RuntimeError` if it fails."""
         command = ["docker", *words.split(), *arguments]
         result = subprocess.run(
-            command, cwd=ROOT, env=self._variables, input="", capture_output=True, encoding="utf-8", check=False
+            command, cwd=ROOT, env=self.variables, input="", capture_output=True, encoding="utf-8", check=False
         )
         if result.returncode:
             raise RuntimeError(f"`docker {words}` has failed:\n{result.stdout[-3000:]}{result.stderr[-3000:]}")
@@ -121,25 +102,16 @@ class Compose(AbstractContextManager["Compose"]):
         """Start a Docker command that writes to the file `output`, or else to the terminal."""
         command = ["docker", *words.split(), *arguments]
         file = output.open("wb") if output else None
-        process = subprocess.Popen(command, cwd=ROOT, env=self._variables, stdin=subprocess.DEVNULL, stdout=file)
+        process = subprocess.Popen(command, cwd=ROOT, env=self.variables, stdin=subprocess.DEVNULL, stdout=file)
         if file:
             file.close()
         self._started.append(process)
         return process
 
-    def fill_bucket(self) -> None:
-        """Start the S3 server, and upload the folder `data`."""
-        self.docker("compose up --detach --wait s3")
-        self.docker("compose exec -T s3 python -c", UPLOAD)
-
-    def can_allocate(self, megabytes: float) -> bool:
-        """Return whether a process in a worker's container survives filling this much memory."""
+    def can_allocate(self, service: str, megabytes: float) -> bool:
+        """Return whether a process in a service's container survives filling this much memory."""
         program = f"b'x' * {int(megabytes * MB)}"
-        return self.start("compose --progress quiet run --rm -T --no-deps worker python -c", program).wait() == 0
-
-    def status(self) -> Any:
-        """Return the server's status."""
-        return json.loads(self.docker("compose exec -T server paramserver status --json"))
+        return self.start(f"compose --progress quiet run --rm -T --no-deps {service} python -c", program).wait() == 0
 
     def watch(self, container: str) -> None:
         """Record the counters of a container until it ends."""
@@ -152,8 +124,26 @@ class Compose(AbstractContextManager["Compose"]):
         """Return what a watched container has used so far."""
         return parse_usage((self.folder / container).read_text(encoding="utf-8"))
 
-    def reset(self) -> None:
-        """Remove the workers with their caches, and the server with its state. The bucket stays."""
-        self.docker("compose kill server worker")
-        self.docker("compose rm --stop --force --volumes server worker worker-key")
-        self.docker("volume rm", f"{self._name}_state")
+
+def check_limit(compose: Compose, service: str, memory_mb: int) -> None:
+    """Exit unless a service's container allows less memory than its limit, and refuses more."""
+    below_mb = 0.9 * memory_mb
+    above_mb = 1.02 * memory_mb
+    if not compose.can_allocate(service, below_mb):
+        raise SystemExit(f"FAIL: a {service} cannot use {below_mb:.0f} MB, although its limit is {memory_mb} MB")
+    if compose.can_allocate(service, above_mb):
+        raise SystemExit(
+            f"FAIL: Docker does not enforce the limit of {memory_mb} MB: see the warnings of `docker info`"
+        )
+    print(f"The limit is enforced: a {service} can fill {below_mb:.0f} MB, but not {above_mb:.0f} MB.", flush=True)
+
+
+def print_usages(usages: Mapping[str, Usage]) -> None:
+    """Print a table with a row for each container."""
+    rows = []
+    for name, usage in usages.items():
+        sizes = (usage.private_bytes, usage.peak_bytes, usage.disk_read_bytes)
+        cells = ["unknown" if size is None else f"{size / MB:,.0f}" for size in sizes]
+        rows.append([name, *cells, str(usage.oom_kills)])
+    head = ["container", "peak private MB", "with cached files", "MB read from disk", "out-of-memory kills"]
+    print("\n".join(table(head, rows)), flush=True)

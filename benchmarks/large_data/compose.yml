@@ -1,4 +1,4 @@
-# Adds memory limits and an S3 server to docker-compose.yml and examples/s3/compose.yml. compose.py sets the variables.
+# Adds memory limits and an S3 server to docker-compose.yml and examples/s3/compose.yml. containers.py sets the variables.
 
 x-image: &image
   image: ${COMPOSE_PROJECT_NAME}

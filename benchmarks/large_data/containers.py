@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import secrets
 import shutil
 import signal
 import sys
@@ -23,9 +24,22 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
 
 import paramserver as ps
-from benchmarks.large_data.compose import BUCKET, SAMPLE_EVERY_S, Compose, Usage
-from benchmarks.large_data.table import MB, MINI_BATCHES, table_job, write_table
-from benchmarks.page import environment, table
+from benchmarks.large_data.compose import SAMPLE_EVERY_S, Compose, Usage, check_limit, print_usages
+from benchmarks.large_data.table import MINI_BATCHES, table_job, write_table
+from benchmarks.page import environment
+
+FILES = ("docker-compose.yml", "examples/s3/compose.yml", "benchmarks/large_data/compose.yml")
+BUCKET = "tables"
+
+UPLOAD = f"""
+import os
+from pyarrow import fs
+
+endpoint = os.environ["AWS_ENDPOINT_URL"]
+store = fs.S3FileSystem(endpoint_override=endpoint, allow_bucket_creation=True, request_timeout=60)
+store.create_dir("{BUCKET}")
+fs.copy_files("/data", "{BUCKET}", destination_filesystem=store, use_threads=False)
+"""
 
 WORKERS = 4
 #: The size of the validation data, relative to the training data. By default, it exceeds a worker's memory too.
@@ -52,11 +66,43 @@ class Run(NamedTuple):
     workers: list[Usage]
 
 
+def s3_variables(folder: Path, weed: Path) -> dict[str, str]:
+    """Return the variables for `FILES`. `weed` is linked statically, so it runs in the project's image."""
+    return {
+        "EXTRAS": "sklearn",
+        "SCRATCH": str(folder),
+        "WEED": str(weed.resolve()),
+        "DATA_URL": f"s3://{BUCKET}",
+        "AWS_ENDPOINT_URL": "http://s3:8333",
+        "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_ACCESS_KEY_ID": secrets.token_hex(8),
+        "AWS_SECRET_ACCESS_KEY": secrets.token_hex(16),
+    }
+
+
+def fill_bucket(compose: Compose) -> None:
+    """Start the S3 server, and upload the folder `data`."""
+    compose.docker("compose up --detach --wait s3")
+    compose.docker("compose exec -T s3 python -c", UPLOAD)
+
+
+def server_status(compose: Compose) -> Any:
+    """Return the server's status."""
+    return json.loads(compose.docker("compose exec -T server paramserver status --json"))
+
+
+def reset(compose: Compose) -> None:
+    """Remove the workers with their caches, and the server with its state. The bucket stays."""
+    compose.docker("compose kill server worker")
+    compose.docker("compose rm --stop --force --volumes server worker worker-key")
+    compose.docker("volume rm", f"{compose.name}_state")
+
+
 def start_workers(compose: Compose) -> list[str]:
     """Start the server and the workers. Return the workers' containers when all have joined."""
     compose.docker(f"compose up --detach --scale worker={WORKERS} server worker")
     deadline = time.monotonic() + JOIN_TIMEOUT_S
-    while len(compose.status()["workers"]) < WORKERS:
+    while len(server_status(compose)["workers"]) < WORKERS:
         if time.monotonic() > deadline:
             raise TimeoutError(f"not all workers have joined:\n{compose.docker('compose logs worker')}")
     return compose.docker("compose ps --quiet worker").split()
@@ -80,13 +126,13 @@ def train(compose: Compose, name: str, kills_worker: bool) -> Run:
     seconds = time.monotonic() - began
     time.sleep(2 * SAMPLE_EVERY_S)
     usages = [compose.usage(worker) for worker in workers]
-    print_usages(usages)
+    print_usages({f"worker{number}": usage for number, usage in enumerate(usages)})
     if exit_status:
         logs = compose.docker("compose logs --tail 30 server worker")
         raise SystemExit(f"{logs}\nFAIL: the client has ended with status {exit_status}")
     result = json.loads((folder / "result.json").read_bytes())
-    run = Run(folder, result, compose.status(), seconds, usages)
-    compose.reset()
+    run = Run(folder, result, server_status(compose), seconds, usages)
+    reset(compose)
     return run
 
 
@@ -94,17 +140,6 @@ def has_steps(run: Path) -> bool:
     """Return whether the history in a run directory has begun."""
     history = run / "history.jsonl"
     return history.exists() and history.stat().st_size > 0
-
-
-def print_usages(usages: list[Usage]) -> None:
-    """Print a table with a row for each worker."""
-    rows = []
-    for number, usage in enumerate(usages):
-        sizes = (usage.private_bytes, usage.peak_bytes, usage.disk_read_bytes)
-        cells = ["unknown" if size is None else f"{size / MB:,.0f}" for size in sizes]
-        rows.append([str(number), *cells, str(usage.oom_kills)])
-    head = ["worker", "peak private MB", "with cached files", "MB read from disk", "out-of-memory kills"]
-    print("\n".join(table(head, rows)), flush=True)
 
 
 def check_runs(undisturbed: Run, killed: Run) -> list[str]:
@@ -155,19 +190,6 @@ def check_score(run: Run, data: Path) -> list[str]:
     return failures
 
 
-def check_limit(compose: Compose, memory_mb: int) -> None:
-    """Exit unless a worker's container allows less memory than its limit, and refuses more."""
-    below_mb = 0.9 * memory_mb
-    above_mb = 1.02 * memory_mb
-    if not compose.can_allocate(below_mb):
-        raise SystemExit(f"FAIL: a container cannot use {below_mb:.0f} MB, although its limit is {memory_mb} MB")
-    if compose.can_allocate(above_mb):
-        raise SystemExit(
-            f"FAIL: Docker does not enforce the limit of {memory_mb} MB: see the warnings of `docker info`"
-        )
-    print(f"The limit is enforced: a process can fill {below_mb:.0f} MB, but not {above_mb:.0f} MB.", flush=True)
-
-
 def main() -> int:
     """Run the measurements and print them."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -188,16 +210,20 @@ def main() -> int:
     if options.mini_batches:
         job += MINI_BATCHES
 
-    with tempfile.TemporaryDirectory() as name, Compose(Path(name), Path(weed).resolve(), options.memory_mb) as compose:
+    with (
+        tempfile.TemporaryDirectory() as name,
+        Compose(Path(name), FILES, options.memory_mb, s3_variables(Path(name), Path(weed))) as compose,
+    ):
+        (compose.folder / "runs").mkdir()
         (compose.folder / "job/job.toml").write_text(job, encoding="utf-8")
         print("Building the image.", flush=True)
         compose.docker("compose build server")
-        check_limit(compose, options.memory_mb)
+        check_limit(compose, "worker", options.memory_mb)
         print("Writing and uploading the data.", flush=True)
         data = compose.folder / "data"
         write_table(data / "train", options.data_mb, seed=0, by_day=True)
         write_table(data / "validation", VALIDATION_SHARE * options.data_mb, seed=1, by_day=True)
-        compose.fill_bucket()
+        fill_bucket(compose)
         undisturbed = train(compose, "undisturbed", kills_worker=False)
         killed = train(compose, "killed", kills_worker=True)
         failures = check_runs(undisturbed, killed) + check_score(killed, data)
