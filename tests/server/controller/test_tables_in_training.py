@@ -38,7 +38,7 @@ def tables(training: Training) -> dict[str, dict[int, list[float]]]:
     assert training.controller.store.tables is not None
     found = {}
     for name, contents in training.controller.store.tables.contents().items():
-        keys, rows, _ = contents.in_order()
+        keys, rows, _ = contents.as_rows().in_order()
         found[name] = dict(zip(keys.tolist(), rows.tolist(), strict=True))
     return found
 
@@ -295,7 +295,7 @@ def test_rows_are_returned_as_requested_and_updated_by_the_push() -> None:
     assert hand.controller.engine.version == 1
     assert hand.controller.store.tables is not None
     (contents,) = hand.controller.store.tables.contents().values()
-    np.testing.assert_allclose(contents.in_order()[1], first - 0.5 * np.array([[1, 2], [3, 4]]))
+    np.testing.assert_allclose(contents.as_rows().in_order()[1], first - 0.5 * np.array([[1, 2], [3, 4]]))
     assert hand.rejected == {}
 
 
@@ -361,7 +361,7 @@ def test_training_begins_once_all_initial_rows_have_arrived() -> None:
     assert hand.controller.engine.phase == "train"
     assert hand.controller.store.tables is not None
     (contents,) = hand.controller.store.tables.contents().values()
-    assert [part.tolist() for part in contents.in_order()[:2]] == [[-3, 8, 9], [[1, 2], [3, 4], [5, 6]]]
+    assert [part.tolist() for part in contents.as_rows().in_order()[:2]] == [[-3, 8, 9], [[1, 2], [3, 4], [5, 6]]]
     unknown = np.array([7])
     assert (
         hand.controller.store.tables.rows_of(0, unknown) == initial_rows(0, "w", Table(2, 0.5), unknown, np.float64)

@@ -209,7 +209,7 @@ def train(use: str, options: dict[str, Any], data: dict[str, Any], **sections: A
     assert training.controller.statistics.stats is not None
     theta = training.theta
     for name, contents in training.controller.store.tables.contents().items():
-        theta |= dict(zip(tensor_names(name), contents.in_order()[:2], strict=True))
+        theta |= dict(zip(tensor_names(name), contents.as_rows().in_order()[:2], strict=True))
     return held_out_scores(job, theta, Encoding(job.data, training.controller.statistics.stats)), theta
 
 
