@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
+from paramserver.models.batches import Batch
 from paramserver.models.embeddings import keys_of
-from paramserver.models.framework_model import reads_examples
-from paramserver.models.model import Model, evaluate
+from paramserver.models.framework_model import PreparedBatch, blocks_of, reads_examples
+from paramserver.models.model import Model, call, evaluate, has_custom_scores
 from paramserver.models.score_total import ScoreTotal
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ModelError
@@ -17,6 +19,9 @@ from paramserver.wire.statistics.score_sums import INEXACT_AUC_WARNING, TOLERATE
 from paramserver.wire.tensors.embeddings import Keys, Table
 from paramserver.wire.tensors.layout import Array
 from paramserver.worker.data.job_data import JobData
+
+#: Maximum number of examples for which a PyTorch model pulls embedding rows at once.
+_EXAMPLES_PER_PULL = 1024
 
 
 class RowRequest(NamedTuple):
@@ -36,9 +41,13 @@ class ScoringPass:
         self._key = key
         self._total = ScoreTotal()
         self._blocks = iter(data.held_out(key, shard))
+        if tables and reads_examples(model) and not has_custom_scores(model):
+            self._blocks = _small_blocks(self._blocks)
         #: The number of the block that is scored next.
         self.block = 0
         self._batch = next(self._blocks, None)
+        #: That block as a PyTorch model has read it, while its rows are pulled.
+        self._prepared: PreparedBatch | None = None
 
     def advance(self, theta: dict[str, Array], has_rows: bool) -> RowRequest | pb.Scores:
         """Score as many blocks as possible. With `has_rows`, θ includes the rows of the last request.
@@ -49,19 +58,27 @@ class ScoringPass:
         model = self._model
         theta = self._data.held_out_source(self._key).parameters_to_score(theta)
         while self._batch is not None:
-            if self._tables and not has_rows:
-                keys = model.all_keys() if reads_examples(model) else keys_of(model, self._tables, self._batch)
-                return RowRequest(self.block, keys)
             try:
-                loss, scores = evaluate(model, theta, self._batch)
+                if self._tables and not has_rows:
+                    return RowRequest(self.block, self._keys(theta, self._batch))
+                if self._prepared is None:
+                    loss, scores = evaluate(model, theta, self._batch)
+                else:
+                    loss, scores = call(model, "evaluate_prepared", theta, self._prepared)
             except ModelError as error:
                 raise type(error)(f"{self._key} data: {error}") from error
             self._total.add(loss, scores, self._batch)
             self.block += 1
             self._batch = next(self._blocks, None)
-            # A PyTorch model gets its whole tables, which serve all blocks.
-            has_rows = reads_examples(model)
+            has_rows = False
         return self._message()
+
+    def _keys(self, theta: dict[str, Array], batch: Batch) -> dict[str, Keys]:
+        if not reads_examples(self._model):
+            return keys_of(self._model, self._tables, batch)
+        prepared: PreparedBatch = call(self._model, "prepare_evaluation", theta, batch)
+        self._prepared = prepared
+        return prepared.keys
 
     def _message(self) -> pb.Scores:
         if self._data.job.data.sites or self._data.divides_validation:
@@ -71,3 +88,12 @@ class ScoringPass:
             warnings.warn(INEXACT_AUC_WARNING, stacklevel=1)
         loss, scores = self._total.result()
         return pb.Scores(loss=loss, metrics=[pb.Metric(name=name, value=value) for name, value in scores.items()])
+
+
+def _small_blocks(batches: Iterable[Batch]) -> Iterator[Batch]:
+    """Divide batches into blocks of at most `_EXAMPLES_PER_PULL` examples, each with its own random numbers."""
+    for batch in batches:
+        # A batch with weights cannot be divided. It comes from a table, whose blocks are bounded already.
+        blocks = blocks_of(batch, _EXAMPLES_PER_PULL) if batch.row_weights is None else [batch]
+        for number, block in enumerate(blocks):
+            yield replace(block, place=(*block.place, number))

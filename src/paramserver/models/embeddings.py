@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -71,27 +73,53 @@ def with_tables_apart(tables: Mapping[str, Table], initial: Params) -> Params:
     return dense
 
 
+@dataclass(frozen=True, eq=False)
+class StoredTable:
+    """A table of a trained model. Its arrays may be views of a file that is larger than the memory."""
+
+    name: str
+    table: Table
+    #: The seed of the job, which determines the initial rows.
+    seed: int
+    #: Ascending, shape (n,).
+    keys: Keys
+    #: Shape (n, dim), followed by any `memory` columns.
+    rows: Array
+
+    def __getitem__(self, keys: Keys) -> Array:
+        """Return the rows of keys of any shape, and read no others. A key that is not stored gets its initial row."""
+        flat = keys.ravel()
+        dim = self.table.dim
+        row_indices = np.searchsorted(self.keys, flat)
+        row_indices[row_indices == self.keys.size] = 0
+        known = self.keys[row_indices] == flat if self.keys.size else np.zeros(flat.size, bool)
+        values = np.empty((flat.size, dim), self.rows.dtype)
+        values[~known] = initial_rows(self.seed, self.name, self.table, flat[~known], self.rows.dtype)
+        values[known] = self.rows[row_indices[known], :dim]
+        return values.reshape(*keys.shape, dim)
+
+
+def with_stored_tables(tables: Mapping[str, Table], theta: Mapping[str, Array], seed: int) -> dict[str, Any]:
+    """Return θ with a `StoredTable` in place of the tensors of each table; see `tensor_names`.
+
+    A table that is one whole tensor in θ stays as it is, since it can be indexed in the same way.
+    """
+    params: dict[str, Any] = dict(theta)
+    for name, table in tables.items():
+        if name not in params:
+            keys, rows = (params.pop(tensor) for tensor in tensor_names(name))
+            params.pop(versions_name(name), None)
+            params[name] = StoredTable(name, table, seed, keys, rows)
+    return params
+
+
 def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int) -> Params:
     """Return the parameters to pass to `predict` and `loss_and_grad` for a batch, from a θ with whole tables.
 
-    In θ a table is two tensors, see `tensor_names`. A key that is not in the table gets its initial row.
+    A PyTorch model gets the tables themselves, and reads rows as it needs them; see `with_stored_tables`.
     """
-    if reads_examples(model):
-        return model.whole_tables(theta)
     tables = declared_tables(model)
-    params = dict(theta)
-    if not tables:
-        return params
-    for name, keys in keys_of(model, tables, batch).items():
-        stored_keys, rows = (params.pop(tensor) for tensor in tensor_names(name))
-        params.pop(versions_name(name), None)
-        flat = keys.ravel()
-        row_indices = np.searchsorted(stored_keys, flat)
-        row_indices[row_indices == stored_keys.size] = 0
-        known = stored_keys[row_indices] == flat if stored_keys.size else np.zeros(flat.size, bool)
-        values = np.empty((flat.size, tables[name].dim), rows.dtype)
-        values[~known] = initial_rows(seed, name, tables[name], flat[~known], rows.dtype)
-        # Leave out the `memory` columns, if any.
-        values[known] = rows[row_indices[known], : tables[name].dim]
-        params[name] = values.reshape(*keys.shape, tables[name].dim)
+    params = with_stored_tables(tables, theta, seed)
+    if tables and not reads_examples(model):
+        params |= {name: params[name][keys] for name, keys in keys_of(model, tables, batch).items()}
     return params

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
@@ -26,6 +25,16 @@ class Sample(NamedTuple):
     values: NDArray[Any]
 
 
+class PreparedBatch(NamedTuple):
+    """A batch whose examples have been read. Reading them again might give others, which need other rows."""
+
+    batch: Batch
+    #: The inputs and the target of each part of the batch, in the form of the framework.
+    parts: list[tuple[Any, Any]]
+    #: The rows that the batch looks up, sorted and distinct, by embedding table.
+    keys: dict[str, Keys]
+
+
 def sample_inputs() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Return two matrices of shapes (64, 300) and (300, 10), which have the same bits on every machine."""
     values = np.arange(300 * 74, dtype=np.int64) ** 2 * 2654435761 % 1_000_003 / 1_000_003 - 0.5
@@ -37,7 +46,7 @@ class FrameworkModel(ABC):
 
     @abstractmethod
     def init(self, rng: np.random.Generator, batch: Batch) -> dict[str, NDArray[Any]]:
-        """Return copies of the current parameters."""
+        """Return copies of the current parameters. The rows of an embedding table may be a read-only view."""
 
     @abstractmethod
     def loss_and_grad(self, params: dict[str, NDArray[Any]], batch: Batch) -> tuple[float, dict[str, NDArray[Any]]]:
@@ -82,13 +91,13 @@ class FrameworkModel(ABC):
         """Return the stacked gradients of batches of one example; None if they must be computed one by one."""
         return None
 
-    def all_keys(self) -> dict[str, Keys]:
-        """Return the keys of all rows that `evaluate` and `predict` need, by embedding table."""
-        return {}
+    def prepare_evaluation(self, params: dict[str, NDArray[Any]], batch: Batch) -> PreparedBatch:
+        """Read a batch, and find the embedding rows that its evaluation needs. Only models with tables have this."""
+        raise NotImplementedError
 
-    def whole_tables(self, theta: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-        """Return the parameters for `evaluate` and `predict`, in which a table is a tensor like any other."""
-        return dict(theta)
+    def evaluate_prepared(self, params: dict[str, NDArray[Any]], prepared: PreparedBatch) -> tuple[float, Scores]:
+        """Return what `evaluate` returns. For each table, `params` has only the rows of `prepared.keys`."""
+        raise NotImplementedError
 
     def whole_theta(self, theta: dict[str, NDArray[Any]], steps: int) -> dict[str, NDArray[Any]]:  # noqa: ARG002
         """Return the parameters after these steps, together with those that were not trained."""
@@ -100,11 +109,9 @@ def reads_examples(model: object) -> TypeGuard[FrameworkModel]:
     return isinstance(model, FrameworkModel)
 
 
-def blocks_of(batch: Batch) -> list[Batch]:
-    """Return the examples of a batch in parts of at most `EVALUATION_BLOCK_ROWS`."""
-    return [
-        batch.part(slice(start, start + EVALUATION_BLOCK_ROWS)) for start in range(0, batch.n, EVALUATION_BLOCK_ROWS)
-    ]
+def blocks_of(batch: Batch, rows: int = EVALUATION_BLOCK_ROWS) -> list[Batch]:
+    """Return the examples of a batch in parts of at most `rows`."""
+    return [batch.part(slice(start, start + rows)) for start in range(0, batch.n, rows)]
 
 
 def scores_of(target: NDArray[Any], predicted: NDArray[Any], probabilities: NDArray[Any] | None) -> Scores:

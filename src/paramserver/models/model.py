@@ -111,7 +111,9 @@ def initial_parameters(model: Model, rng: np.random.Generator, batch: Batch) -> 
         ModelError: if `init` fails or returns anything but finite real arrays by name.
     """
     params = call(model, "init", rng, batch)
-    if not isinstance(params, dict) or not params:
+    # A PyTorch module may consist of embedding tables that start empty.
+    may_be_empty = reads_examples(model) and hasattr(model, "tables")
+    if not isinstance(params, dict) or not (params or may_be_empty):
         raise ModelError(f"init returned {describe(params)}; a dict of at least one array is expected")
     params = {name: as_numpy(value) for name, value in params.items()}
     for name, value in params.items():

@@ -119,16 +119,16 @@ class WarmStart(NamedTuple):
         trained_by = (job, encoding) if self.job is None or self.encoding is None else (self.job, self.encoding)
         if has_linear_shapes(start, trained_by[1]):
             start = to_training_units(*trained_by, start)
+        declared = declared_tables(model, learns=True)
+        # A PyTorch module has its tables among its initial parameters, except those on the meta device.
+        tables = {name: table for name, table in declared.items() if name not in initial}
+        table_tensors = {tensor for table in tables for tensor in tensor_names(table)}
         if reads_examples(model):
-            # Drop the tensors of layers that are not trained.
-            start = {name: values for name, values in start.items() if name in initial}
+            start = _for_module(start, initial, tables)
         if job.task.use in BUILT_IN and encoding.features > trained_by[1].features:
             start = _with_new_features(start, initial)
-        # PyTorch modules have whole tables among their initial parameters.
-        tables = {name: table for name, table in declared_tables(model, learns=True).items() if name not in initial}
-        table_tensors = {tensor for table in tables for tensor in tensor_names(table)}
         theta = {
-            name: start[name].astype(values.dtype, order="C")
+            name: start[name] if name in declared else start[name].astype(values.dtype, order="C")
             for name, values in initial.items()
             if name in start and start[name].shape == values.shape
         }
@@ -232,6 +232,16 @@ def _coerce_shape(values: Array, shape: tuple[int, ...]) -> Array:
     if not values.ndim:
         return np.full(shape, values)
     return values.reshape(shape) if values.squeeze().shape == tuple(size for size in shape if size != 1) else values
+
+
+def _for_module(start: Mapping[str, Array], initial: Params, tables: Mapping[str, Table]) -> Mapping[str, Array]:
+    """Return the tensors that a module trains. If a whole weight is given for one of `tables`, it fills that table."""
+    needed = {*initial, *map(versions_name, tables), *(tensor for name in tables for tensor in tensor_names(name))}
+    kept = {name: values for name, values in start.items() if name in needed}
+    for name in start.keys() & tables.keys():
+        keys, rows = tensor_names(name)
+        kept |= {keys: np.arange(len(np.atleast_1d(start[name]))), rows: start[name]}
+    return kept
 
 
 def _with_new_features(start: Mapping[str, Array], initial: Params) -> Mapping[str, Array]:

@@ -14,12 +14,14 @@ from paramserver.tabular.saved_model import read_saved
 from paramserver.torch.model.arguments import (
     check_examples,
     check_module,
-    copy_untrained,
     trainable,
     use_batch_size_of,
+    with_untrained,
 )
+from paramserver.torch.model.embeddings.weights import has_meta_weights
 from paramserver.torch.model.examples import examples_of
-from paramserver.torch.model.module import TorchModule, set_state
+from paramserver.torch.model.module import TorchModule
+from paramserver.torch.model.state import set_state
 from paramserver.training.results.result import Result
 from paramserver.training.results.trained_model import load as load_trained
 from paramserver.training.settings.framework_names import with_canonical_names
@@ -36,6 +38,8 @@ def train_module(
 ) -> Result:
     """Call `train` with a module as its model, and give the module the trained parameters.
 
+    A module with weights on the meta device stays unchanged, because it could hold only a part of them.
+
     Raises:
         RequestError: if the module, the data or a setting cannot be used with the optimizer on the server.
     """
@@ -49,9 +53,6 @@ def train_module(
     settings = _with_optimizer_name(with_canonical_names(settings))
     if any(parameter.dtype == torch.float64 for parameter in module.parameters()):
         settings.setdefault("dtype", "float64")
-    if (start := settings.get("start")) is not None:
-        earlier = read_saved(Path(start)) if isinstance(start, str | Path) else start
-        copy_untrained(module, earlier if isinstance(earlier, Mapping) else getattr(earlier, "theta", {}))
     check_separate(settings.get("privacy"), data, validation=validation, test=test)
     model = TorchModule(module, loss, device or "", bool(amp), metrics)
     refuse_shards(data)
@@ -68,17 +69,24 @@ def train_module(
     if isinstance(data, DataLoader):
         use_batch_size_of(data, settings)
     threads = torch.get_num_threads()
-    try:
-        result = train(model, examples, **others, **settings)
-    finally:
-        # Restore the thread count, which in-process training sets to 1.
-        torch.set_num_threads(threads)
-        model.release()
-    if result.theta:
-        set_state(module, result.theta)
-    private.record(trainable(module))
-    model.keep_copy()
+    with with_untrained(module, _earlier_theta(settings.get("start"))):
+        try:
+            result = train(model, examples, **others, **settings)
+        finally:
+            # Restore the thread count, which in-process training sets to 1.
+            torch.set_num_threads(threads)
+            model.release()
+        if result.theta and not has_meta_weights(module):
+            set_state(module, result.theta)
+        private.record(trainable(module))
+        model.keep_copy()
     return result
+
+
+def _earlier_theta(start: Any) -> Mapping[str, Any]:
+    """Return the parameters that the setting `start` stands for; {} if it is None."""
+    earlier = read_saved(Path(start)) if isinstance(start, str | Path) else start
+    return earlier if isinstance(earlier, Mapping) else getattr(earlier, "theta", {})
 
 
 def _with_optimizer_name(settings: dict[str, Any]) -> dict[str, Any]:
@@ -110,6 +118,9 @@ def load(
 ) -> torch.nn.Module:
     """Return a trained module in evaluation mode, with all its layers.
 
+    An embedding that was created on the meta device reads its rows from the trained model as it needs them. Its weight
+    is not among the module's parameters.
+
     Example:
         >>> from tempfile import TemporaryDirectory
         >>> import torch
@@ -137,7 +148,7 @@ def load(
     if trained is None or not isinstance(trained.model, TorchModule):
         description = "no trained model" if trained is None else f"a {type(trained.model).__name__}"
         raise RequestError(f"the run has {description}, and not a module of PyTorch")
-    module = trained.model.trained(trained.theta)
+    module = trained.model.trained(trained.theta, trained.job.train.seed)
     if trained.job.privacy is not None:
         remember(trainable(module), None if server is not None or isinstance(run, Result) else run)
     return module

@@ -151,13 +151,6 @@ def test_embeddings_can_have_their_own_learning_rate() -> None:
         torch.testing.assert_close(ours.state_dict()[name], tensor, rtol=1e-6, atol=1e-9)
 
 
-class Tied(Factors):
-    """Scores all items."""
-
-    def forward(self, x: Any) -> Any:
-        return (self.user(x[:, 0]) @ self.item.weight.T)[:, 0]
-
-
 class Nearest(Factors):
     """Looks up rows that depend on trained parameters."""
 
@@ -167,10 +160,100 @@ class Nearest(Factors):
         return (self.user(x[:, 0]) * self.item(best)).sum(1)
 
 
-@pytest.mark.parametrize("kind", [Tied, Nearest])
-def test_a_step_that_uses_rows_that_were_not_pulled_is_refused(kind: Any) -> None:
-    with pytest.raises(ps.ParamserverError, match=r"uses rows of user\.weight or item\.weight .*sparse=False"):
-        ps.train(module(kind), (IDS, VALUES), loss=LOSS, workers=0, learning_rate=1.0, **SETTINGS)
+def test_a_step_that_uses_rows_that_were_not_pulled_is_refused() -> None:
+    with pytest.raises(ps.ParamserverError, match=r"uses rows of item\.weight .*sparse=False"):
+        ps.train(module(Nearest), (IDS, VALUES), loss=LOSS, workers=0, learning_rate=1.0, **SETTINGS)
+
+
+USES: dict[str, Any] = {
+    "transposed": lambda net, _: net.item.weight.T,
+    "indexed": lambda net, _: net.item.weight[0],
+    "data": lambda net, _: net.item.weight.data,
+    "operator": lambda net, _: torch.ones(200).double() @ net.item.weight,
+    "function": lambda net, _: torch.nn.functional.linear(torch.ones(3).double(), weight=net.item.weight),
+    "list": lambda net, _: torch.cat([net.item.weight]),
+    "penalty": lambda net, _: sum((each**2).sum() for each in net.item.parameters()),
+    "alias": lambda _, alias: alias[0],
+}
+
+
+@pytest.mark.parametrize("use", USES)
+def test_any_use_of_a_weight_other_than_a_lookup_is_refused(use: str) -> None:
+    net = module(Factors)
+    alias = net.item.weight
+
+    def loss(output: Any, target: Any) -> Any:
+        return LOSS(output, target) + USES[use](net, alias).sum()
+
+    with pytest.raises(ps.ParamserverError, match=r"uses item\.weight in .*sparse=False"):
+        ps.train(net, (IDS, VALUES), loss=loss, workers=0, **SETTINGS)
+    assert net.item.weight is alias
+
+
+@pytest.mark.parametrize("index", [-1, 200])
+def test_an_index_outside_the_weight_is_refused(index: int) -> None:
+    with pytest.raises(ps.ParamserverError, match=rf"index {index} is out of range for user\.weight"):
+        ps.train(module(Factors), (np.full_like(IDS, index), VALUES), loss=LOSS, workers=0, **SETTINGS)
+
+
+class Bags(torch.nn.Module):  # type: ignore[misc]
+    """Uses offsets, weights and int32 indices, a direct lookup, and the metadata of a weight."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.bag = torch.nn.EmbeddingBag(200, 3, sparse=True, mode="sum", padding_idx=1)
+        self.head = torch.nn.Linear(3, 1)
+
+    def forward(self, x: Any) -> Any:
+        weight = self.bag.weight
+        flat = x.flatten().int()
+        offsets = torch.arange(0, len(flat), 4, dtype=torch.int32, device=weight.device)
+        bags = self.bag(flat, offsets, per_sample_weights=(flat % 3).to(weight.dtype))
+        first = torch.nn.functional.embedding(x[:, 0], weight, padding_idx=-200, sparse=True)
+        return self.head(bags + first + weight.new_ones(weight.size(1)))[:, 0]
+
+
+@pytest.mark.parametrize("way", ["plain", "amp", pytest.param("compiled", marks=pytest.mark.long)])
+def test_all_forms_of_lookup_match_a_plain_loop(way: str) -> None:
+    ours, theirs = module(Bags).float(), module(Bags).float()
+    how = SETTINGS | {"batch_size": 0, "shards": 1, "steps": 3, "optimizer": "sgd", "learning_rate": 0.01}
+    how |= {"dtype": "float32", "amp": way == "amp"}
+    given = torch.compile(ours, backend="aot_eager") if way == "compiled" else ours
+    result = ps.train(given, (IDS, VALUES), loss=LOSS, workers=0, **how)
+    plain_loop(theirs, 3 * [slice(None)], [torch.optim.SGD(theirs.parameters(), 0.01)])
+    tolerance = 1e-2 if way == "amp" else 1e-5
+    torch.testing.assert_close(ours.state_dict(), theirs.state_dict(), rtol=0, atol=tolerance)
+    np.testing.assert_allclose(result.predict(IDS), ours(torch.from_numpy(IDS)).detach(), atol=1e-5)
+
+
+class MoreInEvaluation(Factors):
+    """Looks up further rows in evaluation mode, after each embedding has been called once."""
+
+    def forward(self, x: Any) -> Any:
+        output = super().forward(x)
+        return output if self.training else output + self.item(x[:, 2]).sum(1)
+
+
+def test_validation_finds_rows_that_training_does_not_look_up() -> None:
+    net = module(MoreInEvaluation)
+    result = ps.train(net, (IDS, VALUES), validation=(IDS[:9], VALUES[:9]), loss=LOSS, workers=0, **SETTINGS)
+    expected = LOSS(net.eval()(torch.from_numpy(IDS[:9])), torch.from_numpy(VALUES[:9]))
+    assert result.best is not None
+    assert result.best.loss == pytest.approx(expected.item())
+
+
+def test_examples_that_change_with_every_read_are_read_once() -> None:
+    rng = np.random.default_rng(0)
+
+    class Sampled:
+        def __len__(self) -> int:
+            return 40
+
+        def __getitem__(self, row: int) -> Any:
+            return rng.integers(200, size=2), 1.0
+
+    how = SETTINGS | {"shards": 2, "steps": 4}
+    assert ps.train(module(Factors), Sampled(), validation=Sampled(), loss=LOSS, workers=0, **how).steps == 4
 
 
 def test_settings_that_sparse_embeddings_do_not_support_are_named() -> None:

@@ -18,6 +18,7 @@ from paramserver.models.batches import Batch  # noqa: E402
 from paramserver.models.loading import session_objects  # noqa: E402
 from paramserver.torch import Model  # noqa: E402
 from paramserver.torch.model.module import TorchModule  # noqa: E402
+from paramserver.torch.model.state import set_state  # noqa: E402
 
 ROWS, DIM = 20_000, 64
 #: Bytes of the one large tensor that every module here has.
@@ -33,8 +34,12 @@ class Allocations(TorchDispatchMode):  # type: ignore[misc]
     def __torch_dispatch__(self, function: Any, _types: Any, arguments: Any = (), named: Any = None) -> Any:
         found = function(*arguments, **named or {})
         is_new = not any(each.alias_info for each in function._schema.returns)
-        self.count += is_new and isinstance(found, torch.Tensor) and not found.is_sparse and found.nbytes >= LARGE
+        self.count += is_new and isinstance(found, torch.Tensor) and _takes_much_memory(found)
         return found
+
+
+def _takes_much_memory(tensor: Any) -> bool:
+    return not tensor.is_sparse and not tensor.is_meta and tensor.nbytes >= LARGE
 
 
 def copies_made_by(work: Callable[[], object]) -> int:
@@ -80,8 +85,8 @@ def _imported() -> None:
 
 @pytest.mark.parametrize(
     ("options", "copies"),
-    [({}, 2), ({"sparse": True}, 1), ({"frozen": True}, 0)],
-    ids=["a gradient for each step", "one table for all steps", "nothing of frozen parameters"],
+    [({}, 2), ({"sparse": True}, 0), ({"frozen": True}, 0)],
+    ids=["a gradient for each step", "nothing of a table", "nothing of frozen parameters"],
 )
 def test_a_worker_allocates_only_the_necessary_copies(options: dict[str, bool], copies: int, tmp_path: Path) -> None:
     module = build(**options)
@@ -91,13 +96,33 @@ def test_a_worker_allocates_only_the_necessary_copies(options: dict[str, bool], 
         np.testing.assert_array_equal(values, module.state_dict()[name])
 
 
-def test_the_table_of_a_model_in_a_job_file_is_copied_once_and_keeps_its_values() -> None:
+def test_the_table_of_a_model_in_a_job_file_is_never_copied_and_keeps_its_values() -> None:
     model = Model(lambda: build(sparse=True), LOSS)
     before = model.init(None, None)
-    assert copies_made_by(steps_of(model)) == 1
+    assert copies_made_by(steps_of(model)) == 0
     np.testing.assert_equal(model.init(None, None), before)
     model.release()
     np.testing.assert_equal(model.init(None, None), before)
+
+
+def test_a_trained_table_reaches_the_result_and_the_module_without_a_copy() -> None:
+    module = build(sparse=True)
+    model = TorchModule(module, LOSS)
+    theta = {name: values + 1 for name, values in model.init(None, None).items()}  # type: ignore[arg-type]
+    rows = theta.pop("0.weight")
+    rows.flags.writeable = False
+    theta |= {"0.weight.keys": np.arange(ROWS), "0.weight.rows": rows}
+
+    def finish() -> None:
+        model.init(None, None)  # type: ignore[arg-type]
+        state = model.whole_theta(theta, 1)
+        assert state["0.weight"] is rows
+        assert state["1.weight"] is theta["1.weight"]
+        set_state(module, state)
+        model.keep_copy()
+
+    assert copies_made_by(finish) == 0
+    np.testing.assert_array_equal(module[0].weight.detach(), rows)
 
 
 def test_parameters_that_have_changed_since_they_were_loaded_are_restored_as_they_were(tmp_path: Path) -> None:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
+from paramserver.torch.model.embeddings.weights import has_meta_weights
 from paramserver.torch.model.examples import TorchExamples
 from paramserver.torch.model.layers import without_compiler
 from paramserver.torch.model.module import TorchModule
 from paramserver.torch.model.random_numbers import seeded
+from paramserver.torch.model.state import assign
 from paramserver.wire.errors import ModelError, RequestError
 
 
@@ -29,10 +32,8 @@ class Model(TorchModule):
         amp: whether to compute in bfloat16 where PyTorch considers it safe, as `torch.autocast` does.
 
     Raises:
-        ModelError: if `build` is a module.
+        ModelError: if `build` is a module, or the module has a tensor on the meta device that is not a sparse weight.
     """
-
-    _is_borrowed = False
 
     def __init__(
         self,
@@ -53,7 +54,7 @@ class Model(TorchModule):
 
 def trainable(module: torch.nn.Module) -> Iterator[Any]:
     """Yield the parameters that are trained, as arrays."""
-    return (each.detach().cpu().numpy() for each in module.parameters() if each.requires_grad)
+    return (each.detach().cpu().numpy() for each in module.parameters() if each.requires_grad and not each.is_meta)
 
 
 def check_module(module: Any, loss: Any) -> None:
@@ -93,14 +94,29 @@ def check_module(module: Any, loss: Any) -> None:
             )
 
 
-def copy_untrained(module: torch.nn.Module, theta: Mapping[str, Any]) -> None:
-    """Copy frozen parameters and buffers from an earlier result. The trained parameters are loaded through `start`."""
+@contextmanager
+def with_untrained(module: torch.nn.Module, theta: Mapping[str, Any]) -> Iterator[None]:
+    """Copy frozen parameters and buffers from an earlier result. The trained parameters are loaded through `start`.
+
+    A module with weights on the meta device gets its own values back afterwards.
+    """
     plain = without_compiler(module)
     frozen = {name: each for name, each in plain.named_parameters() if not each.requires_grad}
-    with torch.no_grad():
-        for name, tensor in {**frozen, **dict(plain.named_buffers())}.items():
-            if name in theta and np.shape(theta[name]) == tensor.shape:
-                tensor.copy_(torch.from_numpy(np.array(theta[name])))
+    tensors = {
+        name: tensor
+        for name, tensor in {**frozen, **dict(plain.named_buffers())}.items()
+        if name in theta and np.shape(theta[name]) == tensor.shape
+    }
+    before = {name: tensor.clone() for name, tensor in tensors.items()} if has_meta_weights(plain) else {}
+    for name, tensor in tensors.items():
+        assign(tensor, np.asarray(theta[name]))
+    try:
+        yield
+    finally:
+        # Find the tensors again, because moving a module to another device replaces its buffers.
+        for name, tensor in (*plain.named_parameters(), *plain.named_buffers()):
+            if name in before:
+                assign(tensor, before[name])
 
 
 def use_batch_size_of(loader: DataLoader[Any], settings: dict[str, Any]) -> None:

@@ -26,12 +26,12 @@ class Forward:
     parameters, it gets the whole pair or dict as one input.
     """
 
-    def __init__(self, module: torch.nn.Module) -> None:
+    def __init__(self, module: torch.nn.Module, device_type: str) -> None:
         self._module = module
         plain = without_compiler(module)
         #: This forward pass without `torch.compile`, for passes that would make it compile again.
-        self.uncompiled: Forward = self if plain is module else Forward(plain)
-        self.device_type = next(plain.parameters(), torch.empty(0)).device.type
+        self.uncompiled: Forward = self if plain is module else Forward(plain, device_type)
+        self.device_type = device_type
         try:
             parameters = [*inspect.signature(plain.forward).parameters.values()]
         except ValueError:

@@ -131,7 +131,9 @@ def _array_parts(array: np.ndarray[Any, Any]) -> Iterator[Any]:
 
 def _tensor_parts(tensor: Any, torch: Any) -> Iterator[Any]:
     yield str(tensor.dtype), tuple(tensor.shape), tensor.requires_grad
-    if not tensor.requires_grad:
+    if tensor.is_meta:
+        yield "meta"
+    elif not tensor.requires_grad:
         # Some tensors have no plain bytes, such as sparse and quantised ones.
         with suppress(RuntimeError, TypeError):
             yield tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy()

@@ -1,0 +1,4 @@
+"""Embeddings with `sparse=True`. Their rows are on the servers, and a module computes with the rows of one batch.
+
+`weights` finds these embeddings. While the module runs, `passes` replaces each weight with a `stand_in`.
+"""

@@ -1,0 +1,139 @@
+"""An object that takes the place of an embedding's weight. It supports lookups, and refuses any other use."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any, NoReturn, Self
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.nn import functional
+
+from paramserver.torch.model.embeddings.weights import SparseWeight
+from paramserver.wire.errors import ModelError
+from paramserver.wire.tensors.embeddings import Keys
+
+#: Takes keys of shape (n,). Returns a tensor of rows, and the index of each key's row in it.
+RowSource = Callable[[Keys], tuple[torch.Tensor, NDArray[np.int64]]]
+
+#: The attributes of a tensor that depend only on its shape, dtype and device.
+_METADATA = frozenset(
+    {"shape", "size", "ndim", "dim", "numel", "nelement", "dtype", "element_size", "is_floating_point", "is_complex"}
+    | {"device", "is_cpu", "is_cuda", "is_meta", "layout", "is_sparse"}
+    | {"new_empty", "new_full", "new_ones", "new_tensor", "new_zeros"}
+)
+
+
+class StandIn:
+    """The weight of an embedding whose rows come from a `RowSource`.
+
+    This is not a tensor, so no operation can compute with wrong values by accident. PyTorch passes every function that
+    gets it to `__torch_function__`.
+    """
+
+    requires_grad = True
+    grad = None
+
+    def __init__(self, name: str, weight: SparseWeight, device: torch.device, source: RowSource) -> None:
+        self.source = source
+        self._name = name
+        self._zero_row = weight.zero_row
+        #: A single number that is expanded to the shape of the weight.
+        self._like = torch.zeros((), dtype=weight.parameter.dtype, device=device).expand(weight.parameter.shape)
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Any, _types: Any, arguments: tuple[Any, ...] = (), named: Mapping[str, Any] | None = None
+    ) -> Any:
+        # Keep `torch.compile` out, because the shapes depend on the data. Importing it only for this takes seconds.
+        apply = torch.compiler.disable(_apply) if "torch._dynamo" in sys.modules else _apply
+        return apply(function, arguments, named or {})
+
+    def look_up(self, function: Any, indices: torch.Tensor, options: Mapping[str, Any]) -> Any:
+        """Call `embedding` or `embedding_bag` with only the rows that it needs, and with indices into those rows."""
+        keys = self._checked_keys(indices)
+        if self._zero_row is None:
+            rows, places = self.source(keys)
+        else:
+            is_stored = keys != self._zero_row
+            rows, stored_places = self.source(keys[is_stored])
+            places = np.full(keys.size, len(rows))
+            places[is_stored] = stored_places
+            rows = functional.pad(rows, (0, 0, 0, 1))
+        padding = options.get("padding_idx")
+        if padding is not None:
+            padding_places = places[keys == (padding if padding >= 0 else padding + len(self))]
+            padding = int(padding_places[0]) if padding_places.size else None
+        renumbered = torch.from_numpy(places).to(indices).reshape(indices.shape)
+        return function(renumbered, rows.to(indices.device), **{**options, "padding_idx": padding, "sparse": False})
+
+    def _checked_keys(self, indices: torch.Tensor) -> Keys:
+        """Return the indices as a flat array. Raise the same kinds of error as PyTorch if they are invalid."""
+        if indices.dtype not in (torch.int32, torch.int64):
+            raise RuntimeError(f"the indices of {self._name} are {indices.dtype}; int64 or int32 is expected")
+        keys: Keys = indices.cpu().numpy().astype(np.int64).ravel()
+        outside = keys[(keys < 0) | (keys >= len(self))]
+        if outside.size:
+            raise IndexError(f"index {outside[0]} is out of range for {self._name}, which has {len(self)} rows")
+        return keys
+
+    def refusal(self, use: str) -> ModelError:
+        """Return the error for a use that needs the whole weight."""
+        return ModelError(
+            f"the module uses {self._name} in {use}, but an embedding with sparse=True has only the rows that a batch "
+            "looks up: call the embedding to get rows, or set sparse=False. For a penalty, use weight_decay or the "
+            "rows that were looked up"
+        )
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _METADATA:
+            return getattr(self._like, name)
+        if not name.startswith("_") and hasattr(torch.Tensor, name):
+            raise self.refusal(f"weight.{name}")
+        raise AttributeError(name)
+
+    def __len__(self) -> int:
+        return len(self._like)
+
+    def __repr__(self) -> str:
+        return f"<the embedding table {self._name} of shape {tuple(self._like.shape)}>"
+
+    def __deepcopy__(self, _memo: Any) -> Self:
+        # Share the table, which is read-only and may not fit in memory.
+        return self
+
+    def _refuse_operator(self, *_arguments: Any, **_named: Any) -> NoReturn:
+        raise self.refusal("an expression such as weight[x] or weight * 2")
+
+    __getitem__ = __setitem__ = __iter__ = __array__ = __neg__ = __abs__ = _refuse_operator
+    __add__ = __sub__ = __mul__ = __truediv__ = __pow__ = __matmul__ = _refuse_operator
+    __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rpow__ = __rmatmul__ = _refuse_operator
+    __lt__ = __le__ = __gt__ = __ge__ = _refuse_operator
+
+
+def _apply(function: Any, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
+    """Compute a function of PyTorch that has a stand-in among its arguments."""
+    if function in (functional.embedding, functional.embedding_bag) and isinstance(arguments[1], StandIn):
+        # These functions always pass on their other arguments by name.
+        indices, weight = arguments
+        if named.get("max_norm") is not None:
+            raise weight.refusal("a lookup with max_norm")
+        return weight.look_up(function, indices, named)
+    if function in (torch.Tensor.to, torch.Tensor.type_as) and isinstance(arguments[-1], StandIn):
+        return function(*arguments[:-1], arguments[-1]._like, **named)
+    values = [*arguments, *named.values()]
+    values += [each for value in values if isinstance(value, list | tuple) for each in value]
+    stand_in: StandIn = next(each for each in values if isinstance(each, StandIn))
+    raise stand_in.refusal(f"{getattr(function, '__name__', function)}()")
+
+
+def check_not_loaded(module: torch.nn.Module) -> None:
+    """Raise a `ModelError` if a module reads its rows from the table of a trained model."""
+    for path, layer in module.named_modules():
+        if isinstance(vars(layer).get("weight"), StandIn):
+            raise ModelError(
+                f"{path or type(layer).__name__} reads its rows from a trained model, and cannot be trained itself: "
+                "create a new module, and pass the result or its directory as start="
+            )

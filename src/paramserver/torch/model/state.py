@@ -1,0 +1,112 @@
+"""Converts a trained θ to the `state_dict` of a module, and writes it to a module. No table is copied on the way."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from paramserver.models.embeddings import with_stored_tables
+from paramserver.models.model import Params
+from paramserver.torch.model.embeddings.passes import read_rows
+from paramserver.torch.model.embeddings.stand_in import StandIn
+from paramserver.torch.model.embeddings.weights import SparseWeight, copy_without_rows, sparse_weights
+from paramserver.torch.model.layers import without_compiler
+from paramserver.torch.model.objective import as_numpy
+from paramserver.wire.errors import ModelError
+from paramserver.wire.tensors.embeddings import tensor_names, versions_name
+
+#: A buffer of batch normalisation that only counts the steps.
+STEP_COUNTER_NAME = "num_batches_tracked"
+#: `assign` copies about this many bytes at a time.
+_BLOCK_BYTES = 1 << 22
+
+
+def state_of(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], steps: int) -> Params:
+    """Return the `state_dict` of a module after these steps, as arrays.
+
+    A weight on the meta device keeps the tensors of its table, see `tensor_names`.
+    """
+    weights = sparse_weights(module)
+    first = {id(parameter): name for name, parameter in module.named_parameters()}
+    # Tied weights have several names, and θ uses the first.
+    names = {name: first[id(each)] for name, each in module.named_parameters(remove_duplicate=False)}
+    state = {}
+    for name, tensor in module.state_dict().items():
+        own_name = names.get(name, name)
+        if own_name in weights and weights[own_name].is_whole:
+            state[name] = _whole_weight(own_name, weights[own_name], theta)
+        elif own_name in weights:
+            tensors = (own_name, *tensor_names(own_name), versions_name(own_name))
+            state |= {each: theta[each] for each in tensors if each in theta}
+        elif own_name in theta:
+            state[name] = np.asanyarray(theta[own_name], as_numpy(tensor.new_empty(0)).dtype)
+        else:
+            counts = name.endswith(STEP_COUNTER_NAME) and name.replace(STEP_COUNTER_NAME, "running_mean") in theta
+            values = as_numpy(tensor)
+            state[name] = np.asarray(values + (steps if counts else 0), values.dtype)
+    return state
+
+
+def _whole_weight(name: str, weight: SparseWeight, theta: Mapping[str, NDArray[Any]]) -> NDArray[Any]:
+    # The keys of a table are distinct, ascending row numbers. So if no row is missing, the rows are the weight.
+    rows = theta[name] if name in theta else theta[tensor_names(name)[1]]
+    if len(rows) != len(weight.parameter):
+        raise ModelError(
+            f"the trained parameters have {len(rows)} rows of {name}, but the module has {len(weight.parameter)}: "
+            'if this embedding was trained with device="meta", create it in the same way here'
+        )
+    return rows
+
+
+def trained_copy(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], seed: int) -> torch.nn.Module:
+    """Return a copy of a module with trained parameters. Its weights on the meta device read their rows from θ."""
+    state = state_of(module, theta, 0)
+    trained = copy_without_rows(module, sparse_weights(module))
+    for name, weight in sparse_weights(trained).items():
+        dtype = weight.parameter.dtype
+        if weight.is_whole:
+            parameter = torch.nn.Parameter(torch.empty(weight.parameter.shape, dtype=dtype, device=_device(module)))
+            for layer in weight.layers:
+                layer.weight = parameter
+            continue
+        table = with_stored_tables({name: weight.table}, state, seed)[name]
+        stand_in = StandIn(name, weight, _device(module), partial(read_rows, table, dtype))
+        for layer in weight.layers:
+            # Make it a plain attribute, so that `to`, `parameters` and `state_dict` still work.
+            del layer.weight
+            layer.weight = stand_in
+    set_state(trained, state)
+    return trained
+
+
+def _device(module: torch.nn.Module) -> torch.device:
+    return next((each.device for each in module.parameters() if not each.is_meta), torch.device("cpu"))
+
+
+def set_state(module: torch.nn.Module, state: Mapping[str, NDArray[Any]]) -> None:
+    """Give a module the values of a `state_dict`."""
+    for name, tensor in without_compiler(module).state_dict().items():
+        assign(tensor, np.asarray(state[name]))
+
+
+def assign(tensor: torch.Tensor, values: torch.Tensor | NDArray[Any]) -> None:
+    """Write values to a tensor, without a temporary copy of all of them."""
+    with torch.no_grad():
+        if isinstance(values, torch.Tensor):
+            tensor.copy_(values)
+        elif values.nbytes <= _BLOCK_BYTES or values.shape != tensor.shape:
+            tensor.copy_(_as_tensor(values))
+        else:
+            rows = max(1, _BLOCK_BYTES * len(values) // values.nbytes)
+            for start in range(0, len(values), rows):
+                tensor[start : start + rows].copy_(_as_tensor(values[start : start + rows]))
+
+
+def _as_tensor(values: NDArray[Any]) -> torch.Tensor:
+    # Copy a read-only array, because PyTorch would warn about it.
+    return torch.from_numpy(np.require(values, requirements=["C", "W"]))
