@@ -11,8 +11,17 @@ import numpy as np
 from paramserver.models.batches import Batch
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.model import Model, Params, call, describe
+from paramserver.system.mapped_files import release_pages
 from paramserver.wire.errors import ModelError, RequestError
-from paramserver.wire.tensors.embeddings import Keys, Table, check_tables, initial_rows, tensor_names, versions_name
+from paramserver.wire.tensors.embeddings import (
+    Keys,
+    Table,
+    TableRows,
+    check_tables,
+    look_up_rows,
+    tensor_names,
+    versions_name,
+)
 from paramserver.wire.tensors.layout import Array
 
 #: The name of the placeholder tensor of a model that has only embedding tables.
@@ -88,15 +97,10 @@ class StoredTable:
 
     def __getitem__(self, keys: Keys) -> Array:
         """Return the rows of keys of any shape, and read no others. A key that is not stored gets its initial row."""
-        flat = keys.ravel()
-        dim = self.table.dim
-        row_indices = np.searchsorted(self.keys, flat)
-        row_indices[row_indices == self.keys.size] = 0
-        known = self.keys[row_indices] == flat if self.keys.size else np.zeros(flat.size, bool)
-        values = np.empty((flat.size, dim), self.rows.dtype)
-        values[~known] = initial_rows(self.seed, self.name, self.table, flat[~known], self.rows.dtype)
-        values[known] = self.rows[row_indices[known], :dim]
-        return values.reshape(*keys.shape, dim)
+        rows = look_up_rows(self.seed, self.name, self.table, TableRows(self.keys, self.rows), keys.ravel())
+        # A page fault also maps the neighbours of its page, so a few thousand rows would map most of a table.
+        release_pages(self.rows)
+        return rows.reshape(*keys.shape, self.table.dim)
 
 
 def with_stored_tables(tables: Mapping[str, Table], theta: Mapping[str, Array], seed: int) -> dict[str, Any]:

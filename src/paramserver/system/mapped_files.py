@@ -130,6 +130,12 @@ def expect_random_reads(array: NDArray[Any]) -> None:
         _advise(array, "MADV_RANDOM")
 
 
+def release_pages(array: NDArray[Any]) -> None:
+    """Release the pages of a view of a `MappedFile`. They are mapped again when they are used."""
+    if is_mapped(array):
+        _advise(array, "MADV_DONTNEED")
+
+
 def _advise(view: NDArray[Any], advice: str) -> None:
     mapping = mapping_of(view)
     if sys.platform != "win32" and mapping is not None and view.size:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.embeddings import with_stored_tables
 from paramserver.models.model import Params
+from paramserver.system.mapped_files import BLOCK_BYTES, row_blocks
 from paramserver.torch.model.embeddings.passes import read_rows
 from paramserver.torch.model.embeddings.stand_in import StandIn
 from paramserver.torch.model.embeddings.weights import SparseWeight, copy_without_rows, sparse_weights
@@ -22,8 +23,6 @@ from paramserver.wire.tensors.embeddings import tensor_names, versions_name
 
 #: A buffer of batch normalisation that only counts the steps.
 STEP_COUNTER_NAME = "num_batches_tracked"
-#: `assign` copies about this many bytes at a time.
-_BLOCK_BYTES = 1 << 22
 
 
 def state_of(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], steps: int) -> Params:
@@ -99,12 +98,11 @@ def assign(tensor: torch.Tensor, values: torch.Tensor | NDArray[Any]) -> None:
     with torch.no_grad():
         if isinstance(values, torch.Tensor):
             tensor.copy_(values)
-        elif values.nbytes <= _BLOCK_BYTES or values.shape != tensor.shape:
+        elif values.nbytes <= BLOCK_BYTES or values.shape != tensor.shape:
             tensor.copy_(_as_tensor(values))
         else:
-            rows = max(1, _BLOCK_BYTES * len(values) // values.nbytes)
-            for start in range(0, len(values), rows):
-                tensor[start : start + rows].copy_(_as_tensor(values[start : start + rows]))
+            for block in row_blocks(values):
+                tensor[block].copy_(_as_tensor(values[block]))
 
 
 def _as_tensor(values: NDArray[Any]) -> torch.Tensor:
