@@ -163,7 +163,7 @@ class TorchModule(FrameworkModel):
         self._steps[batch.place[:2]] = PreparedBatch(batch, [(inputs, target)], keys)
         return keys
 
-    def _take_step(self, batch: Batch) -> PreparedBatch:
+    def _pop_step(self, batch: Batch) -> PreparedBatch:
         """Return a batch as `keys` has read it. A worker may pull rows for several shards before it computes."""
         step = self._steps.get(batch.place[:2])
         if step is None or step.batch.place != batch.place or not np.array_equal(step.batch.x, batch.x):
@@ -180,7 +180,7 @@ class TorchModule(FrameworkModel):
             NotFinite: if a loss without a denominator is NaN.
         """
         placed = self._on_device()
-        step = self._take_step(batch) if placed.embeddings.weights else None
+        step = self._pop_step(batch) if placed.embeddings.weights else None
         placed.copy(params)
         loss, rows = self._backward(placed, params, batch, step)
         tensors = placed.tensors | rows
