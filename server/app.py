@@ -278,20 +278,26 @@ async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) 
     warned_job_id = ""
     while True:
         await asyncio.sleep(NO_WORKER_WARNING_DELAY_S / 10)
-        controller = jobs.controller
-        if (
-            not isinstance(controller, Controller)
-            or controller.engine.ended
-            or jobs.sessions
-            or controller.job_id == warned_job_id
-            or controller.job.program is not None
-        ):
-            continue
-        if any(wait.since_s >= NO_WORKER_WARNING_DELAY_S for wait in controller.engine.waits(time.monotonic())):
-            warned_job_id = controller.job_id
-            options = " --site DIR" if controller.job.data.sites else ""
-            command = _worker_command(address, advertised, options)
+        job = _job_without_workers(jobs)
+        if job is not None and job[0] != warned_job_id:
+            warned_job_id, has_sites = job
+            command = _worker_command(address, advertised, " --site DIR" if has_sites else "")
             log.warning("job %s has no worker; start one with: %s", warned_job_id, command)
+
+
+def _job_without_workers(jobs: JobManager) -> tuple[str, bool] | None:
+    """Return the id of a job that has long waited for a worker, and whether it has sites; None if there is none.
+
+    The caller must not get the job itself, or it would keep θ in memory after the next job has begun.
+    """
+    controller = jobs.controller
+    if not isinstance(controller, Controller) or controller.engine.ended:
+        return None
+    if jobs.sessions or controller.job.program is not None:
+        return None
+    if all(wait.since_s < NO_WORKER_WARNING_DELAY_S for wait in controller.engine.waits(time.monotonic())):
+        return None
+    return controller.job_id, bool(controller.job.data.sites)
 
 
 def _worker_command(address: str, advertised: str, options: str = "") -> str:
