@@ -43,7 +43,7 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
     stream = iter(chunks)
     first = next(stream, None)
     if first is None:
-        raise ProtocolError("the parameters end after 0 of unknown values")
+        raise ProtocolError("the server sent no parameters")
     if first.dtype not in ("float32", "float64"):
         raise ProtocolError(f"parameters have dtype {first.dtype!r}, allowed are float32 and float64")
     layout = Layout.from_proto(first.layout.tensors, first.dtype)
@@ -136,4 +136,4 @@ def _read_chunk(chunk: pb.PullResponse, table: Table, dtype: np.dtype[np.generic
 
 def _check_end(chunks: Iterator[pb.PullResponse]) -> None:
     if next(chunks, None) is not None:
-        raise ProtocolError("the server sends more than its parameters")
+        raise ProtocolError("the server sent extra data after the parameters")

@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 
 class Resumption(NamedTuple):
-    """Runs a function in place of an event, such as the rest of an effect that has waited for other servers."""
+    """An inbox entry that runs a function, for example to finish an effect after other servers have replied."""
 
     finish: Callable[[], None]
 

@@ -77,7 +77,7 @@ class RunningJob(Protocol):
     timeline: Timeline
     #: Where the job was computed, also before a restart.
     platforms: Sequence[Platform]
-    #: The state of a job that has failed without harm to θ, as for lack of memory. It is saved; otherwise None.
+    #: The state to save if the job has failed with θ intact, such as for lack of memory; otherwise None.
     last_state: Snapshot | None
 
     @property

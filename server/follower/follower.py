@@ -154,7 +154,7 @@ class Follower(WorkerHost):
                 raise ProtocolError(f"the coordinator sent {other or 'an empty command'}, which is not allowed here")
 
     def _keep_alive(self, _progress: ReadProgress) -> None:
-        """Send heartbeats while a large table blocks the event loop, or the coordinator would give this server up."""
+        """Send heartbeats while a large table blocks the event loop, so that this server does not time out."""
         if time.monotonic() >= self._heartbeat_at + _BUSY_HEARTBEAT_INTERVAL_S:
             self.send_heartbeat()
 

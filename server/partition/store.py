@@ -85,7 +85,7 @@ class Store:
         self._zero_copy_messages: list[ref[SplitMessage]] = []
         #: The version and the array that `copy_theta` returned last.
         self._last_copy: tuple[int, ref[Array]] | None = None
-        #: Where large copies of θ lie; see `ScratchFile`.
+        #: Where large copies of θ are stored; see `ScratchFile`.
         self.scratch_folder: Path | None = None
         #: The θ with the best validation score; None before the first validation.
         self.best: Frozen | None = None
@@ -142,7 +142,7 @@ class Store:
         return {} if self.tables is None else self.tables.contents()
 
     def copy_tables(self, on_disk: bool = False, with_state: bool = True) -> dict[str, Contents]:
-        """Return copies of the tables by name. If the memory or the disk is full, they go to the other one.
+        """Return copies of the tables by name. Memory and disk are fallbacks for each other.
 
         Only a snapshot may ask for memory, because snapshots are taken one at a time and their copies do not last.
 
@@ -182,7 +182,7 @@ class Store:
     def keep_best(self, version: int, is_extra: bool = False) -> None:
         """Keep a copy of θ, which has the best validation score so far; `version` was validated.
 
-        A large copy lies on disk.
+        A large copy is stored on disk.
         """
         tables = self.copy_tables(on_disk=True, with_state=False)
         try:

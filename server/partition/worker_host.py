@@ -25,7 +25,7 @@ _MAX_REFUSALS = 8
 #: Maximum number of the fallback messages that the status shows.
 _MAX_FALLBACKS = 8
 
-#: The figures of the memory are at most this old. Reading them takes a millisecond.
+#: Maximum age of the cached memory statistics. Reading them takes a millisecond.
 _MEMORY_INTERVAL_S = 1.0
 
 

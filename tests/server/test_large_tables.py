@@ -103,7 +103,7 @@ def test_tables_that_do_not_fit_are_not_restored(tmp_path: Path, monkeypatch: py
     train(run=tmp_path)
     treat_all_as_large(monkeypatch)
     monkeypatch.setattr(memory, "available_bytes", lambda: 1000)
-    with pytest.raises(ps.JobError, match=r"cannot restore the job: its 8,000 rows.*more servers"):
+    with pytest.raises(ps.JobError, match=r"cannot restore the job: its 8,000 table rows.*more servers"):
         train(run=tmp_path, epochs=3)
 
 

@@ -75,7 +75,7 @@ class KeyIndex:
     def reserve(self, column: Array, indexed: int, rows: int) -> None:
         """Make room for `rows` keys in all, of which the first `indexed` were added already."""
         if rows > MAX_ROWS:
-            raise OverflowError(f"{rows} rows are more than the {MAX_ROWS} of a table on one server")
+            raise OverflowError(f"a table can have {MAX_ROWS:,} rows on each server, not {rows:,}: use more servers")
         capacity = self._slots.size
         while rows > MAX_LOAD * capacity:
             capacity *= 2

@@ -55,7 +55,7 @@ class TableMemory:
         if (free := self._free_bytes()) >= needed:
             return ""
         return (
-            f"is about to run out of memory: its {rows:,} rows of tables take {nbytes / 1e6:,.0f} MB, and it needs "
+            f"is about to run out of memory: its {rows:,} table rows take {nbytes / 1e6:,.0f} MB, and it needs "
             f"another {needed / 1e6:,.0f} MB for a copy and for messages, but only {free / 1e6:,.0f} MB are free. "
             f"{ADVICE}"
         )
@@ -103,7 +103,7 @@ def check_room(tables: Mapping[str, Contents]) -> None:
     _free_garbage()
     if (free := available_bytes()) < needed:
         raise JobError(
-            f"the server cannot restore the job: its {rows:,} rows of tables need {needed / 1e6:,.0f} MB of memory, "
+            f"the server cannot restore the job: its {rows:,} table rows need {needed / 1e6:,.0f} MB of memory, "
             f"but only {free / 1e6:,.0f} MB are free. Nothing was deleted. Give it more memory, or use more servers; "
             "see docs/large-data.md#large-models"
         )

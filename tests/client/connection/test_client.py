@@ -318,9 +318,9 @@ def test_parameters_larger_than_any_message_limit_arrive_complete(control: Contr
     [
         (lambda replies: replies[:-1], "end after 8 of 10 values"),
         (lambda replies: replies[::2], "starts at 8, expected 4"),
-        (lambda replies: [*replies, replies[-1]], "sends more than its parameters"),
+        (lambda replies: [*replies, replies[-1]], "extra data after the parameters"),
         (lambda replies: [pb.PullResponse(dtype="object", layout=replies[0].layout)], "dtype 'object'"),
-        (lambda _: [], "end after 0 of unknown"),
+        (lambda _: [], "sent no parameters"),
     ],
 )
 def test_incomplete_parameters_are_refused(control: Control, change: Any, message: str) -> None:

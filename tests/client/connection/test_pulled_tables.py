@@ -55,7 +55,7 @@ def test_chunks_become_keys_and_rows_in_a_file_that_the_safetensors_library_read
         ([first(2, 0), chunk([1, 1])], "must be strictly ascending"),
         ([first(2, 0), chunk([1]), chunk([1])], "must be strictly ascending"),
         ([first(2)], "the sizes of 1 of its 2 tables"),
-        ([*COMPLETE, chunk([9])], "more than its parameters"),
+        ([*COMPLETE, chunk([9])], "extra data after the parameters"),
     ],
 )
 def test_missing_or_invalid_chunks_are_named(chunks: list[pb.PullResponse], message: str) -> None:

@@ -344,7 +344,7 @@ class ServerSection(Section):
     partitions: int = Field(default=1, ge=1, le=1024)
     #: What survives a crash of a server that has a state directory. See docs/guarantees.md#what-survives-a-failure.
     durability: Literal["none", "snapshot", "log"] = "snapshot"
-    #: Seconds between two snapshots. By default 30, or 20 times as long as the last snapshot took if that is more.
+    #: Seconds between two snapshots. The default is 20 times the duration of the last one, and at least 30.
     snapshot_every_s: float | None = Field(default=None, gt=0, le=86_400)
     #: The longest silence of a worker before others take over its shards. It is shorter if steps are short, see
     #: docs/guarantees.md#deadlines.
