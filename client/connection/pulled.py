@@ -14,9 +14,20 @@ from paramserver.system.file_writer import FileWriter, NamedFile, ScratchFile
 from paramserver.system.new_files import remove_unfinished
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, TensorError
-from paramserver.wire.tensors.embeddings import Table, TableRows, read_keys, read_rows, table_specs, tables_from_proto
+from paramserver.wire.tensors.embeddings import (
+    Table,
+    TableRows,
+    load_tensors,
+    read_keys,
+    read_rows,
+    table_specs,
+    tables_from_proto,
+)
 from paramserver.wire.tensors.layout import Array, Layout, read_values
-from paramserver.wire.tensors.tensor_file import TensorSpec, as_bytes, load_tensors, make_header
+from paramserver.wire.tensors.tensor_file import TensorSpec, as_bytes, make_header
+
+#: File offsets are signed 64-bit numbers.
+_MAX_FILE_BYTES = 2**62
 
 
 class Pulled(NamedTuple):
@@ -62,6 +73,8 @@ def assemble(chunks: Iterable[pb.PullResponse], path: Path | None = None) -> Pul
     for (name, table), size in zip(tables.items(), first.tables, strict=True):
         specs |= table_specs(name, size.total, table.dim, layout.dtype, size.has_versions)
     header = make_header(specs)
+    if header.file_bytes > _MAX_FILE_BYTES:
+        raise ProtocolError(f"the server announces {header.file_bytes:,} bytes of parameters")
     is_stored = path is not None and path.suffix == ".safetensors"
 
     def create(_name: str) -> FileWriter:

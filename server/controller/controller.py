@@ -415,7 +415,7 @@ class Controller:
         """Fail the job between two events, and keep its state as `last_state`, so that it can continue elsewhere."""
 
         def fail() -> None:
-            if self.engine.phase == "train":
+            if self.engine.phase == "train" and self.store is not None and self.store.is_whole:
                 self.last_state = self.snapshot(is_brief=True)
                 self._abort(ev.Broken(reason))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
@@ -69,6 +70,7 @@ class CommandRunner:
         #: Copies of θ by capture number, and how many times each was handed out.
         self._captures: dict[int, asyncio.Future[Frozen | Snapshot]] = {}
         self._capture_read_counts: Counter[int] = Counter()
+        self._capture_timers: dict[int, asyncio.TimerHandle] = {}
 
     @property
     def job(self) -> Job:
@@ -141,13 +143,13 @@ class CommandRunner:
         Returns None if the capture has expired or does not happen in time.
 
         Raises:
-            StateError: if there was no room for the copy.
+            StateError: if there was no room for the copy, or an update has failed.
         """
-        try:
-            async with asyncio.timeout(CAPTURE_TTL_S):
-                copied = await asyncio.shield(self._capture(number))
-        except TimeoutError:
+        captured = self._capture(number)
+        await asyncio.wait([captured], timeout=CAPTURE_TTL_S)
+        if not captured.done():
             return None
+        copied = captured.result()
         self._capture_read_counts[number] += 1
         if isinstance(copied, Snapshot) or self._capture_read_counts[number] > len(copied.tables):
             self._drop_capture(number)
@@ -156,12 +158,18 @@ class CommandRunner:
     def _capture(self, number: int) -> asyncio.Future[Frozen | Snapshot]:
         """Return the future for a capture's copy of θ. The reader may arrive before the capture command."""
         if number not in self._captures:
-            loop = asyncio.get_running_loop()
-            self._captures[number] = loop.create_future()
-            loop.call_later(CAPTURE_TTL_S, self._drop_capture, number)
+            self._captures[number] = asyncio.get_running_loop().create_future()
+            self._drop_capture_after(number, CAPTURE_TTL_S)
         return self._captures[number]
 
+    def _drop_capture_after(self, number: int, delay_s: float) -> None:
+        if number in self._capture_timers:
+            self._capture_timers[number].cancel()
+        self._capture_timers[number] = asyncio.get_running_loop().call_later(delay_s, self._drop_capture, number)
+
     def _drop_capture(self, number: int) -> None:
+        if number in self._capture_timers:
+            self._capture_timers.pop(number).cancel()
         self._captures.pop(number, None)
         self._capture_read_counts.pop(number, None)
 
@@ -341,7 +349,10 @@ class CommandRunner:
         captured = self._capture(capture.number)
         if captured.done():
             return
+        began = time.monotonic()
         try:
+            if self._failure_reason:
+                raise StateError(f"its parameters may be incomplete: {self._failure_reason}")
             if capture.HasField("selection"):
                 captured.set_result(select_current(store, capture.selection))
             elif capture.snapshot:
@@ -351,6 +362,8 @@ class CommandRunner:
         except StateError as error:
             # Only the reader fails.
             fail(captured, error)
+        # The coordinator reads only after its own copy, which may take longer than this one.
+        self._drop_capture_after(capture.number, CAPTURE_TTL_S + 2 * (time.monotonic() - began))
 
 
 def send_job_ended(session: Session, message: pb.TrainRequest) -> None:

@@ -74,14 +74,14 @@ class EarlierJobs:
             parts.append(part)
         return local, parts
 
-    async def fetch_remote_snapshots(self, job_id: str) -> list[Snapshot]:
+    async def fetch_remote_snapshots(self, job_id: str, version: int) -> list[Snapshot]:
         """Copy the followers' last snapshots of an earlier job to this server's disk, so that the job can continue.
 
         Raises:
             ParamserverError: if a follower cannot be reached, or a snapshot is invalid or cannot be written.
         """
         assert self._directory is not None
-        request = pb.ReadRequest(finished_job_id=job_id, capture=pb.Capture(snapshot=True))
+        request = pb.ReadRequest(finished_job_id=job_id, capture=pb.Capture(snapshot=True), version=version)
         snapshots = []
         for remote in self._followers.remotes:
             with SnapshotReceiver(1, remote.partition, self._directory.path) as receiver:

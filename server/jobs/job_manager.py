@@ -360,8 +360,11 @@ class JobManager(WorkerHost):
             return
         if report.HasField("out_of_memory"):
             self.controller.save_and_fail(f"{remote.name} {report.out_of_memory.reason}")
-        else:
-            self.controller.pending.on_report(remote, report, self.controller.wal)
+            return
+        if report.HasField("broken"):
+            # The follower may have applied only a part of the last update.
+            self.controller.last_state = None
+        self.controller.pending.on_report(remote, report, self.controller.wal)
 
     async def roll_back(self, follower_states: Sequence[pb.Following]) -> None:
         """Continue the job from the newest version that all servers can restore.

@@ -232,9 +232,9 @@ class JobQueue:
             # Nothing needs to run: clients can read the saved result through `EarlierJobs`.
             return True
         record = self._new_record(job_id, job, caller, name)
-        if controller is None and not uploaded_snapshots:
+        if controller is None and local is not None and not uploaded_snapshots:
             # Fetch the other parts of an earlier job only now that it will run, because they may be large.
-            uploaded_snapshots = [initial_snapshot, *await manager.earlier_jobs.fetch_remote_snapshots(job_id)]
+            uploaded_snapshots = [local, *await manager.earlier_jobs.fetch_remote_snapshots(job_id, local.version)]
         if self._job_list.get(job_id) is None:
             await manager.earlier_jobs.remove(job_id)
         initial_snapshot = replace(initial_snapshot, submitted_by=record.submitted_by)

@@ -47,7 +47,7 @@ class SavedResult:
     def read_request(self, capture: pb.Capture) -> pb.ReadRequest:
         """Return the request for the followers' parts, and raise `Unreachable` while a follower is missing."""
         self.followers.check()
-        return pb.ReadRequest(finished_job_id=self.job_id, capture=capture)
+        return pb.ReadRequest(finished_job_id=self.job_id, capture=capture, version=self.snapshot.version)
 
 
 AnyJob = RunningJob | SavedResult

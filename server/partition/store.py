@@ -157,7 +157,7 @@ class Store:
         if not on_disk and (copies := self.tables.memory.copy(views)) is not None:
             return copies
         try:
-            return {name: copy_to_disk(contents, self.scratch_folder) for name, contents in views.items()}
+            return copy_to_disk(views, self.scratch_folder)
         except OSError as error:
             fault = self._describe_disk_error(error)
         if on_disk and (copies := self.tables.memory.copy(views)) is not None:

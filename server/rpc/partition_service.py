@@ -16,7 +16,7 @@ from paramserver.server.partition.export import in_chunks, stream
 from paramserver.server.rpc.caller import AbortOnError, Context
 from paramserver.server.storage.key_list import KeyList
 from paramserver.snapshots.parameters import Frozen
-from paramserver.snapshots.snapshot import Snapshot
+from paramserver.snapshots.snapshot import Snapshot, versions_compatible
 from paramserver.snapshots.transfer import chunks, in_thread
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -138,7 +138,11 @@ class PartitionService(rpc.PartitionServiceServicer):
     async def _find_part(self, request: pb.ReadRequest) -> Frozen | Snapshot:
         if request.finished_job_id:
             snapshot = await self._follower.read_finished(request.finished_job_id)
-            if snapshot is None or snapshot.parameters is None:
+            if (
+                snapshot is None
+                or snapshot.parameters is None
+                or not versions_compatible(snapshot.version, request.version, snapshot.job)
+            ):
                 raise NotReady(f"the result of job {request.finished_job_id} is not here any more")
             return snapshot if request.capture.snapshot else saved_part(snapshot, self._follower.place, request.capture)
         runner = self._follower.runner

@@ -37,12 +37,12 @@ def max_bytes() -> int:
 class SnapshotReceiver(AbstractContextManager["SnapshotReceiver"]):
     """Collects snapshot chunks from `count` servers, which arrive in partition order.
 
-    Large snapshots go to files in `folder`, see `ScratchFile`. `total_bytes` is an estimate for the progress.
+    Large snapshots go to files in `folder`, see `ScratchFile`. `total_bytes` is an estimate of their size.
     """
 
     def __init__(self, count: int, first_partition: int = 0, folder: Path | None = None, total_bytes: int = 0) -> None:
         self._partitions = range(first_partition, first_partition + count)
-        self._files = FileReceiver(lambda _: ScratchFile(folder), "copying the snapshot", total_bytes)
+        self._files = FileReceiver(lambda _: ScratchFile(folder, total_bytes), "copying the snapshot", total_bytes)
         self._complete = 0
         self._digest = hashlib.sha256()
 

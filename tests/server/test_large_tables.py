@@ -17,6 +17,7 @@ from scipy import sparse
 import paramserver as ps
 from paramserver.server.partition.embeddings import memory
 from paramserver.server.partition.store import Store
+from paramserver.snapshots.files import newest_snapshots
 from paramserver.system.file_writer import ScratchFile
 from paramserver.system.mapped_files import is_mapped
 from tests.support.processes.cluster import Cluster
@@ -70,6 +71,7 @@ def test_the_best_tables_lie_on_disk_and_are_stored_once(
     with pytest.raises(ps.ModelError, match=r"Only theta\.safetensors has the tables"):
         train(start=tmp_path / "theta.npz")
     assert train(start=tmp_path).theta_sha256 == train(start=expected).theta_sha256
+    assert train(start=model.theta).theta_sha256 == train(start=expected.theta).theta_sha256
 
 
 def test_on_a_full_disk_the_best_tables_stay_in_memory(
@@ -182,6 +184,25 @@ def test_the_table_of_a_program_never_enters_a_readers_memory(
     assert f"{out}: cannot be written: File too large" in cluster.logs()
     assert (out.stat().st_ino, out.stat().st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
     assert not list(cluster.folder.glob(".theta*"))
+
+
+@pytest.mark.long
+def test_a_follower_that_fails_as_memory_runs_out_leaves_no_state_to_copy(cluster: Cluster) -> None:
+    lines = (f"{row % 2} {2 * row + 1}:1 {2 * row + 2}:1\n" for row in range(ROWS))
+    (cluster.folder / "rows.svm").write_text("".join(lines), encoding="ascii")
+    store = "from paramserver.server.partition.store import Store; "
+    breaks = "apply = Store.apply; Store.apply = lambda self, v, *rest: apply(self, v, *rest) if v < 3 else 1 / 0"
+    follower = changed_server(cluster, store + breaks, "--partition=1/2", "--state=state-1")
+    (cluster.folder / "ready").unlink()
+    shortage = "Store.memory_shortage = lambda self: 'has no memory' if self.version == 3 else ''"
+    first = changed_server(cluster, store + shortage, "--partition=0/2", "--state=state-0", "--peers", follower.address)
+    first.when_open()
+    cluster.start("worker", "--server", f"{first.address},{follower.address}", "--base", str(cluster.folder))
+    settings = SETTINGS | {"base": cluster.folder, "server": first.address, "servers": 2}
+    with pytest.raises(ps.JobFailed):
+        ps.train("factorization_machine", "rows.svm", run=cluster.folder / "run", **settings)
+    assert all(snapshot.version < 3 for snapshot in newest_snapshots(cluster.folder / "run/state"))
+    assert ps.train("factorization_machine", "rows.svm", **settings | {"epochs": None, "steps": 2}).status == "done"
 
 
 def test_the_default_time_between_snapshots_grows_with_their_cost() -> None:

@@ -34,7 +34,7 @@ def test_merged_parts_have_every_row_once_and_in_order(
     treat_all_as_large(monkeypatch)
     keys = np.random.default_rng(0).permutation(sum(sizes)) - 100
     first, *others = (table_of(part) for part in np.split(keys, np.cumsum(sizes)[:-1]))
-    blocks = list(merged_blocks([first, *(copy_to_disk(part, tmp_path) for part in others)]))
+    blocks = list(merged_blocks([first, *(copy_to_disk({"t": part}, tmp_path)["t"] for part in others)]))
     for name, expected in table_of(np.sort(keys)).columns.items():
         assert [row.tolist() for block in blocks for row in block.columns[name]] == expected.tolist()
     assert not list(tmp_path.iterdir())
@@ -42,7 +42,7 @@ def test_merged_parts_have_every_row_once_and_in_order(
 
 def test_gathering_large_parts_takes_only_a_few_blocks_of_memory(tmp_path: Path) -> None:
     keys = np.random.default_rng(0).permutation(100_000)
-    parts = [copy_to_disk(table_of(part, dim=256), tmp_path) for part in np.split(keys, 2)]
+    parts = [copy_to_disk({"t": table_of(part, dim=256)}, tmp_path)["t"] for part in np.split(keys, 2)]
     frozen = [Frozen(1, np.empty(0, np.float32), {"t": part}) for part in parts]
     tracemalloc.start()
     try:
@@ -68,3 +68,10 @@ def test_a_job_continues_with_the_same_bits_from_mapped_and_divided_files(
     divided = repartition(repartition([mapped], 4, tmp_path), 5, tmp_path)
     assert theta_sha256(theta_of(divided, best=False)) == snapshot.theta_sha256
     assert outcome(repartition(divided, 1, tmp_path)[0]) == outcome(snapshot)
+
+
+def test_many_small_tables_together_stay_on_disk(tmp_path: Path) -> None:
+    tables = {f"t{number}": table_of(np.arange(2000), dim=256) for number in range(10)}
+    copies = copy_to_disk(tables, tmp_path)
+    theta = whole_theta(Layout([], "float32"), [Frozen(1, np.empty(0, np.float32), copies)], tmp_path / "t.safetensors")
+    assert all(map(is_mapped, (*theta.values(), *(contents.rows for contents in copies.values()))))

@@ -34,19 +34,20 @@ class TableMemory:
     """Watches the memory while the tables of one server grow, and copies them if there is room."""
 
     def __init__(self) -> None:
-        #: The size of the tables at the last check; None before the first.
-        self._checked_bytes: int | None = None
+        #: The number of rows at the last check; None before the first.
+        self._checked_rows: int | None = None
         #: The arrays of the last copy, for as long as they exist.
         self._copied: list[weakref.ref[Array]] = []
 
     def shortage(self, rows: int, nbytes: int) -> str:
         """Return why tables of this size may not grow any further; empty if they may."""
-        if self._checked_bytes is None:
-            self._checked_bytes = nbytes
-        growth = nbytes - self._checked_bytes
+        if self._checked_rows is None or rows < self._checked_rows:
+            self._checked_rows = rows
+        # Count the new rows, because the size also jumps whenever the index doubles.
+        growth = (rows - self._checked_rows) * nbytes // max(1, rows)
         if growth < CHECK_EVERY_BYTES:
             return ""
-        self._checked_bytes = nbytes
+        self._checked_rows = rows
         # The next update may add as much again, and its gradients take about twice that while they are summed.
         needed = nbytes + INDEX_GROWTH_BYTES * rows + 3 * growth + RESERVE_BYTES
         if self._free_bytes() >= needed:
@@ -104,7 +105,7 @@ def check_room(tables: Mapping[str, Contents]) -> None:
     if (free := available_bytes()) < needed:
         raise JobError(
             f"the server cannot restore the job: its {rows:,} table rows need {needed / 1e6:,.0f} MB of memory, "
-            f"but only {free / 1e6:,.0f} MB are free. Nothing was deleted. Give it more memory, or use more servers; "
+            f"but only {free / 1e6:,.0f} MB are free. Give it more memory, or use more servers; "
             "see docs/large-data.md#large-models"
         )
 

@@ -7,9 +7,10 @@ places, and the rows of embedding tables are redistributed by their keys. Large 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +20,7 @@ from paramserver.snapshots.parameters import Contents, Frozen, Parameters
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.snapshots.table_files import TableWriter, merged_blocks
 from paramserver.system.file_writer import ScratchFile, cache_folder
+from paramserver.system.sockets import raise_descriptor_limit
 from paramserver.wire.errors import JobError, StateError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.progress import reading
@@ -98,11 +100,15 @@ def _divide_parameters(parts: Sequence[Parameters], job: Job, folder: Path | Non
     """Return the parameters of each server of `job`."""
     first = parts[0]
     layouts = partition_layouts(first.layout.whole, job)
+    new_file = partial(ScratchFile, folder, sum(part.nbytes for part in parts))
+    if first.tables:
+        # Each table of each new server is a mapped file, which keeps a descriptor.
+        raise_descriptor_limit()
 
     def divide(same_version: Sequence[Frozen]) -> list[Frozen]:
         theta = np.concatenate([each.theta for each in same_version])
         tables = {
-            name: _divide_table([each.tables[name] for each in same_version], len(layouts), folder)
+            name: _divide_table([each.tables[name] for each in same_version], len(layouts), new_file)
             for name in same_version[0].tables
         }
         return [
@@ -155,12 +161,12 @@ def _part_of_state(state: Mapping[str, Array], job: Job, partition: int, layout:
     return {name: np.zeros(0) for name in state} | {"progress": np.zeros_like(state["progress"])}
 
 
-def _divide_table(parts: Sequence[Contents], partitions: int, folder: Path | None) -> list[Contents]:
+def _divide_table(parts: Sequence[Contents], partitions: int, new_file: Callable[[], ScratchFile]) -> list[Contents]:
     """Return each server's rows of a table. The first server counts all rows that were removed so far."""
     counts = np.sum([rows_by_partition(part.keys, partitions) for part in parts], axis=0).tolist()
     with ExitStack() as stack:
         report = stack.enter_context(reading(sum(part.nbytes for part in parts), "dividing a table"))
-        writers = [TableWriter(stack.enter_context(ScratchFile(folder)), parts[0], count) for count in counts]
+        writers = [TableWriter(stack.enter_context(new_file()), parts[0], count) for count in counts]
         done_bytes = 0
         for block in merged_blocks(parts):
             owners = partition_of(block.keys, partitions)

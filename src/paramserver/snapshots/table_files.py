@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,10 +11,13 @@ import numpy as np
 
 from paramserver.snapshots.parameters import Contents, Frozen
 from paramserver.system.file_writer import FileWriter, NamedFile, ScratchFile
+from paramserver.system.mapped_files import is_large
 from paramserver.wire.progress import reading
-from paramserver.wire.tensors.embeddings import table_specs
+from paramserver.wire.tensors.embeddings import load_tensors, table_specs
 from paramserver.wire.tensors.layout import Array, Layout
-from paramserver.wire.tensors.tensor_file import TensorSpec, as_bytes, load_tensors, make_header, view_tensors
+from paramserver.wire.tensors.tensor_file import TensorSpec, as_bytes, make_header, view_tensors
+
+_REPORT_INTERVAL_S = 1.0
 
 
 class TensorWriter:
@@ -52,16 +56,29 @@ class TableWriter:
         return Contents.from_columns(self._table, view_tensors(self._file.content())[0], removed)
 
 
-def copy_to_disk(contents: Contents, folder: Path | None) -> Contents:
-    """Return a sorted copy of a table in a `ScratchFile`, and raise `OSError` if it cannot be written."""
-    with ScratchFile(folder) as file, reading(contents.nbytes, "copying a table") as report:
-        writer = TableWriter(file, contents, contents.keys.size)
-        done_bytes = 0
-        for block in contents.sorted_blocks():
-            writer.append(block)
-            done_bytes += block.nbytes
-            report(done_bytes)
-        return writer.finish(contents.removed)
+def copy_to_disk(tables: Mapping[str, Contents], folder: Path | None) -> dict[str, Contents]:
+    """Return sorted copies of tables, each in a `ScratchFile`, and raise `OSError` if they cannot be written."""
+    total_bytes = sum(contents.nbytes for contents in tables.values())
+    done_bytes = 0
+    copies = {}
+    with reading(total_bytes, "copying the tables") as report, ThreadPoolExecutor(1, "sort") as thread:
+        for name, contents in tables.items():
+            if is_large(contents.keys.nbytes):
+                # Sorting may take a minute. Keep reporting, so that others can tell that this process is alive.
+                sorting = thread.submit(contents.sorted_blocks)
+                while not wait([sorting], _REPORT_INTERVAL_S).done:
+                    report(done_bytes)
+                blocks = sorting.result()
+            else:
+                blocks = contents.sorted_blocks()
+            with ScratchFile(folder, total_bytes) as file:
+                writer = TableWriter(file, contents, contents.keys.size)
+                for block in blocks:
+                    writer.append(block)
+                    done_bytes += block.nbytes
+                    report(done_bytes)
+                copies[name] = writer.finish(contents.removed)
+    return copies
 
 
 def vector_on_disk(vector: Array, folder: Path | None) -> Array:

@@ -79,17 +79,20 @@ class ScratchFile(FileWriter):
 
     It stays in memory while it is small. A large one is in `folder`, by default the `cache_folder`. The system's
     temporary folder is only the last resort, because it is often held in memory.
+
+    If the file is one of several, `total_bytes` is the size of all, since many small files would also fill the memory.
     """
 
-    def __init__(self, folder: Path | None = None) -> None:
+    def __init__(self, folder: Path | None = None, total_bytes: int = 0) -> None:
         super().__init__(io.BytesIO(), folder or cache_folder())
         self._is_default = folder is None
+        self._total_bytes = total_bytes
         self._content: Content = b""
 
     def write(self, data: bytes | memoryview, offset: int | None = None) -> None:
         """Write bytes at an offset, by default after the last ones."""
         offset = self._file.tell() if offset is None else offset
-        if isinstance(self._file, io.BytesIO) and is_large(offset + memoryview(data).nbytes):
+        if isinstance(self._file, io.BytesIO) and is_large(max(self._total_bytes, offset + len(data))):
             written = self._file.getvalue()
             self._file = self._create()
             self._file.write(written)

@@ -29,8 +29,9 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.progress import reading
+from paramserver.wire.tensors.embeddings import load_tensors
 from paramserver.wire.tensors.layout import Array
-from paramserver.wire.tensors.tensor_file import file_pieces, load_tensors, make_header
+from paramserver.wire.tensors.tensor_file import file_pieces, make_header
 
 JOB_FILE = "job.json"
 DATA_FILE = "data.json"

@@ -331,16 +331,18 @@ class Beat(_message.Message):
     def __init__(self, version: _Optional[int] = ..., bytes_received: _Optional[int] = ..., bytes_sent: _Optional[int] = ..., table_rows: _Optional[_Iterable[int]] = ..., removed_rows: _Optional[int] = ..., fallbacks: _Optional[_Iterable[str]] = ..., memory_bytes: _Optional[int] = ..., free_memory_bytes: _Optional[int] = ...) -> None: ...
 
 class ReadRequest(_message.Message):
-    __slots__ = ("number", "table", "finished_job_id", "capture")
+    __slots__ = ("number", "table", "finished_job_id", "capture", "version")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
     FINISHED_JOB_ID_FIELD_NUMBER: _ClassVar[int]
     CAPTURE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     number: int
     table: int
     finished_job_id: str
     capture: Capture
-    def __init__(self, number: _Optional[int] = ..., table: _Optional[int] = ..., finished_job_id: _Optional[str] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ...) -> None: ...
+    version: int
+    def __init__(self, number: _Optional[int] = ..., table: _Optional[int] = ..., finished_job_id: _Optional[str] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
 
 class ReadResponse(_message.Message):
     __slots__ = ("rows", "chunk", "finished", "payload")

@@ -62,6 +62,7 @@ class ServerAttempt(TrainingAttempt):
         self._logged_waits: set[Hashable] = set()
         #: The state of the job in the last update.
         self._state = ""
+        self._copier: SnapshotCopier | None = None
 
     def detach(self, client: Client) -> Status:
         """Submit the job and return its status. A later `train` with the same directory fetches its result."""
@@ -170,13 +171,20 @@ class ServerAttempt(TrainingAttempt):
         if self._directory is None:
             yield from self._watch()
             return
-        with SnapshotCopier(self._client, self._job, self._directory.state) as copier:
+        self._copier = SnapshotCopier(self._client, self._job, self._directory.state)
+        with self._copier as copier:
             for update in self._watch():
                 if self._has_continued:
                     self._has_continued = False
                     self._log_continued(update.step)
                 copier.update(update.status)
                 yield update
+
+    def _pull(self, client: Client | InProcessClient) -> None:
+        """Fetch the parameters before a large state, because the server may keep both only until its next job."""
+        super()._pull(client)
+        if self._copier is not None:
+            self._copier.copy_unfinished_tables()
 
     def _watch(self) -> Generator[Update]:
         reason: str | None = None

@@ -43,15 +43,6 @@ FREE_BYTES_PER_S = 4_000
 IDLE_TIMEOUT_S = 60.0
 
 
-def has_unfinished_tables(status: Status) -> bool:
-    """Return whether a job with tables has ended early. Its state is then copied, whatever that costs.
-
-    Steps exchange so little of a large table that the budget may never allow a copy, and without one the job could not
-    continue on another number of servers.
-    """
-    return bool(status.table_rows) and status.state in ("stopped", "failed")
-
-
 class CopyBudget:
     """Decides from the statuses of a job when a copy is due. Times are monotonic seconds."""
 
@@ -74,8 +65,6 @@ class CopyBudget:
 
     def is_due(self, status: Status, now: float) -> bool:
         """Return whether a copy may begin now. The final copy does not wait for the interval."""
-        if has_unfinished_tables(status):
-            return True
         budget_bytes = MAX_TRAFFIC_SHARE * self._traffic + FREE_BYTES + FREE_BYTES_PER_S * (now - self._started_at)
         is_time = status.state in FINAL_STATES or now >= self._copied_at + self._every_s
         return is_time and self._bytes_spent + status.snapshot_bytes + self._underestimate <= budget_bytes
@@ -151,6 +140,28 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
         if self._thread is None or not self._thread.is_alive():
             self._copy_if_due()
 
+    def copy_unfinished_tables(self) -> None:
+        """Copy the last state of a job with tables that has ended early, at any cost. Call this after the block.
+
+        Steps exchange so little of a large table that the budget may never allow a copy, and without one the job could
+        not continue on another number of servers.
+        """
+        status = self._status
+        if not status.table_rows or status.state not in ("stopped", "failed"):
+            return
+        if (status.version, status.state) == self._last_copied_state:
+            return
+        self._is_cancelled = False
+        error = self._copy(status)
+        # After most failures, the server has no state to copy. It keeps one after running out of memory.
+        if error is not None and not (status.state == "failed" and isinstance(error, NotReady)):
+            log.warning(
+                "the job's last state could not be copied to %s: %s. Keep the servers' state directories, or use "
+                "`paramserver backup`",
+                self._state,
+                error,
+            )
+
     def _cancel(self) -> None:
         if self._call is not None:
             self._call.cancel()
@@ -164,18 +175,25 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
     def _copy_if_due(self) -> None:
         status = self._status
         now = time.monotonic()
-        # A job that has failed for lack of memory keeps its state. After other failures, the server refuses the copy.
-        may_have_state = status.state != "failed" or has_unfinished_tables(status)
-        is_new = status.version and may_have_state and (status.version, status.state) != self._last_copied_state
+        is_new = (
+            status.version and status.state != "failed" and (status.version, status.state) != self._last_copied_state
+        )
         if is_new and self._budget.is_due(status, now):
             self._budget.begin(status, now)
             self._last_copied_state = status.version, status.state
             self._thread = threading.Thread(
-                target=copy_context().run, args=(self._copy, status), name="copy", daemon=True
+                target=copy_context().run, args=(self._copy_or_warn, status), name="copy", daemon=True
             )
             self._thread.start()
 
-    def _copy(self, status: Status) -> None:
+    def _copy_or_warn(self, status: Status) -> None:
+        error = self._copy(status)
+        # Do not warn about errors that are transient or that `watch` reports.
+        if not self._is_cancelled and not isinstance(error, Busy | JobLost | NotReady | Unreachable | None):
+            self._warn(f"no recent copy of the server's snapshot is kept in {self._state}: {error}; training continues")
+
+    def _copy(self, status: Status) -> Exception | None:
+        """Fetch and save a snapshot. Return the error if that fails."""
         receiver = SnapshotReceiver(self._job.server.partitions, 0, self._state.parent, status.snapshot_bytes)
         try:
             self._call = self._client.read_snapshot(status.job_id)
@@ -187,16 +205,12 @@ class SnapshotCopier(AbstractContextManager["SnapshotCopier"]):
                 receiver.add(reply.chunk)
             _save(self._state, receiver.finish())
         except Exception as failure:
-            error = from_rpc_error(failure, self._client.address) if isinstance(failure, grpc.RpcError) else failure
             self._last_copied_state = (0, "")
-            # Do not warn about errors that are transient or that `watch` reports.
-            if not self._is_cancelled and not isinstance(error, Busy | JobLost | NotReady | Unreachable):
-                self._warn(
-                    f"no recent copy of the server's snapshot is kept in {self._state}: {error}; training continues"
-                )
+            return from_rpc_error(failure, self._client.address) if isinstance(failure, grpc.RpcError) else failure
         finally:
             receiver.close()
             self._budget.spend(receiver.nbytes)
+        return None
 
     def _warn(self, message: str) -> None:
         if not self._has_warned:

@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 from pydantic import Field, PrivateAttr, ValidationError, field_validator, model_validator
 from pydantic_core import PydanticSerializationError, to_json
 
+from paramserver.system.mapped_files import is_mapped, row_blocks
 from paramserver.wire.errors import JobError
 from paramserver.wire.job.file_names import with_slashes
 from paramserver.wire.job.optimizer_section import OptimizerSection
@@ -733,9 +734,14 @@ def named_arrays(values: Mapping[Any, Any]) -> dict[str, NDArray[Any]]:
             array = np.asarray(None if has_text else value)
         except (ValueError, TypeError, RuntimeError):
             array = np.asarray(None)
-        if array.dtype.kind not in "biuf" or not np.isfinite(array).all():
+        rows = np.atleast_1d(array)
+        if array.dtype.kind not in "biuf" or not all(np.isfinite(rows[block]).all() for block in row_blocks(rows)):
             raise ValueError(f"{name!r} is {reprlib.repr(value)}; a finite number or an array of them is expected")
-        arrays[str(name)] = array.astype(np.float64 if array.dtype.kind == "f" else np.int64)
+        if is_mapped(array):
+            # Keep the table of an earlier model as it is, because a copy may not fit in memory.
+            arrays[str(name)] = array
+        else:
+            arrays[str(name)] = array.astype(np.float64 if array.dtype.kind == "f" else np.int64)
     return arrays
 
 

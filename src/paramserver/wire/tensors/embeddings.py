@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paramserver.system.mapped_files import expect_random_reads, is_large, row_blocks
+from paramserver.system.mapped_files import Content, expect_random_reads, is_large, is_mapped, row_blocks
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobError, RequestError, TensorError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.tensors.layout import MAX_NAME, Array
-from paramserver.wire.tensors.tensor_file import TensorSpec
+from paramserver.wire.tensors.tensor_file import TensorSpec, view_tensors
 
 #: int64, of any shape; some functions require sorted unique keys.
 Keys = NDArray[np.int64]
@@ -212,6 +212,18 @@ def table_specs(name: str, rows: int, dim: int, dtype: np.dtype[Any], has_versio
     if has_versions:
         specs[versions_name(name)] = specs[keys_name]
     return specs
+
+
+def load_tensors(content: Content) -> dict[str, Array]:
+    """Return the tensors of a safetensors file; for the errors see `view_tensors`.
+
+    If the file is mapped, the tensors of tables and any other large tensors are read-only views of it.
+    """
+    suffixes = (*tensor_names(""), versions_name(""))
+    return {
+        name: values if is_mapped(values) and (name.endswith(suffixes) or is_large(values.nbytes)) else values.copy()
+        for name, values in view_tensors(content)[0].items()
+    }
 
 
 def without_tables(theta: Mapping[str, Array], tables: Iterable[str]) -> dict[str, Array]:

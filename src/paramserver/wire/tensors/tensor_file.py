@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from paramserver.system.mapped_files import Content, is_large, is_mapped, row_blocks
+from paramserver.system.mapped_files import Content, is_large, row_blocks
 from paramserver.wire.limits import MAX_READABLE_HEADER_BYTES
 from paramserver.wire.tensors.layout import Array
 
@@ -128,17 +128,10 @@ def view_tensors(content: Content) -> tuple[dict[str, Array], dict[str, str]]:
     tensors = {}
     for name, (dtype, shape) in specs.items():
         values = np.frombuffer(content, dtype, math.prod(shape), offsets[name]).reshape(shape)
+        if not values.flags.aligned and is_large(values.nbytes):
+            raise ValueError(f"tensor {name!r} is not aligned: save the file again with a recent safetensors library")
         tensors[name] = values if values.flags.aligned else values.copy()
     return tensors, metadata
-
-
-def load_tensors(content: Content) -> dict[str, Array]:
-    """Return the tensors of a file, as `view_tensors` does. Only large tensors of a mapped file remain views."""
-    tensors, _ = view_tensors(content)
-    return {
-        name: values if is_mapped(values) and is_large(values.nbytes) else values.copy()
-        for name, values in tensors.items()
-    }
 
 
 def _spec_of(name: str, entry: Mapping[str, Any]) -> TensorSpec:
