@@ -192,7 +192,9 @@ def test_a_follower_that_fails_as_memory_runs_out_leaves_no_state_to_copy(cluste
     (cluster.folder / "rows.svm").write_text("".join(lines), encoding="ascii")
     store = "from paramserver.server.partition.store import Store; "
     breaks = "apply = Store.apply; Store.apply = lambda self, v, *rest: apply(self, v, *rest) if v < 3 else 1 / 0"
-    follower = changed_server(cluster, store + breaks, "--partition=1/2", "--state=state-1")
+    # The cluster would take the traceback of this planted error for a crash.
+    quiet = "import logging; logging.disable(logging.ERROR); "
+    follower = changed_server(cluster, quiet + store + breaks, "--partition=1/2", "--state=state-1")
     (cluster.folder / "ready").unlink()
     shortage = "Store.memory_shortage = lambda self: 'has no memory' if self.version == 3 else ''"
     first = changed_server(cluster, store + shortage, "--partition=0/2", "--state=state-0", "--peers", follower.address)

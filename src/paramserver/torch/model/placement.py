@@ -145,8 +145,8 @@ def running_statistics(module: torch.nn.Module, frozen_parts: Collection[str]) -
         if isinstance(part, torch.nn.modules.batchnorm._NormBase) and part.track_running_stats and learns:
             if part.momentum is None:
                 raise ModelError(
-                    f"{path}: momentum=None averages over all steps, which workers cannot do independently: set a momentum, "
-                    "such as 0.1"
+                    f"{path}: momentum=None averages over all steps, which workers cannot do independently: set a "
+                    "momentum, such as 0.1"
                 )
             statistics |= {
                 f"{path}.{name}".lstrip("."): getattr(part, name) for name in ("running_mean", "running_var")
