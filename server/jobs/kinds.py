@@ -56,7 +56,7 @@ class JobKinds:
         if job.server.partitions != self.place.partitions:
             raise RequestError(
                 f"server.partitions = {job.server.partitions}, but this is {self.place}: "
-                f"allowed here is {self.place.partitions}"
+                f"allowed here is {self.place.partitions}, so pass --servers {self.place.partitions}"
             )
         resolve(job, self.load)
 

@@ -264,3 +264,10 @@ def test_settings_that_sparse_embeddings_do_not_support_are_named() -> None:
         ps.train(module(Factors), (IDS, VALUES), loss=LOSS, workers=0, table_max_rows=100, **SETTINGS)
     with pytest.raises(ps.ParamserverError, match="local_steps"):
         ps.train(module(Factors), (IDS, VALUES), loss=LOSS, workers=0, local_steps=10, **SETTINGS)
+
+
+def test_a_module_that_was_trained_on_arrays_refuses_to_read_a_file() -> None:
+    result = ps.train(module(Factors), (IDS, VALUES), loss=LOSS, workers=0, **SETTINGS | {"steps": 1})
+    for method in (result.predict, result.evaluate):
+        with pytest.raises(ps.DataError, match=r"ids\.npy: this model was trained on tensors"):
+            method("ids.npy")

@@ -41,7 +41,8 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
     assert first.engine is not None
     steps = first.engine.finished_steps
     total = first.engine.total_steps
-    log.warning("the run in %s is not finished: this is its model after step %d of %d", folder, steps, total)
+    best = ", with the best parameters so far" if job.returns_best else ""
+    log.warning("the run in %s is not finished: this is its model after step %d of %d%s", folder, steps, total, best)
     try:
         theta = theta_of(snapshots, job.returns_best)
     except OSError as error:

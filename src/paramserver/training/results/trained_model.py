@@ -300,6 +300,7 @@ class TrainedModel:
         """
         blocks: Iterable[Batch]
         if are_read_by_model(self._encoding.stats) and reads_examples(self.model):
+            _refuse_file(data)
             examples = self.model.examples(data)
             blocks = [batch_of(examples, np.arange(len(examples)), self.job)]
         else:
@@ -365,6 +366,7 @@ class TrainedModel:
     def _blocks_without_labels(self, x: Any) -> Iterator[Batch]:
         stats = self._encoding.stats
         if are_read_by_model(stats) and reads_examples(self.model):
+            _refuse_file(x)
             examples = self.model.examples(x, has_targets=False)
             batch = batch_of(examples, np.arange(len(examples)), self.job)
             yield replace(batch, kind="values" if stats.label_type == "float" else "classes")
@@ -400,6 +402,14 @@ class TrainedModel:
         if has_label:
             return sources_to_score(self.model, str(data), "", Access.unrestricted(), **known)
         return stream_source(str(data), "", Access.unrestricted(), **known)
+
+
+def _refuse_file(data: Any) -> None:
+    if isinstance(data, str | Path):
+        raise DataError(
+            f"{data}: this model was trained on tensors or a dataset, so it cannot read a file. Load the data in "
+            "Python, and pass it to `predict` or `evaluate` of ps.load(…)"
+        )
 
 
 def _id_text(item: Any) -> str:
@@ -526,9 +536,8 @@ def _from_server(server: Server, name: str, model: Any, access: Access) -> Train
     job = Job.from_json(status.job_json)
     steps = min(status.clock)
     if status.state != "done":
-        log.warning(
-            "job %s is not done: these are its parameters at step %d of %d", status.name, steps, status.total_steps
-        )
+        which = "best parameters up to" if job.returns_best else "parameters at"
+        log.warning("job %s is not done: these are its %s step %d of %d", status.name, which, steps, status.total_steps)
     if model is None:
         check_code(job, job.task.use, access)
         model = load_model(job.task.use, job.task.options, access)
