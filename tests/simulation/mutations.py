@@ -698,7 +698,7 @@ MUTATIONS = (
     Mutation(
         "lose the best θ in a restart",
         "server.storage.snapshot:restore_store",
-        "store.best = None if parameters.best is None else parameters.best.copy()",
+        "store.best = _detached(parameters.best)",
         "pass",
         VALIDATED,
     ),

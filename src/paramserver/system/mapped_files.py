@@ -50,10 +50,10 @@ def content_of(path: Path) -> Content:
 
     Windows cannot delete or replace a mapped file, so there the file is always read.
     """
+    if not KEEPS_OPEN_FILES or not is_large(path.stat().st_size):
+        return path.read_bytes()
     with path.open("rb") as file:
         stat = os.fstat(file.fileno())
-        if not is_large(stat.st_size) or not KEEPS_OPEN_FILES:
-            return file.read()
         mapping = map_file(file)
     mapping.path = path.absolute()
     mapping.fingerprint = stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns

@@ -351,7 +351,7 @@ def test_a_temporary_error_delays_the_next_job_and_does_not_end_it(
             await jobs.queue.submit("a", ENDLESS)
             await jobs.queue.submit("b", job())
             with monkeypatch.context() as patch:
-                patch.setattr("paramserver.server.storage.job_records.content_of", fail)
+                patch.setattr(Path, "read_bytes", fail)
                 await jobs.queue.stop("")
                 await until(lambda: bool(jobs.queue.obstacle))
             await until(lambda: states(jobs)["b"] == "done")
