@@ -109,8 +109,7 @@ def test_a_full_disk_and_a_frozen_worker_are_visible(cluster: Cluster) -> None:
 
 def test_the_metrics_follow_from_the_status() -> None:
     workers = [pb.WorkerStatus(state=state) for state in (pb.WORKER_STATE_SLOW, pb.WORKER_STATE_SLOW)]
-    status = pb.StatusResponse(waiting_jobs=3, workers=workers, snapshot_age_s=40)
-    status.job_json = '{"task": {"use": "linear_regression"}, "data": {"source": "data.npz"}}'
+    status = pb.StatusResponse(waiting_jobs=3, workers=workers, snapshot_age_s=40, snapshot_every_s=30)
     samples = [sample for family in training_metrics(Totals(), status, 1000) for sample in family.samples]
     assert {(sample.name, *sample.labels.values()): sample.value for sample in samples if sample.value} == {
         ("paramserver_waiting_jobs",): 3,
