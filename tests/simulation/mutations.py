@@ -416,7 +416,7 @@ MUTATIONS = (
         "server.jobs.durability.checkpointer:Checkpointer.save",
         "return await asyncio.shield(self._start_snapshot())",
         "self._start_snapshot(); from paramserver.server.storage.state_directory import Saved; "
-        "return Saved('', self._controller.engine.version, '')",
+        "return Saved('', self._controller.engine.version, 'a hash')",
         POWER_CUTS_AFTER_ACK,
     ),
     Mutation(
