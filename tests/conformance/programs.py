@@ -46,9 +46,14 @@ class ModelProgram:
         self._lock = threading.Lock()
         # A program's tensors are sorted by name. Numbers keep the model's order, on which codecs and norms depend.
         self._names = {each.name: f"{n}-{each.name}" for n, each in enumerate(controller.store.layout.tensors)}
+        initial = dict(self._computation.initial(0))
+        for name, table in self._computation.tables.items():
+            # An earlier run's rows may end with `memory` columns, and `init` takes the values alone.
+            if f"{name}.rows" in initial:
+                initial[f"{name}.rows"] = initial[f"{name}.rows"][:, : table.dim]
         #: The keywords of `ps.connect`.
         self.arguments = settings_of(job) | {
-            "init": self._numbered(self._computation.initial(0)),
+            "init": self._numbered(initial),
             "tables": self._computation.tables,
         }
         del self.arguments["partitions"]

@@ -54,10 +54,11 @@ def test_a_custom_model_trains_with_the_documented_command(tmp_path: Path) -> No
 @pytest.mark.long
 def test_a_custom_model_with_tables_finds_the_informative_columns(tmp_path: Path) -> None:
     pytest.importorskip("scipy", reason="hashed columns are a sparse matrix")
+    load_file = pytest.importorskip("safetensors.numpy", reason="the library reads the saved tables").load_file
     found = trained("clicks.toml", tmp_path, "--run", str(tmp_path / "run"), "--workers", "2")
     # Guessing costs one bit per example. Predicting the mean click rate costs almost as much.
     assert found["loss"] < 0.55 * np.log(2)
-    theta = np.load(tmp_path / "run" / "theta.npz")
+    theta = load_file(tmp_path / "run" / "theta.safetensors")
     # Eight cities, three devices and eight hours, most of which are uninformative.
     assert theta["w.keys"].shape == (19,)
     assert 5 <= (theta["w.rows"] == 0).sum() <= 13
