@@ -117,6 +117,7 @@ class Controller:
         self.wal: WriteAheadLog | None = None
         #: The record of the write-ahead log that recovery is applying again; otherwise None.
         self.replayed: Record | None = None
+        #: The state that `save_and_fail` has kept, from which the job can continue; otherwise None.
         self.last_state: Snapshot | None = None
         #: Whether to log worker failures. False in the user's own process, where an exception reports them.
         self.logs_failures = True

@@ -104,7 +104,7 @@ class StoredTable:
 
 
 def with_stored_tables(tables: Mapping[str, Table], theta: Mapping[str, Array], seed: int) -> dict[str, Any]:
-    """Return θ with a `StoredTable` in place of the tensors of each table; see `tensor_names`.
+    """Return θ with each table's keys and rows combined into one `StoredTable`.
 
     A table that is one whole tensor in θ stays as it is, since it can be indexed in the same way.
     """
