@@ -117,7 +117,7 @@ class Controller:
         self.wal: WriteAheadLog | None = None
         #: The record of the write-ahead log that recovery is applying again; otherwise None.
         self.replayed: Record | None = None
-        #: The state that `save_and_fail` has kept, from which the job can continue; otherwise None.
+        #: The state that `_save_and_fail` has kept, from which the job can continue; otherwise None.
         self.last_state: Snapshot | None = None
         #: Whether to log worker failures. False in the user's own process, where an exception reports them.
         self.logs_failures = True
@@ -204,7 +204,7 @@ class Controller:
             if session is not None and session.join.acknowledge:
                 delivery.send_acknowledgement(session, header)
         if shortage := store.memory_shortage():
-            self.save_and_fail(f"{'the coordinator' if self.remotes else 'the server'} {shortage}")
+            self._save_and_fail(f"{'the coordinator' if self.remotes else 'the server'} {shortage}")
         if ending := store.updater.outcome:
             self.inbox.follow_up = ev.SearchEnded(ending)
         elif norm is not None and self.job.stop.tolerance:
@@ -412,7 +412,17 @@ class Controller:
         else:
             self._abort(ev.Broken(reason, failure_kind(error)))
 
-    def save_and_fail(self, reason: str) -> None:
+    def on_follower_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
+        """Handle a report from another server. Raises ProtocolError if its kind is not allowed."""
+        if report.HasField("out_of_memory"):
+            self._save_and_fail(f"{remote.name} {report.out_of_memory.reason}")
+            return
+        if report.HasField("broken"):
+            # The follower may have applied only a part of the last update, so the job cannot continue from it.
+            self.last_state = None
+        self.pending.on_report(remote, report, self.wal)
+
+    def _save_and_fail(self, reason: str) -> None:
         """Fail the job between two events, and keep its state as `last_state`, so that it can continue elsewhere."""
 
         def fail() -> None:

@@ -356,15 +356,8 @@ class JobManager(WorkerHost):
 
     def on_follower_report(self, remote: RemotePartition, report: pb.FollowResponse) -> None:
         """Pass a follower's report to the job, unless it comes from an earlier connection."""
-        if not isinstance(self.controller, Controller) or remote not in self.followers.remotes:
-            return
-        if report.HasField("out_of_memory"):
-            self.controller.save_and_fail(f"{remote.name} {report.out_of_memory.reason}")
-            return
-        if report.HasField("broken"):
-            # The follower may have applied only a part of the last update.
-            self.controller.last_state = None
-        self.controller.pending.on_report(remote, report, self.controller.wal)
+        if isinstance(self.controller, Controller) and remote in self.followers.remotes:
+            self.controller.on_follower_report(remote, report)
 
     async def roll_back(self, follower_states: Sequence[pb.Following]) -> None:
         """Continue the job from the newest version that all servers can restore.

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 
-from paramserver.server.controller.controller import Controller
+from paramserver.server.controller.controller import Controller, Resumption
 from paramserver.server.partition import worker_session as session
 from paramserver.server.partition.worker_session import MAX_QUEUED_THETA_ANSWERS, Session
 from paramserver.snapshots.snapshot import Snapshot
@@ -60,6 +61,29 @@ def read(session: Session) -> list[pb.TrainResponse]:
     answers = [*session._outbox]
     session._outbox.clear()
     return [decode_server_message(data)[0] for answer in answers for data in answer]
+
+
+@pytest.mark.parametrize("order", ["no failure", "failure first", "saved first"])
+def test_a_job_that_runs_out_of_memory_keeps_its_state_unless_a_follower_has_failed(order: str) -> None:
+    training = Training()
+    training.push(0)
+    controller = training.controller
+    follower: Any = SimpleNamespace(partition=1, name="server 1")
+
+    def report(**kind: dict[str, str]) -> None:
+        controller.on_follower_report(follower, pb.FollowResponse(**kind))
+
+    def report_during_an_event() -> None:
+        report(out_of_memory={"reason": "has no memory"})
+        if order == "failure first":
+            report(broken={"reason": "division by zero"})
+
+    # The state is saved only after the current event.
+    controller.inbox.put(Resumption(report_during_an_event))
+    if order == "saved first":
+        report(broken={"reason": "division by zero"})
+    assert controller.phase == "failed"
+    assert (controller.last_state is not None) == (order == "no failure")
 
 
 def test_an_update_that_fails_ends_the_job_with_the_reason(

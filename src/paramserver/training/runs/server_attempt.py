@@ -236,7 +236,7 @@ class ServerAttempt(TrainingAttempt):
             return str(not_saved)
         if not self.begun:
             return "the job was stopped"
-        export = f"paramserver export {self.job_id} --server {self._client.address} --out theta.npz"
+        export = f"paramserver export {self.job_id} --server {self._client.address} --out theta.safetensors"
         return f"the job was stopped; fetch its last parameters with: {export}"
 
 
