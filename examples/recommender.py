@@ -3,7 +3,7 @@
     pip install torch
     python examples/recommender.py
 
-With these options, the servers store 1 GB of rows. A worker holds only the rows of its batch.
+With these options, the servers store 1 GB of rows, and as much optimizer state. A worker holds only its batch's rows.
 
     python examples/recommender.py --users 1000000 --dim 256 --ratings 4000000 --epochs 1 --batch-size 8192 \
         --workers 2 --servers 2

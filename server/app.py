@@ -168,13 +168,14 @@ async def serve(
     for name in ("", *services):
         await health.set(name, health_pb2.HealthCheckResponse.SERVING)
     advertised = join_address(advertise, port) if advertise else address_for_clients(address)
+    servers = ",".join([advertised, *peers])
     log.info("listening on %s", address)
     if metrics_port is not None:
         await metrics_port.start(jobs)
     if not address.startswith("unix:") and is_loopback(address):
         log.info("only this machine can reach %s; for others listen on 0.0.0.0:%d", address, port)
-    elif not address.startswith("unix:"):
-        log.info("to add a worker on another machine, run there: %s", _worker_command(address, advertised))
+    elif not address.startswith("unix:") and not isinstance(jobs, Follower):
+        log.info("to add a worker on another machine, run there: %s", _worker_command(address, servers))
     if address_file is not None:
         try:
             write_text(address_file, advertised)
@@ -188,7 +189,7 @@ async def serve(
         leading = asyncio.create_task(jobs.lead())
         # This task ends only if the coordinator fails unexpectedly.
         leading.add_done_callback(lambda _: stopped.set())
-        background.append(asyncio.create_task(_log_missing_workers(jobs, address, advertised)))
+        background.append(asyncio.create_task(_log_missing_workers(jobs, address, servers)))
         background.append(asyncio.create_task(share_keys(keys, jobs)))
     background.append(asyncio.create_task(guard.watch(port, max_connections())))
     await stopped.wait()
@@ -274,14 +275,14 @@ def make_job_manager(
     return JobManager(directory, peers, load, quota_gb)
 
 
-async def _log_missing_workers(jobs: JobManager, address: str, advertised: str) -> None:
+async def _log_missing_workers(jobs: JobManager, address: str, servers: str) -> None:
     warned_job_id = ""
     while True:
         await asyncio.sleep(NO_WORKER_WARNING_DELAY_S / 10)
         job = _job_without_workers(jobs)
         if job is not None and job[0] != warned_job_id:
             warned_job_id, has_sites = job
-            command = _worker_command(address, advertised, " --site DIR" if has_sites else "")
+            command = _worker_command(address, servers, " --site DIR" if has_sites else "")
             log.warning("job %s has no worker; start one with: %s", warned_job_id, command)
 
 
@@ -300,9 +301,9 @@ def _job_without_workers(jobs: JobManager) -> tuple[str, bool] | None:
     return controller.job_id, bool(controller.job.data.sites)
 
 
-def _worker_command(address: str, advertised: str, options: str = "") -> str:
+def _worker_command(address: str, servers: str, options: str = "") -> str:
     """Return the command that starts a worker for the server that listens at `address`."""
-    command = f"paramserver work --server {advertised}{options}"
+    command = f"paramserver work --server {servers}{options}"
     if own_key() is None:
         return f"{command} --insecure"
     if address.startswith("unix:") or is_loopback(address):

@@ -19,7 +19,8 @@ def start_command(view: View) -> str:
     if view.is_script:
         return f"paramserver launch --server {server} SCRIPT"
     site = " --site DIR" if view.sites else ""
-    return f"paramserver work --server {server}{site}"
+    servers = ",".join([server, *(follower.address for follower in view.status.partitions[1:])])
+    return f"paramserver work --server {servers}{site}"
 
 
 def missing_sites(view: View) -> list[pb.Wait]:

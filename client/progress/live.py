@@ -211,7 +211,7 @@ def _partitions_table(view: View) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     table.add_column("server", no_wrap=True)
     table_headings = ("rows", "memory", "free") if view.status.table_rows else ()
-    for heading in ("parameters", *table_headings, "version", "in", "out"):
+    for heading in ("dense" if table_headings else "parameters", *table_headings, "version", "in", "out"):
         table.add_column(heading, justify="right", no_wrap=True)
     table.add_column("state")
     for partition in view.status.partitions:

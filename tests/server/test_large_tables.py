@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import json
 import logging
+import os
+import sys
 import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
@@ -20,7 +22,8 @@ from paramserver.server.partition.store import Store
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.system.file_writer import ScratchFile
 from paramserver.system.mapped_files import is_mapped
-from tests.support.processes.cluster import Cluster
+from paramserver.v1 import paramserver_pb2 as pb
+from tests.support.processes.cluster import Cluster, until
 from tests.support.processes.servers import Servers, changed_server
 from tests.support.storage.small_files import treat_all_as_large
 
@@ -184,6 +187,36 @@ def test_the_table_of_a_program_never_enters_a_readers_memory(
     assert f"{out}: cannot be written: File too large" in cluster.logs()
     assert (out.stat().st_ino, out.stat().st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
     assert not list(cluster.folder.glob(".theta*"))
+
+
+@pytest.mark.ci
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_an_interrupted_transfer_leaves_no_copy_on_a_follower(cluster: Cluster) -> None:
+    servers = Servers(cluster, 2, keep=True)
+    descriptors = Path(f"/proc/{servers.controls[1].process.pid}/fd")
+
+    def has_copy() -> bool:
+        files = [os.path.realpath(each) for each in descriptors.iterdir()]
+        return any(file.startswith(str(cluster.folder)) and file.endswith("(deleted)") for file in files)
+
+    def interrupt(call: Any, is_far_enough: Callable[[Any], bool]) -> None:
+        assert any(map(is_far_enough, call))
+        assert has_copy()
+        call.cancel()
+        until(lambda: not has_copy(), "the removal of the copy")
+
+    # Each share is larger than the buffers of the connections.
+    init = {"t.keys": np.arange(50_000), "t.rows": np.ones((50_000, 1024), np.float32)}
+    settings: dict[str, Any] = {"workers": 1, "rank": 0, "steps": 1, "learning_rate": 1.0}
+    with ps.connect(servers.addresses, "job", init=init, tables={"t": ps.Table(1024)}, **settings) as server:
+        for _ in server.steps():
+            server.pull()
+            interrupt(servers.coordinator.stub.Pull(pb.PullRequest()), lambda reply: reply.HasField("rows"))
+            interrupt(
+                servers.coordinator.stub.ReadSnapshot(pb.ReadSnapshotRequest()),
+                lambda reply: reply.chunk.partition == 1,
+            )
+            server.push({"t": ([5], np.ones((1, 1024), np.float32))})
 
 
 @pytest.mark.long

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
@@ -11,6 +10,7 @@ import grpc
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.simulation.loop import Process
 from tests.simulation.network import Connection, Context, Listener, Network
+from tests.support.server.stream_call import StreamCall
 
 #: The probability that a command finds its stream full and waits.
 FULL = 0.05
@@ -35,9 +35,9 @@ class PartitionServiceStub:
     def Follow(self) -> Call:
         return Call(self._channel.network, self._channel.address)
 
-    def Read(self, request: pb.ReadRequest) -> AsyncIterator[pb.ReadResponse]:
+    def Read(self, request: pb.ReadRequest) -> StreamCall:
         assert Process.current is not None
-        return self._channel.network.call(Process.current, self._channel.address, "Read", request)
+        return StreamCall(self._channel.network.call(Process.current, self._channel.address, "Read", request))
 
 
 class Call:

@@ -203,10 +203,15 @@ class RemotePartition:
         return parts[0] if parts else None
 
     def read(self, request: pb.ReadRequest, table: int | None = None) -> AsyncIterator[pb.ReadResponse]:
-        """Stream the follower's flat vector, one of its tables, or a snapshot."""
+        """Stream the follower's flat vector, one of its tables, or a snapshot, until the calling task ends."""
         with_table = pb.ReadRequest(table=table)
         with_table.MergeFrom(request)
-        return self._replies(self._stub.Read(with_table))
+        call = self._stub.Read(with_table)
+        reader = asyncio.current_task()
+        assert reader is not None
+        # If the client goes away first, the follower would wait forever, and keep its copy of θ.
+        reader.add_done_callback(lambda _: call.cancel())
+        return self._replies(call)
 
     def read_vector(self, request: pb.ReadRequest) -> AsyncIterator[memoryview]:
         """Stream the bytes of the follower's flat vector."""

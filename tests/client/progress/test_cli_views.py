@@ -244,6 +244,9 @@ def test_a_job_without_workers_says_how_to_start_one() -> None:
     command = "no worker has joined; start one with: paramserver work --server host:1"
     assert command in text_of(render(View(Status(alone), "host:1")))
     assert "paramserver work" not in text_of(render(View(Status(alone))))
+    two_servers = pb.StatusResponse(partitions=[{}, {"partition": 1, "address": "b:2"}])
+    two_servers.MergeFrom(alone)
+    assert f"{command},b:2" in text_of(render(View(Status(two_servers), "host:1")))
     lines = PlainLines(server="host:1")
     with redirect_stderr(io.StringIO()) as out:
         for _ in range(3):

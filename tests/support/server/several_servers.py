@@ -41,6 +41,7 @@ from paramserver.worker.identity import WorkerIdentity
 from paramserver.worker.runner import Compute
 from paramserver.worker.session import WorkerSession
 from tests.support.server.in_process import at_once
+from tests.support.server.stream_call import StreamCall
 
 #: Nothing in these tests takes this long unless it hangs.
 DEADLINE_S = 30.0
@@ -251,7 +252,10 @@ class Servers:
                 servers._calls[0].append(call)
                 return call
 
-            async def Read(self, request: pb.ReadRequest) -> AsyncIterator[pb.ReadResponse]:
+            def Read(self, request: pb.ReadRequest) -> StreamCall:
+                return StreamCall(self._replies(request))
+
+            async def _replies(self, request: pb.ReadRequest) -> AsyncIterator[pb.ReadResponse]:
                 context: Any = None
                 async for reply in PartitionService(servers._jobs[number]).Read(request, context):
                     yield pb.ReadResponse.FromString(reply.SerializeToString())

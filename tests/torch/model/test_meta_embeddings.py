@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -108,6 +109,21 @@ def test_validation_pulls_the_rows_of_one_block_at_a_time(monkeypatch: pytest.Mo
     monkeypatch.setattr(TorchModule, "evaluate_prepared", record)
     ps.train(Net(), DATA, validation=(1 + np.arange(9000).reshape(-1, 3), VALUES), **SETTINGS | {"steps": 1})
     assert pulled[:3] == [3 * 1024, 3 * 1024, 3 * 952]
+
+
+def test_threads_can_predict_at_the_same_time() -> None:
+    result = ps.train(Net(), DATA, **SETTINGS)
+    expected = load(result)(torch.from_numpy(IDS[:50])).detach().numpy()
+    with ThreadPoolExecutor(4) as threads:
+        for predicted in threads.map(result.predict, [IDS[:50]] * 200):
+            np.testing.assert_allclose(predicted, expected, atol=1e-12)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
+def test_a_loaded_module_cannot_be_traced() -> None:
+    module = load(ps.train(Net(), DATA, **SETTINGS))
+    with pytest.raises(ps.ModelError, match=r"rows of user\.weight on demand cannot be traced"):
+        torch.jit.trace(module, torch.from_numpy(IDS[:4]))
 
 
 def test_custom_metrics_get_all_outputs() -> None:

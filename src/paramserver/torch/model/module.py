@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import random
+import threading
 import warnings
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -75,6 +76,8 @@ class TorchModule(FrameworkModel):
         self._is_checked = False
         #: The denominator of the last loss, and any reason to doubt that the loss is a mean over the rows.
         self._denominator: tuple[float | None, str] = None, ""
+        #: Lets threads take turns to predict and evaluate, because each pass replaces the module's sparse weights.
+        self._lock = threading.RLock()
 
     def __getstate__(self) -> dict[str, Any]:
         # Every process begins with the initial parameters, and chooses its own device.
@@ -86,6 +89,7 @@ class TorchModule(FrameworkModel):
                     "forward(), or train in this process with workers=0"
                 )
         return self.__dict__ | {
+            "_lock": None,
             "_steps": {},
             "_denominator": (None, ""),
             "_default_dtype": torch.get_default_dtype(),
@@ -94,6 +98,7 @@ class TorchModule(FrameworkModel):
     def __setstate__(self, state: dict[str, Any]) -> None:
         torch.set_default_dtype(state.pop("_default_dtype"))
         self.__dict__ |= state
+        self._lock = threading.RLock()
 
     def release(self) -> None:
         """Restore the module to its state before training."""
@@ -147,7 +152,8 @@ class TorchModule(FrameworkModel):
 
     def tables(self) -> dict[str, Table]:
         """Return an embedding table for each weight of an embedding with `sparse=True`. The keys are row numbers."""
-        return {name: weight.table for name, weight in sparse_weights(without_compiler(self._module)).items()}
+        with self._lock:
+            return {name: weight.table for name, weight in sparse_weights(without_compiler(self._module)).items()}
 
     def keys(self, batch: Batch) -> dict[str, Keys]:
         """Return the numbers of the rows that the batch looks up in the tables, in training mode."""
@@ -301,10 +307,8 @@ class TorchModule(FrameworkModel):
         """
         threads = torch.get_num_threads()
         try:
-            placed = self._with_parameters(params)
-            placed.module.eval()
-            blocks = [(part.n, partial(self._inputs, placed, part)) for part in blocks_of(batch)]
-            with seeded(batch.seed), placed.embeddings.with_tables(params):
+            with self._evaluating(params, batch.seed) as placed:
+                blocks = [(part.n, partial(self._inputs, placed, part)) for part in blocks_of(batch)]
                 return self._objective.evaluate(placed.forward, blocks)
         finally:
             torch.set_num_threads(threads)
@@ -356,10 +360,8 @@ class TorchModule(FrameworkModel):
 
     def _outputs(self, params: Params, batch: Batch) -> torch.Tensor:
         """Return the outputs for the inputs of a batch, in evaluation mode."""
-        placed = self._with_parameters(params)
-        placed.module.eval()
         outputs = []
-        with torch.no_grad(), seeded(batch.seed), placed.embeddings.with_tables(params):
+        with self._evaluating(params, batch.seed) as placed, torch.no_grad():
             for part in blocks_of(batch):
                 if part.examples is None:
                     inputs, _ = self._inputs(placed, part)
@@ -381,12 +383,22 @@ class TorchModule(FrameworkModel):
 
     def trained(self, theta: Mapping[str, NDArray[Any]], seed: int) -> torch.nn.Module:
         """Return a copy of the module with trained parameters. `seed` is that of the job."""
-        self.release()
-        return trained_copy(without_compiler(self._module), theta, seed).eval()
+        with self._lock:
+            self.release()
+            return trained_copy(without_compiler(self._module), theta, seed).eval()
 
     def sample(self) -> Sample:
         """Return a sample of PyTorch's arithmetic on this model's device."""
         return sample(torch.device(self._device or default_device()))
+
+    @contextmanager
+    def _evaluating(self, params: Params, seed: int) -> Iterator[OnDevice]:
+        """Give one thread the module in evaluation mode, with these parameters and their whole tables."""
+        with self._lock:
+            placed = self._with_parameters(params)
+            placed.module.eval()
+            with seeded(seed), placed.embeddings.with_tables(params):
+                yield placed
 
     def _with_parameters(self, params: Mapping[str, Any]) -> OnDevice:
         placed = self._on_device()

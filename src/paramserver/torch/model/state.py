@@ -76,7 +76,7 @@ def trained_copy(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], see
         table = with_stored_tables({name: weight.table}, state, seed)[name]
         stand_in = StandIn(name, weight, _device(module), partial(read_rows, table, dtype))
         for layer in weight.layers:
-            # Make it a plain attribute, so that `to`, `parameters` and `state_dict` still work.
+            # Make it a plain attribute, so that `to(device)`, `parameters` and `state_dict` still work.
             del layer.weight
             layer.weight = stand_in
     set_state(trained, state)

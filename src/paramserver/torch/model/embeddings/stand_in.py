@@ -53,6 +53,11 @@ class StandIn:
 
     def look_up(self, function: Any, indices: torch.Tensor, options: Mapping[str, Any]) -> Any:
         """Call `embedding` or `embedding_bag` with only the rows that it needs, and with indices into those rows."""
+        if torch.jit.is_tracing():
+            raise ModelError(
+                f"a module that reads the rows of {self._name} on demand cannot be traced, because the trace would "
+                "return the same rows for every input: call the module itself"
+            )
         keys = self._checked_keys(indices)
         if self._zero_row is None:
             rows, places = self.source(keys)
