@@ -264,9 +264,6 @@ class GradientComputation:
         """
         scoring = self._scoring.pop(shard, None)
         if scoring is not None and scoring.block == block:
-            if self.online_learning() is not None:
-                rows = {name: theta[name][..., : table.dim - table.memory] for name, table in self.tables.items()}
-                theta = theta | rows
             outcome = scoring.advance(theta, has_rows=True)
         else:
             scoring = ScoringPass(self.model, self.tables, self.data, key, shard)

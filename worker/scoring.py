@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from paramserver.models.batches import Batch
-from paramserver.models.embeddings import keys_of
+from paramserver.models.embeddings import keys_of, zero_untrained_rows
 from paramserver.models.framework_model import PreparedBatch, blocks_of, reads_examples
 from paramserver.models.model import Model, call, evaluate, has_custom_scores
 from paramserver.models.score_total import ScoreTotal
@@ -48,6 +48,8 @@ class ScoringPass:
         self._batch = next(self._blocks, None)
         #: That block as a PyTorch model has read it, while its rows are pulled.
         self._prepared: PreparedBatch | None = None
+        #: The keys of that block by table, for any other model.
+        self._requested: dict[str, Keys] = {}
 
     def advance(self, theta: dict[str, Array], has_rows: bool) -> RowRequest | pb.Scores:
         """Score as many blocks as possible. With `has_rows`, θ includes the rows of the last request.
@@ -62,7 +64,7 @@ class ScoringPass:
                 if self._tables and not has_rows:
                     return RowRequest(self.block, self._keys(theta, self._batch))
                 if self._prepared is None:
-                    loss, scores = evaluate(model, theta, self._batch)
+                    loss, scores = evaluate(model, self._with_trained_rows(theta), self._batch)
                 else:
                     loss, scores = call(model, "evaluate_prepared", theta, self._prepared)
             except ModelError as error:
@@ -75,10 +77,20 @@ class ScoringPass:
 
     def _keys(self, theta: dict[str, Array], batch: Batch) -> dict[str, Keys]:
         if not reads_examples(self._model):
-            return keys_of(self._model, self._tables, batch)
+            self._requested = keys_of(self._model, self._tables, batch)
+            return self._requested
         prepared: PreparedBatch = call(self._model, "prepare_evaluation", theta, batch)
         self._prepared = prepared
         return prepared.keys
+
+    def _with_trained_rows(self, theta: dict[str, Array]) -> dict[str, Array]:
+        """Return θ with the pulled rows as a saved model has them: without `memory`, and zero for unknown keys."""
+        params = dict(theta)
+        for name, keys in self._requested.items():
+            table = self._tables[name]
+            rows = theta[name][..., : table.dim - table.memory]
+            params[name] = zero_untrained_rows(name, table, self._data.job.train.seed, keys, rows)
+        return params
 
     def _message(self) -> pb.Scores:
         if self._data.job.data.sites or self._data.divides_validation:

@@ -79,10 +79,8 @@ def out_of_time(limit_s: float) -> Ending:
 def explain_divergence(job: Job, version: int, reason: str) -> str:
     """Explain values that are no longer finite, and name the settings that help."""
     train = job.train
-    rate = f"learning_rate={job.optimizer.learning_rate:g}"
-    if train.local_learning_rate is not None:
-        rate = f"local_learning_rate={train.local_learning_rate:g}"
-    can_standardize = not (job.data.standardize or job.data.hash or job.privacy or job.program)
+    rate = learning_rate_setting(job)
+    can_standardize = not (job.data.standardize or job.privacy or job.program)
     standardize = f", or set {how_to_set('data.standardize', True)}" if can_standardize else ""
     if job.optimizer.uses_line_search:
         return f"{reason}; check the data and the model{standardize}"
@@ -95,6 +93,13 @@ def explain_divergence(job: Job, version: int, reason: str) -> str:
     if train.mode != "sync" and job.data.shards > 1 and train.local_learning_rate is None:
         lower += f" (in {train.mode} mode each of the {job.data.shards} shards makes an update of its own with it)"
     return f"the run diverged: {error_feedback_advice(job)}{lower}{standardize}; {reason}"
+
+
+def learning_rate_setting(job: Job) -> str:
+    """Return the setting that decides the size of the steps, with its value."""
+    if job.train.local_learning_rate is not None:
+        return f"local_learning_rate={job.train.local_learning_rate:g}"
+    return f"learning_rate={job.optimizer.learning_rate:g}"
 
 
 def error_feedback_advice(job: Job) -> str:

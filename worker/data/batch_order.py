@@ -116,6 +116,10 @@ class BatchOrder:
         """Whether every batch is the whole shard."""
         return self._per_epoch == 1
 
+    def epoch_of(self, batch: int) -> int:
+        """Return the epoch of a batch. Both are counted from 0."""
+        return batch // self._per_epoch
+
     def without_repeats(self, batches: range) -> list[int]:
         """Leave out the batches that repeat a row only to avoid being empty. At least one batch remains."""
         if isinstance(self._batches, ShardBatches):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -53,7 +54,18 @@ class OnlineLearning:
     def batch(self, shard: int, step: int) -> Batch:
         """Return the examples of all local steps of (shard, step)."""
         shard_data = self._data.shard(shard)
-        return shard_data.batch_of(shard_data.order.rows_to_learn(self._data.local_batches(shard, step)), step)
+        numbers = self._data.local_batches(shard, step)
+        batch = shard_data.batch_of(shard_data.order.rows_to_learn(numbers), step)
+        return replace(batch, epoch=shard_data.order.epoch_of(numbers[0]), shards=self._divisor(shard_data.rows))
+
+    def _divisor(self, rows: int) -> float:
+        """Return `Batch.shards` for a shard with this many rows. The server weights the shards by their examples."""
+        job = self._data.job
+        if job.train.mode != "sync":
+            return 1.0
+        if job.data.batch_of == "shard" and job.data.batch_size:
+            return job.data.shards
+        return self._data.stats.rows / rows
 
     def keys(self, shard: int, step: int) -> dict[str, Keys]:
         """Return the distinct keys of the rows that (shard, step) needs, by table."""

@@ -19,9 +19,7 @@ from paramserver.tabular.readers.formats import open_data
 from paramserver.tabular.shards.conversion import have_missing_values
 from paramserver.tabular.solvers import prefers_mini_batches
 from paramserver.tabular.training_data import read_encoding
-from paramserver.training.results.learning_checks import STILL_FALLING
 from paramserver.training.results.trained_model import TrainedModel
-from paramserver.training.runs import attempt
 from paramserver.training.settings.arguments import Arguments
 from paramserver.training.settings.held_out import hold_out
 from paramserver.wire.errors import DataError, RequestError
@@ -350,8 +348,7 @@ class Classifier(ClassifierMixin, _Estimator):  # type: ignore[misc]
             start = start.with_classes(np.arange(len(self.classes_)))
         elif classes is not None and not np.array_equal(np.unique(classes), self.classes_):
             raise ValueError(f"classes are {classes}, but the first call had {self.classes_}")
-        with _suppress_convergence_warning():
-            return self._fit(rows, None, start, 1)
+        return self._fit(rows, None, start, 1)
 
     def _fit(
         self, rows: _Rows, validation: _Rows | None, start: TrainedModel | None, epochs: float | None, **more: Any
@@ -446,8 +443,7 @@ class Regressor(RegressorMixin, _Estimator):  # type: ignore[misc]
 
     def partial_fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Train for one more epoch, on these rows. The first call fixes the categories and the scaling."""
-        with _suppress_convergence_warning():
-            return self._fit(self._partial_fit_rows(X, y, sample_weight), None, self._trained, 1)
+        return self._fit(self._partial_fit_rows(X, y, sample_weight), None, self._trained, 1)
 
     def predict(self, X: Any) -> NDArray[Any]:
         """Return the value of each row: shape (n,), or (n, 1) if the labels were a column."""
@@ -467,20 +463,6 @@ def _reraise_as_value_error() -> Iterator[None]:
         yield
     except RequestError as error:
         raise ValueError(str(error)) from error
-
-
-@contextmanager
-def _suppress_convergence_warning() -> Iterator[None]:
-    """Hide the warning that the loss is still falling. After one call of `partial_fit`, that is expected."""
-
-    def is_shown(record: logging.LogRecord) -> bool:
-        return getattr(record, "topic", "") != STILL_FALLING
-
-    attempt.log.addFilter(is_shown)
-    try:
-        yield
-    finally:
-        attempt.log.removeFilter(is_shown)
 
 
 def _check_labels(y: NDArray[Any]) -> None:

@@ -42,6 +42,9 @@ class Batch:
             float64 and still has the labels as in the data, see `standardized`.
         examples: data that only the model can read; None for tables. If set, `x` holds the indices of the examples,
             int64, shape (n,), and `y` has no meaning.
+        epoch: for a model's `learn`, the number of complete passes over the data before this batch.
+        shards: for a model's `learn`, the number by which the server divides its changes. In `sync`, this is the
+            number of shards if they are equally large. In other modes, it is 1.
     """
 
     x: Any
@@ -54,6 +57,8 @@ class Batch:
     total: float = 0
     examples: Examples | None = None
     label_scaling: tuple[float, float] | None = None
+    epoch: int = 0
+    shards: float = 1.0
 
     def standardized(self) -> Batch:
         """Return the batch with the labels that a model learns: (y − mean) / deviation, in the job's dtype."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -18,6 +18,7 @@ from paramserver.wire.tensors.embeddings import (
     Table,
     TableRows,
     check_tables,
+    initial_rows,
     look_up_rows,
     tensor_names,
     versions_name,
@@ -120,10 +121,23 @@ def with_stored_tables(tables: Mapping[str, Table], theta: Mapping[str, Array], 
 def with_rows(model: Model, theta: Mapping[str, Array], batch: Batch, seed: int) -> Params:
     """Return the parameters to pass to `predict` and `loss_and_grad` for a batch, from a θ with whole tables.
 
-    A PyTorch model gets the tables themselves, and reads rows as it needs them; see `with_stored_tables`.
+    A key that training never saw gets a row of zeros. A PyTorch model gets the tables themselves, and reads rows as it
+    needs them; see `with_stored_tables`.
     """
     tables = declared_tables(model)
-    params = with_stored_tables(tables, theta, seed)
-    if tables and not reads_examples(model):
-        params |= {name: params[name][keys] for name, keys in keys_of(model, tables, batch).items()}
-    return params
+    if not tables or reads_examples(model):
+        return with_stored_tables(tables, theta, seed)
+    params = with_stored_tables({name: replace(table, scale=0.0) for name, table in tables.items()}, theta, seed)
+    return params | {name: params[name][keys] for name, keys in keys_of(model, tables, batch).items()}
+
+
+def zero_untrained_rows(name: str, table: Table, seed: int, keys: Keys, rows: Array) -> Array:
+    """Return pulled rows, shape (*keys.shape, dim), as `with_rows` would: initial rows are replaced with zeros."""
+    if not table.scale:
+        return rows
+    # Compare the first column alone, which rules out nearly all trained rows at a fraction of the cost.
+    first = initial_rows(seed, name, Table(1, table.scale), keys.ravel(), rows.dtype).reshape(keys.shape)
+    is_initial = rows[..., 0] == first
+    initial = initial_rows(seed, name, table, keys[is_initial], rows.dtype)[:, : rows.shape[-1]]
+    is_initial[is_initial] = (rows[is_initial] == initial).all(axis=1)
+    return np.where(is_initial[..., None], 0, rows)

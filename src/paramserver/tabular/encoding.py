@@ -8,6 +8,8 @@ If there are too many categories, rare and unseen ones share one "other" feature
 Otherwise, an unseen category is encoded as all zeros. If the job allows many features and most of them are 0,
 the rows are sparse.
 
+With `data.hash`, the categories are keys already, and only the numbers beside them are encoded.
+
 The means and the categories are computed over all shards. Test data and new rows are encoded in the same way.
 """
 
@@ -35,6 +37,9 @@ log = logging.getLogger(__name__)
 SPARSE_RATIO_THRESHOLD = 5
 #: Rows that are encoded together, so that they stay in the cache.
 BLOCK_ROWS = 1 << 13
+#: Beside hashed columns, standardised numbers are clipped to this many deviations. Otherwise one huge count, or a date
+#: long after the training data, would outweigh all ids of its row.
+MAX_DEVIATIONS = 3.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -60,9 +65,7 @@ class Standardizer:
         if isinstance(x, np.ndarray):
             shifted = x - self.mean
             return np.divide(shifted, self.std, out=shifted)
-        # The keys of hashed columns lie past the end of `std`, and are not scaled.
-        scale = np.append(self.std, 1)[np.minimum(x.indices, len(self.std))]
-        return type(x)((x.data / scale, x.indices, x.indptr), shape=x.shape)
+        return mapped_csr(x.data / self.std[x.indices], x.indices, x.indptr, x.shape[1])
 
 
 class Encoding:
@@ -78,8 +81,8 @@ class Encoding:
         self.stats = stats
         #: Mean and deviation of every column; None if the job does not need them.
         self.scaling = scaling
-        # `stats.features` is 0 for hashed data, which needs no one-hot encoding.
-        self._categories = {each.column: each for each in stats.categories if stats.features}
+        self._is_hashed = not stats.features
+        self._categories = {each.column: each for each in stats.categories if not self._is_hashed}
         # List the numeric columns only if there are categories: for sparse data, the list might not fit in memory.
         self._numeric_columns = np.delete(np.arange(stats.features if self._categories else 0), [*self._categories])
         #: Column i becomes the features `starts[i]:starts[i + 1]`.
@@ -94,8 +97,8 @@ class Encoding:
         self.scaling_tensors: dict[str, NDArray[np.float64]] = {}
         if scaling is not None:
             self._means = scaling.mean if data.missing == "mean" else None
-            # Sparse training data was scaled but not centred, so dense rows must not be centred either.
-            centring = 0.0 if stats.sparse else 1.0
+            # A sparse matrix was scaled but not centred, so dense rows must not be centred either.
+            centring = 0.0 if stats.sparse and not self._is_hashed else 1.0
             centre = scaling.mean * centring
             self._standardizer = Standardizer(centre, scaling.std) if data.standardize else None
             self.scaling_tensors = {"mean": centre} | ({"deviation": scaling.std} if data.standardize else {})
@@ -160,6 +163,8 @@ class Encoding:
             x: the columns, shape (n, columns), dense or csr.
             categories: the `Source.categories` of the source.
         """
+        if self._is_hashed:
+            return self._encode_beside_keys(x)
         if self._standardizer is not None and not self.stats.sparse and not isinstance(x, np.ndarray):
             # Densify the rows, so that they are centred as the dense training data was.
             x = x.toarray()
@@ -181,6 +186,23 @@ class Encoding:
                 rows = np.flatnonzero(chosen >= 0)
                 into[rows, chosen[rows]] = 1
         return features
+
+    def _encode_beside_keys(self, x: Features) -> Features:
+        """Return csr rows of a hashed table with their numbers encoded. Every number is stored, so it can be centred."""
+        if not self.changes:
+            return x
+        assert self.scaling is not None
+        entries = np.flatnonzero(x.indices < len(self.scaling.mean))
+        columns = x.indices[entries]
+        numbers = x.data[entries]
+        if self._means is not None:
+            numbers = np.where(np.isnan(numbers), self._means[columns], numbers)
+        if self._standardizer is not None:
+            numbers = (numbers - self._standardizer.mean[columns]) / self._standardizer.std[columns]
+            np.clip(numbers, -MAX_DEVIATIONS, MAX_DEVIATIONS, out=numbers)
+        values = np.array(x.data)
+        values[entries] = numbers
+        return mapped_csr(values, x.indices, x.indptr, x.shape[1])
 
     def _impute_and_scale(self, x: Features) -> Features:
         """Return the columns with missing values filled in and numbers scaled."""
@@ -261,9 +283,7 @@ def _impute_means(x: Features, means: NDArray[np.float64]) -> Features:
     """Return rows, dense or csr, with each missing value replaced by its column's mean."""
     if isinstance(x, np.ndarray):
         return np.where(np.isnan(x), means, x)
-    # Hashed indices lie past the end of `means`. They are never missing, so any value will do.
-    entry_means = np.append(means, 0)[np.minimum(x.indices, len(means))]
-    return mapped_csr(np.where(np.isnan(x.data), entry_means, x.data), x.indices, x.indptr, x.shape[1])
+    return mapped_csr(np.where(np.isnan(x.data), means[x.indices], x.data), x.indices, x.indptr, x.shape[1])
 
 
 def count_categories(codes: NDArray[np.float64], categories: Sequence[str]) -> dict[str, int]:

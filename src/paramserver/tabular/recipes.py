@@ -14,6 +14,7 @@ from paramserver.models.built_in import BUILT_IN
 from paramserver.tabular.columns.column_roles import ALL_FEATURES
 from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.wire.errors import JobError
+from paramserver.wire.job.length import CLICK_MODELS
 from paramserver.wire.job.schema import DataSection, Job
 from paramserver.wire.statistics.labels import MAX_CATEGORIES
 
@@ -56,6 +57,8 @@ def apply_recipe(sections: Sections, use: str, is_sparse: bool, earlier: Job | N
         options = sections["task"].setdefault("options", {})
         options.setdefault("l2", FACTORIZATION_L2)
         options.setdefault("rank", FACTORIZATION_RANK)
+    if use in CLICK_MODELS and data.get("hash"):
+        data.setdefault("standardize", True)
     if use not in DENSE_MODELS or data.get("hash"):
         return
     if use in LINEAR_MODELS and find_spec("scipy"):

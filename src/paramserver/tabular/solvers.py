@@ -12,12 +12,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from paramserver.models.built_in import BUILT_IN
 from paramserver.tabular.linear_units import LINEAR_MODELS
 from paramserver.tabular.readers.data_profile import DataProfile
 from paramserver.tabular.recipes import DENSE_MODELS, Sections, apply_recipe
 from paramserver.tabular.warm_start import open_start_at
 from paramserver.wire.errors import JobError, ParamserverError
 from paramserver.wire.job.file_names import is_url
+from paramserver.wire.job.length import CLICK_MODELS
 from paramserver.wire.job.optimizer_section import OptimizerSection
 from paramserver.wire.job.schema import NEEDED_BY_SEARCH, Job, TrainSection
 from paramserver.wire.job.section import is_custom
@@ -47,9 +49,19 @@ LINEAR_STEPS = 500
 #: Maximum number of epochs for a network with early stopping.
 MAX_EPOCHS = 1000
 
-#: Models with embedding tables, and their learning rate for one shard. With n shards, their changes are averaged, so
-#: the rate can be √n times as large. The server chooses their epochs, see `wire.job.length`.
-_SPARSE_MODEL_RATES = {"sparse_logistic_regression": 0.2, "factorization_machine": 0.2, "matrix_factorization": 0.07}
+#: The built-in models with embedding tables. The server chooses their epochs, see `wire.job.length`.
+_SPARSE_MODELS = CLICK_MODELS | {"matrix_factorization"}
+#: The learning rate of a matrix factorization for one shard. With n shards, their changes are averaged, so the rate can
+#: be √n times as large.
+_FACTORIZATION_RATE = 0.07
+#: With `ftrl`, a model for click data takes about this many steps. Fewer steps learn less, and each one costs time.
+_FTRL_STEPS = 128
+#: The smallest and the largest default batch of such a step.
+_FTRL_BATCH_RANGE = (64, 16_384)
+#: The batch of such a step if nothing is known about the size of the data.
+_FTRL_BATCH = 1024
+#: A typical size of a row in a file, for data whose rows were not counted.
+_ROW_BYTES = 100
 #: Keys of the section `train` that can be set without turning off local SGD.
 _LOCAL_SGD_COMPATIBLE_KEYS = frozenset({"epochs", "steps", "seed", "dtype", "local_steps", "local_learning_rate"})
 #: Examples per shard between two exchanges in local SGD. A larger number is faster, but each shard then learns
@@ -72,23 +84,30 @@ def choose_problem(sections: Sections, use: str, base: Path, profile: DataProfil
     if use == "logistic_regression" and (data.get("hash") or is_large):
         # Switch to the sparse variant, which handles any number of features and data that does not fit in memory.
         use = sections["task"]["use"] = "sparse_logistic_regression"
-    if sections.get("privacy") is not None and use in _SPARSE_MODEL_RATES:
+    if sections.get("privacy") is not None and use in _SPARSE_MODELS:
         raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
     apply_recipe(sections, use, profile.is_sparse, earlier or _read_warm_start_job(_earlier_model(sections), base))
     if _uses_lbfgs(use, sections):
         optimizer["name"] = "lbfgs"
         if use in LINEAR_MODELS:
             optimizer.setdefault("curvature", True)
+    if use in CLICK_MODELS and optimizer.get("name") == "ftrl":
+        _choose_ftrl_steps(sections, profile)
     return use
 
 
 def choose_steps(sections: Sections, use: str, rows: int) -> None:
     """Choose the epochs and the local steps of a built-in model, once its shards and batches are chosen."""
-    takes_steps = use in DENSE_MODELS and sections["optimizer"].get("name") != "lbfgs"
-    if takes_steps:
+    takes_steps = sections["optimizer"].get("name") != "lbfgs"
+    if use in BUILT_IN and takes_steps and _earlier_model(sections) and not _has_early_stopping(sections):
+        # More epochs would fit the new rows alone, and undo what the earlier model has learnt.
+        _default_to_one_epoch(sections)
+    if use in DENSE_MODELS and takes_steps:
         _choose_epochs(sections, rows, has_layers=use == "mlp")
     for section, chosen in _local_sgd_settings(use, sections).items():
         sections.setdefault(section, {}).update(chosen)
+    if use in CLICK_MODELS and sections.get("train", {}).get("local_update") == "difference":
+        _refuse_quantization(sections.get("wire", {}), use)
 
 
 def default_optimizer(sections: Sections, use: str) -> str:
@@ -164,9 +183,9 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
     batch = positive_or_zero(sections["data"]["batch_size"])
     if {"epochs", "steps"} & {*train} or sections["data"]["batch_of"] == "shard":
         return
-    # Extra epochs would spend privacy budget, or forget the earlier model.
-    allows_more = sections.get("privacy") is None and not _earlier_model(sections)
-    if has_layers and sections.get("stop", {}).get("early_stopping"):
+    # Extra epochs would spend privacy budget.
+    allows_more = sections.get("privacy") is None
+    if has_layers and _has_early_stopping(sections):
         train["epochs"] = MAX_EPOCHS
     elif not rows and allows_more and _has_files_or_sites(sections["data"]):
         # Ask for steps instead of epochs, because only the server will know the total row count.
@@ -178,6 +197,39 @@ def _choose_epochs(sections: Sections, rows: int, has_layers: bool) -> None:
             sections["optimizer"].setdefault("learning_rate", FEW_ROWS_RATE)
     elif not has_layers and rows and allows_more:
         train["epochs"] = max(DEFAULT_EPOCH_RANGE[0], LINEAR_STEPS * min(batch or rows, rows) // rows)
+
+
+def _has_early_stopping(sections: Sections) -> bool:
+    return bool(sections.get("stop", {}).get("early_stopping"))
+
+
+def _default_to_one_epoch(sections: Sections) -> None:
+    train = sections.setdefault("train", {})
+    if not {"epochs", "steps", "min_steps"} & {*train}:
+        train["epochs"] = 1
+
+
+def _choose_ftrl_steps(sections: Sections, profile: DataProfile) -> None:
+    """Choose one pass in large batches. FTRL has no prior, so further epochs would memorise rare ids."""
+    data = sections["data"]
+    _default_to_one_epoch(sections)
+    # With a sum, every example counts the same, whatever the size of its batch.
+    sections["train"].setdefault("reduce", "sum")
+    if data["batch_of"] == "step":
+        rows = profile.rows or profile.nbytes // _ROW_BYTES
+        smallest, largest = _FTRL_BATCH_RANGE
+        batch = min(largest, max(smallest, rows // _FTRL_STEPS)) if rows else _FTRL_BATCH
+        data.setdefault("batch_size", max(batch, positive_or_zero(data.get("shards"))))
+
+
+def _refuse_quantization(wire: Mapping[str, Any], use: str) -> None:
+    """Refuse a codec that would round the intercept in units of the much larger sums in the tensor `memory`."""
+    for key in ("push", "pull"):
+        if wire.get(key) in ("int8", "int4"):
+            raise JobError(
+                f"wire.{key} = {wire[key]!r} would damage the intercept of {use}, and save nothing, because embedding "
+                f"rows are never compressed: leave out {key}"
+            )
 
 
 def _is_wide(sections: Sections) -> bool:
@@ -196,7 +248,7 @@ def _local_sgd_settings(use: str, sections: Sections) -> Sections:
     The result is {} for other models, and if the user has chosen another way of learning.
     """
     data, train, optimizer = (sections.get(section, {}) for section in ("data", "train", "optimizer"))
-    if use not in _SPARSE_MODEL_RATES or "local_update" in train:
+    if use not in _SPARSE_MODELS or "local_update" in train:
         return {}
     if any(train[key] != TrainSection.default_of(key) for key in train.keys() - _LOCAL_SGD_COMPATIBLE_KEYS):
         return {}
@@ -208,10 +260,11 @@ def _local_sgd_settings(use: str, sections: Sections) -> Sections:
     if not batch or not isinstance(rate, int | float) or not rate > 0:
         # A batch size of 0 means all rows. Invalid values are reported when the job is created.
         return {}
+    default_rate = 1.0 if use in CLICK_MODELS else _FACTORIZATION_RATE * math.sqrt(shards)
     chosen = {
         "local_steps": max(1, _LOCAL_EXAMPLES * shards // max(batch, shards)),
         "local_update": "difference",
-        "local_learning_rate": optimizer.get("learning_rate", _SPARSE_MODEL_RATES[use] * math.sqrt(shards)),
+        "local_learning_rate": optimizer.get("learning_rate", default_rate),
     }
     chosen |= {key: train[key] for key in chosen if key in train}
     return {"train": chosen, "optimizer": {"name": "sgd", "learning_rate": 1.0}}

@@ -238,9 +238,6 @@ class Source:
                 raise DataError(
                     f"{cell} is infinite, but a finite number is expected. Leave out such rows; numpy.isinf finds them"
                 )
-            if self.features == HASHED_FEATURES:
-                # Do not suggest missing="mean", which is not available with `data.hash`.
-                raise EmptyCell(cell, 'Fill such cells, or set missing="drop" to leave out their rows')
             if column is None:
                 raise EmptyCell(cell, MISSING_LABEL_ADVICE)
             raise EmptyCell(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Sequence
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -16,19 +14,6 @@ Features: TypeAlias = Any
 
 #: The number of features if column numbers are hashes, which can be any int64 of 0 or more.
 HASHED_FEATURES = 2**63 - 1
-
-
-def hash_categories(column: str, categories: Sequence[str], codes: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return a key from 0 to 2⁶³ − 2 for each row of a column: a hash of the column's name and the row's category.
-
-    `codes` has the index of each row's category in `categories`, or −1 for a missing value.
-
-    The key is the BLAKE2b hash, with a digest length of 8 bytes, of the name, a zero byte and the category in UTF-8.
-    It is read as a little-endian number and shifted right by one bit.
-    """
-    digests = (hashlib.blake2b(f"{column}\0{each}".encode(), digest_size=8).digest() for each in (*categories, ""))
-    keys = [min(int.from_bytes(digest, "little") >> 1, HASHED_FEATURES - 1) for digest in digests]
-    return np.array(keys, np.int64)[codes]
 
 
 def mapped_csr(values: NDArray[Any], indices: NDArray[Any], starts: NDArray[Any], features: int) -> Features:
@@ -85,6 +70,11 @@ def copy_rows(x: Features, rows: NDArray[np.int64]) -> Features:
     begins = x.indptr[rows].astype(np.int64)
     counts = x.indptr[rows + 1] - begins
     starts = np.concatenate([[0], np.cumsum(counts)])
+    width = len(x.data) // max(1, x.shape[0])
+    if width and len(x.data) == width * x.shape[0] and (counts == width).all() and (begins == rows * width).all():
+        # The rows of a table have equal lengths. Copying them whole is several times as fast.
+        values, indices = (np.asarray(each).reshape(-1, width).take(rows, axis=0) for each in (x.data, x.indices))
+        return mapped_csr(values.ravel(), indices.ravel(), starts, x.shape[1])
     entries = np.arange(starts[-1]) + np.repeat(begins - starts[:-1], counts)
     return mapped_csr(x.data[entries], x.indices[entries], starts, x.shape[1])
 

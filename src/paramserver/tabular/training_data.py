@@ -17,11 +17,11 @@ from paramserver.models.loading.access import Access
 from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import classifies
 from paramserver.server.controller.statistics.data_statistics import CollectedStats
+from paramserver.tabular.columns.hashing import hash_categories
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import needs_unit_conversion
 from paramserver.tabular.readers.formats import training_reader
 from paramserver.tabular.shards.shard import read_shard
-from paramserver.tabular.sparse import hash_categories
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import Job
 from paramserver.wire.statistics.labels import FEW_TEXTS, MANY_CLASSES, format_labels, kind_of_labels, labels_of
@@ -251,7 +251,7 @@ def _category_keys(stats: pb.DatasetStats) -> dict[str, int]:
     key_of: dict[str, int] = {}
     for categories in stats.categories:
         name = stats.columns[categories.column] if categories.column < len(stats.columns) else str(categories.column)
-        keys = hash_categories(name, categories.values, np.arange(len(categories.values)))
+        keys = hash_categories(name, categories.values)
         key_of |= {f"{name}={category}": key for category, key in zip(categories.values, keys.tolist(), strict=True)}
     return key_of
 

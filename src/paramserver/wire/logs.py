@@ -114,11 +114,8 @@ def duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} minutes"
 
 
-def warn_once(log: logging.Logger, message: str, topic: str = "") -> None:
-    """Log a warning only once per process, since a hyperparameter search trains many times on the same data.
-
-    The record gets the attribute `topic`, for log filters.
-    """
+def warn_once(log: logging.Logger, message: str) -> None:
+    """Log a warning only once per process, since a hyperparameter search trains many times on the same data."""
     if message not in _logged:
         _logged.add(message)
-        log.warning("%s", message, extra={"topic": topic})
+        log.warning("%s", message)

@@ -15,7 +15,7 @@ from paramserver.system.file_writer import cache_folder
 from paramserver.system.temporary import TemporaryFolder
 
 #: Must change when the format of the files or the interpretation of cells changes.
-VERSION = 9
+VERSION = 10
 #: Entries that were not used for this time are removed.
 MAX_AGE_S = 7 * 86400
 #: Maximum number of entries for one file. Another choice of columns creates a new entry, and so does a change of the

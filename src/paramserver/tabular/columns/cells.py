@@ -119,6 +119,23 @@ def as_text(cells: Any) -> Any:
     return cells.cast(pa.string())
 
 
+def category_names(strings: Any) -> Any:
+    """Return an Arrow array of text without the ".0" that pandas adds to whole numbers if another cell is empty."""
+    if not (text_bytes(strings)[0] == ord(".")).any():
+        return strings
+    return pc.replace_substring_regex(strings, r"^(-?\d+)\.0+$", r"\1")
+
+
+def text_bytes(strings: Any) -> tuple[NDArray[np.uint8], NDArray[np.int64], NDArray[np.int64]]:
+    """Return the bytes of a `pa.StringArray`, and the start and the length of each cell. A missing cell is empty."""
+    _, offsets, content = strings.buffers()
+    bounds = np.frombuffer(offsets, np.int32, len(strings) + 1, 4 * strings.offset).astype(np.int64)
+    lengths = np.diff(bounds)
+    if strings.null_count:
+        lengths *= to_numpy(strings.is_valid().cast(pa.uint8()))
+    return np.frombuffer(content or b"", np.uint8)[bounds[0] : bounds[-1]], bounds[:-1] - bounds[0], lengths
+
+
 def to_plain_array(cells: Any) -> Any:
     """Return an Arrow array in one piece, without a dictionary."""
     if isinstance(cells, pa.ChunkedArray):

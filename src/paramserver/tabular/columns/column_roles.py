@@ -11,6 +11,7 @@ from typing import NamedTuple
 from paramserver.tabular.columns.cells import Kind
 from paramserver.wire.errors import DataError, did_you_mean
 from paramserver.wire.security.printable import printable
+from paramserver.wire.statistics.labels import FEW_CATEGORIES
 
 #: Names that pandas and pyarrow give to row numbers and other columns without a name.
 UNNAMED_COLUMN_PATTERN = re.compile(r"Unnamed: \d+(\.\d+)*|__index_level_\d+__")
@@ -29,6 +30,8 @@ class ColumnChoice:
     label: str = ""
     #: Columns that become 64-bit keys.
     hash: Sequence[str] = ()
+    #: The categories of a hashed column are listed for the user, unless there are more than this.
+    max_categories: int = FEW_CATEGORIES
     #: The columns to use as features; empty: all others.
     features: Sequence[str] = ()
     ignore: Sequence[str] = ()

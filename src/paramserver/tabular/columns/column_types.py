@@ -18,6 +18,7 @@ from paramserver.models.loading.error_text import safe_repr
 from paramserver.tabular.columns.cells import (
     Kind,
     as_text,
+    category_names,
     is_text,
     kind_of,
     parse_strings,
@@ -66,6 +67,10 @@ class ColumnConverter:
         """
         return self._numbers(self._convert(cells, place))
 
+    def read_text(self, cells: Any, place: Callable[[int], str]) -> Any:
+        """Return the categories of a column as an Arrow array of text, without giving them codes."""
+        return category_names(as_text(self._convert(cells, place)))
+
     def holds_whole_numbers(self, cells: Any) -> bool:
         """Return whether an Arrow array holds integers, or csv text in which every cell is an integer."""
         cells = to_plain_array(cells)
@@ -102,10 +107,7 @@ class ColumnConverter:
         if self.kind != "category":
             return to_floats(cells)
         encoded = as_text(cells).dictionary_encode()
-        categories = encoded.dictionary
-        if not is_label:
-            # Strip a trailing ".0": pandas writes 1 as 1.0 if another cell in the column is empty.
-            categories = pc.replace_substring_regex(categories, r"^(-?\d+)\.0+$", r"\1")
+        categories = encoded.dictionary if is_label else category_names(encoded.dictionary)
         # The last code is for missing values.
         names = [*categories.to_pylist(), ""]
         known = self.categories

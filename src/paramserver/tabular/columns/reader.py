@@ -14,10 +14,11 @@ from numpy.typing import NDArray
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import ALL_FEATURES, UNNAMED_LABEL_PREFIX, Columns
 from paramserver.tabular.columns.column_types import LOOKALIKE_PATTERNS, ColumnConverter
+from paramserver.tabular.columns.hashing import hash_cells
 from paramserver.tabular.source import Rows, Source
-from paramserver.tabular.sparse import HASHED_FEATURES, Features, hash_categories, mapped_csr
+from paramserver.tabular.sparse import HASHED_FEATURES, Features, mapped_csr
 from paramserver.wire.errors import DataError
-from paramserver.wire.statistics.labels import MAX_CATEGORIES, common_type
+from paramserver.wire.statistics.labels import common_type
 
 #: Usual names of columns that only identify the rows; `df.reset_index()` creates "index".
 _ID_NAME = re.compile(r"index|level_0|(.*[_ ])?id|row|(row[_ ]?)?(number|num|no|nr)", re.IGNORECASE)
@@ -64,6 +65,7 @@ class TableReader:
         self._origin = origin
         self._place = place
         self._allow_missing = choice.allow_missing
+        self._max_categories = choice.max_categories
         self._is_training_data = choice.known is None
         self._left_out = columns.left_out
         self._partitions = columns.partitions
@@ -116,11 +118,13 @@ class TableReader:
             return self._place(start + row)
 
         rows = len(table[self._features[0].name])
-        x: Features = np.empty((rows, len(self._features)))
-        for number, column in enumerate(self._features):
-            x[:, number] = 1 if number in self._hashed_columns else column.read(table[column.name], place)
+        x: Features
         if self._hashed_columns:
-            x = self._with_keys(x, table)
+            x = self._with_keys(table, rows, place)
+        else:
+            x = np.empty((rows, len(self._features)))
+            for number, column in enumerate(self._features):
+                x[:, number] = column.read(table[column.name], place)
         y = np.zeros(rows) if self._label is None else self._label.read_labels(table[self._label.name], place)
         return Rows(x, y, None if self._weight is None else self._weight.read(table[self._weight.name], place))
 
@@ -137,33 +141,36 @@ class TableReader:
         source.notes = tuple(self._notes(rows.x.shape[0])) if self._is_training_data else ()
         return source
 
-    def _keys(self, column: ColumnConverter, cells: Any) -> NDArray[np.int64]:
+    def _keys(self, column: ColumnConverter, cells: Any, place: Callable[[int], str]) -> NDArray[np.int64]:
         """Return the keys of a hashed column, and remember its first categories to show them to the user."""
-        # Use a new converter for each block, because keeping all categories could take too much memory.
-        block = ColumnConverter(self._origin, column.name, "category")
-        codes = block.read(cells, self._place)
-        column.is_whole &= column.holds_whole_numbers(cells)
-        if len(column.categories) <= MAX_CATEGORIES:
+        strings = column.read_text(cells, place)
+        if len(column.categories) <= self._max_categories:
+            column.is_whole = column.is_whole and column.holds_whole_numbers(cells)
+            names = strings.unique()[: self._max_categories + 2].to_pylist()
             # Missing values have a key too.
-            empty = [""] if np.isnan(codes).any() else []
-            column.categories |= dict.fromkeys([*empty, *block.categories][: MAX_CATEGORIES + 1], 0)
-        return hash_categories(column.name, [*block.categories], np.where(np.isnan(codes), -1, codes).astype(np.int64))
+            column.categories |= {name or "": 0 for name in names}
+        return hash_cells(column.name, strings)
 
-    def _with_keys(self, x: NDArray[np.float64], table: Mapping[str, Any]) -> Features:
+    def _with_keys(self, table: Mapping[str, Any], rows: int, place: Callable[[int], str]) -> Features:
         """Return x as csr. The hashed columns come first, in the order of `hash`, and have keys as column numbers."""
-        keys = np.tile(np.arange(x.shape[1]), (len(x), 1))
-        for number in self._hashed_columns:
-            keys[:, number] = self._keys(self._features[number], table[self._features[number].name])
-        others = [number for number in range(x.shape[1]) if number not in self._hashed_columns]
-        for column in (self._features[number] for number in others):
+        others = [number for number in range(len(self._features)) if number not in self._hashed_columns]
+        # Fill one column after another, and transpose at the end, which is faster than writing across rows.
+        values = np.ones((len(self._features), rows))
+        keys = np.empty(values.shape, np.int64)
+        for position, number in enumerate([*self._hashed_columns, *others]):
+            column = self._features[number]
+            if number in self._hashed_columns:
+                keys[position] = self._keys(column, table[column.name], place)
+                continue
+            keys[position] = number
+            values[position] = column.read(table[column.name], place)
             if column.kind == "category":
                 raise DataError(
                     f"{self._origin}: column {column.name!r} holds text, but `hash` does not name it. Add it there, or "
                     f"leave it out: ignore = [{column.name!r}]"
                 )
-        order = [*self._hashed_columns, *others]
-        starts = np.arange(len(x) + 1, dtype=np.int64) * len(order)
-        return mapped_csr(x[:, order].ravel(), keys[:, order].ravel(), starts, HASHED_FEATURES)
+        starts = np.arange(rows + 1, dtype=np.int64) * len(keys)
+        return mapped_csr(values.T.ravel(), keys.T.ravel(), starts, HASHED_FEATURES)
 
     def _notes(self, rows: int) -> Iterator[str]:
         """Yield notes on what the user should check; `rows` is the number of rows read."""

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from paramserver.models.batches import Batch
 from paramserver.models.model import Params
 from paramserver.tabular.models.losses import Penalised, squared_loss
-from paramserver.tabular.models.online_learning import learn_pairs
+from paramserver.tabular.models.online_adagrad import learn_pairs
 from paramserver.tabular.models.option_checks import check_count, check_l2, check_scale
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Keys, Table
@@ -28,7 +28,7 @@ class MatrixFactorization(Penalised):
 
     Source: Koren, Bell & Volinsky, "Matrix Factorization Techniques for Recommender Systems", 2009, equation 5.
 
-    Warning: a user or film that did not occur in training has a random row, so its predictions are useless.
+    Warning: for a user who did not occur in training, the prediction is only the mean plus the bias of the item.
     """
 
     rank: int = 8
@@ -91,7 +91,7 @@ class MatrixFactorization(Penalised):
         return loss, {"factors": grad, "mean": delta.sum(keepdims=True), "deviation": deviation_grad}
 
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
-        """Learn example by example, see `online_learning`, and return the mean loss. Mean and deviation stay fixed."""
+        """Learn example by example, see `online_adagrad`, and return the mean loss. Mean and deviation stay fixed."""
         scaled = replace(batch, y=(batch.y - params["mean"]) / params["deviation"])
         loss = learn_pairs(params["factors"], places["factors"], scaled, learning_rate, self.l2)
         return loss * float(params["deviation"][0]) ** 2

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from paramserver.models.batches import Batch
 from paramserver.models.model import Params
 from paramserver.tabular.models.losses import Penalised, binary_probabilities, log_loss, squared_loss
-from paramserver.tabular.models.online_learning import learn_scores
+from paramserver.tabular.models.online_newton import Memory, learn_scores
 from paramserver.tabular.models.option_checks import (
     check_choice,
     check_count,
@@ -21,6 +21,9 @@ from paramserver.tabular.models.option_checks import (
 )
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Keys, Table
+
+#: The first intercept is at most this far from 0, because the first batch may hold only one class.
+_MAX_INITIAL_LOG_ODDS = 4.0
 
 
 class _SparseModel:
@@ -33,7 +36,7 @@ class _SparseModel:
 
     def tables(self) -> dict[str, Table]:
         """Return the table of the weights."""
-        return {"w": Table(2, memory=1)}
+        return {"w": Table(3, memory=2)}
 
     def keys(self, batch: Batch) -> dict[str, Keys]:
         """Return the key of every stored entry of x, for each table.
@@ -49,22 +52,25 @@ class _SparseModel:
         return dict.fromkeys(self.tables(), np.asarray(batch.x.indices, dtype=np.int64))
 
     def init(self, rng: np.random.Generator, batch: Batch) -> Params:  # noqa: ARG002
-        """Return the intercept: zero for classes, and the mean label of the batch for values.
+        """Return the intercept that fits the labels of the batch, and the empty `memory` of `learn`.
 
         Raises:
             ModelError: if the model classifies, but the labels are not two classes.
         """
+        memory = np.array(Memory())
         if not self.classifies(batch):
-            return {"b": batch.mean_label}
+            return {"b": batch.mean_label, "memory": memory}
         if batch.classes not in (1, 2):
             raise ModelError(
                 f"{type(self).__name__} needs labels 0/1 or -1/+1 to classify; found {describe_classes(batch)}"
             )
-        return {"b": np.zeros(1, batch.y.dtype)}
+        negatives, positives = 0.5 + np.bincount(batch.labels, batch.weights, minlength=2)
+        log_odds = np.clip(np.log([positives / negatives]), -_MAX_INITIAL_LOG_ODDS, _MAX_INITIAL_LOG_ODDS)
+        return {"b": log_odds, "memory": memory}
 
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
-        """Learn example by example, and return the mean loss; see `online_learning`."""
-        return learn_scores(params, places, batch, learning_rate, self.classifies(batch), self.l2)
+        """Learn example by example, and return the mean loss; see `online_newton`."""
+        return learn_scores(params, places["w"], batch, learning_rate, self.classifies(batch), self.l2)
 
     def classifies(self, batch: Batch) -> bool:  # noqa: ARG002
         """Return True."""
@@ -89,7 +95,7 @@ class _SparseModel:
 class SparseLogisticRegression(_SparseModel):
     """Mean log loss of two classes, labelled 0/1 or −1/+1, with one weight per feature in the table `w`.
 
-    Weights and `b` start at zero. With the optimizer `ftrl` this is the model of McMahan et al., "Ad Click Prediction:
+    The weights start at zero. With the optimizer `ftrl` this is the model of McMahan et al., "Ad Click Prediction:
     a View from the Trenches", 2013, section 3, and with its `l1` above 0, the weights of
     irrelevant features are exactly zero.
 
@@ -100,7 +106,7 @@ class SparseLogisticRegression(_SparseModel):
         """Return the loss and its gradient."""
         loss, delta = log_loss(self._scores(params, batch), batch.labels, batch.weights)
         entry_grad = batch.x.data * np.repeat(delta, np.diff(batch.x.indptr))
-        return loss, {"w": entry_grad[:, None], "b": delta.sum(keepdims=True)}
+        return loss, {"w": entry_grad[:, None], **_dense_gradient(params, delta)}
 
 
 @dataclass(frozen=True)
@@ -147,7 +153,7 @@ class FactorizationMachine(_SparseModel, Penalised):
             for name, rows in (("w", w), ("v", v)):
                 loss += self.l2 * float(np.sum(np.square(rows), dtype=np.float64)) / batch.n
                 grad[name] += (2 * self.l2 / batch.n) * rows
-        return loss, grad | {"b": delta.sum(keepdims=True)}
+        return loss, grad | _dense_gradient(params, delta)
 
     def _scores(self, params: Params, batch: Batch) -> NDArray[Any]:
         return self._forward(params, batch)[0]
@@ -163,6 +169,11 @@ class FactorizationMachine(_SparseModel, Penalised):
     def classifies(self, batch: Batch) -> bool:
         """Return whether the labels are two classes and not values; see `loss`."""
         return self.loss == "logistic" or (self.loss == "auto" and batch.kind == "classes" and batch.classes in (1, 2))
+
+
+def _dense_gradient(params: Params, delta: NDArray[Any]) -> Params:
+    """Return the gradient outside the tables, given the derivative of the loss for each score."""
+    return {"b": delta.sum(keepdims=True), "memory": np.zeros_like(params["memory"])}
 
 
 def _weighted_sum(params: Params, batch: Batch) -> NDArray[Any]:

@@ -243,7 +243,7 @@ def training_reader(job: Job, access: Access, learnt: pb.DatasetStats | None = N
 
 def column_choice(data: DataSection) -> dict[str, Any]:
     """Return which columns to read besides the label, as `open_source` takes it."""
-    keys = ("hash", "features", "ignore", "categories", "weight")
+    keys = ("hash", "max_categories", "features", "ignore", "categories", "weight")
     return {key: getattr(data, key) for key in keys} | {"allow_missing": data.missing != "error"}
 
 

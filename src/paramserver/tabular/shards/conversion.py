@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from paramserver.models.loading.error_text import safe_repr
 from paramserver.tabular.source import MISSING_LABEL_ADVICE, SelectedRows, Source
-from paramserver.tabular.sparse import Features
+from paramserver.tabular.sparse import Features, mapped_csr
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError
 from paramserver.wire.statistics.labels import (
@@ -145,7 +145,10 @@ def cast_checked(values: Features, dtype: np.dtype[Any]) -> Features:
     is_dense = isinstance(values, np.ndarray)
     try:
         with np.errstate(over="raise"):
-            return np.ascontiguousarray(values, dtype) if is_dense else values.astype(dtype, copy=False)
+            if is_dense:
+                return np.ascontiguousarray(values, dtype)
+            # Avoid scipy's `astype`, which sorts the entries of every row.
+            return mapped_csr(values.data.astype(dtype, copy=False), values.indices, values.indptr, values.shape[1])
     except FloatingPointError:
         largest = float(np.nanmax(np.abs(values if is_dense else values.data)))
         raise DataError(

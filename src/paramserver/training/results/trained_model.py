@@ -32,6 +32,7 @@ from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, call
 from paramserver.system.new_files import write_text
 from paramserver.tabular.columns.column_roles import ALL_FEATURES
+from paramserver.tabular.columns.hashing import hash_categories
 from paramserver.tabular.encoding import Encoding, add_unknown_categories, warn_of_unknown_categories
 from paramserver.tabular.linear_units import LINEAR_MODELS, to_training_units
 from paramserver.tabular.readers.formats import known_columns, stream_source
@@ -48,7 +49,6 @@ from paramserver.tabular.saved_model import (
 from paramserver.tabular.shards.block_size import row_blocks
 from paramserver.tabular.shards.scoring import ScoringReader, batch_without_labels, sources_to_score
 from paramserver.tabular.source import EmptyCell, Source
-from paramserver.tabular.sparse import hash_categories
 from paramserver.tabular.training_data import encoding_of, predicts_classes
 from paramserver.training.client import Client
 from paramserver.training.directory.files import job_text
@@ -239,7 +239,7 @@ class TrainedModel:
         values = self.predict(
             dict(zip(columns, ([_id_text(user)] * len(candidates), candidates.tolist()), strict=True))
         ).ravel()
-        keys = hash_categories(columns[1], candidates.tolist(), np.arange(len(candidates)))
+        keys = hash_categories(columns[1], candidates.tolist())
         known = self.theta["factors.keys"]
         row_indices = np.minimum(np.searchsorted(known, keys), len(known) - 1)
         evidence = self.model.evidence(self.theta["factors.rows"][row_indices])  # type: ignore[attr-defined]
@@ -379,8 +379,7 @@ class TrainedModel:
                     add_unknown_categories(unknown, self._encoding.unknown(rows, source.categories))
                     yield batch_without_labels(rows, source, self._encoding, self.job, "the new data")
         except EmptyCell as error:
-            is_hashed = bool(self.job.data.hash)
-            ways = "or leave the row out" if is_hashed else "leave the row out, or train again with missing='mean'"
+            ways = "leave the row out, or train again with missing='mean'"
             raise EmptyCell(error.cell, f"The model has learnt nothing about such cells: fill it, {ways}") from None
         warn_of_unknown_categories(unknown)
 

@@ -284,27 +284,23 @@ class TrainingAttempt:
         encoding = encoding_of(job, status)
         training_theta = to_training_units(job, encoding, theta)
         metrics = scores_of_sites(status)
-        notes = {}
+        notes = []
         if test is not None:
             try:
                 metrics = evaluate(job, training_theta, test, model)
             except (ParamserverError, OSError, MemoryError) as error:
                 # Raising would cost the caller the trained model.
-                notes["no_test_scores"] = (
+                notes.append(
                     "the model is trained, but there are no test scores. Use `evaluate` to get them once this is "
                     f"fixed: {str(error) or type(error).__name__}"
                 )
         if (data := self._result.data) is not None:
-            history = self._result.history
-            best = self._result.best
-            notes |= learning_checks.after_training(job, status, history, best, model, training_theta, self._access)
+            notes += learning_checks.after_training(job, status, self._result.history, self._result.best, metrics)
             if job.data.sites and job.data.test and not metrics:
-                notes["no_test_scores"] = (
-                    "there are no test scores, because the job was stopped before the sites had computed them"
-                )
-            self._update_result(data=replace(data, notes=(*data.notes, *notes.values())))
-        for topic, note in notes.items():
-            warn_once(log, note, topic)
+                notes.append("there are no test scores, because the job was stopped before the sites had computed them")
+            self._update_result(data=replace(data, notes=(*data.notes, *notes)))
+        for note in notes:
+            warn_once(log, note)
         if reads_examples(model):
             theta = model.whole_theta(theta, self._result.steps)
         trained = TrainedModel(self._model, job, encoding, theta)

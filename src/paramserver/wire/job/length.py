@@ -16,10 +16,16 @@ MAX_DEFAULT_EPOCHS = 100
 #: Step limit for an optimizer that stops by itself, if neither `train.epochs` nor `train.steps` is set.
 MAX_LINE_SEARCH_STEPS = 1000
 
-#: The built-in models that can learn example by example, and their default epochs when they do.
-ONLINE_EPOCHS = {"sparse_logistic_regression": 1, "factorization_machine": 1, "matrix_factorization": 20}
-#: With at most this many rows per shard, these models take at least `DEFAULT_EPOCHS` by default.
-FEW_ONLINE_ROWS = 25_000
+#: The built-in models for click data. By default, they learn example by example.
+CLICK_MODELS = frozenset({"sparse_logistic_regression", "factorization_machine"})
+#: By default, they take as many epochs as fit into this number of examples, from 1 to `DEFAULT_EPOCHS`.
+CLICK_EXAMPLES = 200_000
+#: They exchange their changes after about this many rows of all shards, so that no shard learns alone for long.
+ROWS_PER_EXCHANGE = 2048
+#: The bounds on the number of these exchanges in an epoch. `local_steps` can ask for more.
+MIN_EXCHANGES, MAX_EXCHANGES = 8, 32
+#: The default epochs of a matrix factorization that learns example by example.
+FACTORIZATION_EPOCHS = 20
 
 
 class StepSchedule:
@@ -43,7 +49,8 @@ class StepSchedule:
         #: The mean over the steps that are not shortened.
         self.batches_per_step = Fraction(train.local_steps)
         if _learns_online(job) or (train.steps is None and train.local_steps <= per_epoch):
-            self.batches_per_step = Fraction(per_epoch, math.ceil(per_epoch / train.local_steps))
+            steps = max(math.ceil(per_epoch / train.local_steps), min(per_epoch, _min_exchanges(job, rows)))
+            self.batches_per_step = Fraction(per_epoch, steps)
         self._total_batches = None if train.epochs is None else math.ceil(train.epochs * per_epoch)
 
     def batches(self, step: int) -> range:
@@ -94,16 +101,22 @@ def total_epochs(job: Job, rows: Sequence[int]) -> float:
 
 
 def _learns_online(job: Job) -> bool:
-    return job.task.use in ONLINE_EPOCHS and job.train.uses_local_steps
+    return job.task.use in (*CLICK_MODELS, "matrix_factorization") and job.train.uses_local_steps
+
+
+def _min_exchanges(job: Job, rows: int) -> int:
+    """Return the number of steps that an epoch should have at least."""
+    if job.task.use not in CLICK_MODELS:
+        return 1
+    return min(MAX_EXCHANGES, max(MIN_EXCHANGES, rows // ROWS_PER_EXCHANGE))
 
 
 def _default_batches(job: Job, rows: int, per_epoch: int) -> int:
     """Return the number of batches of a job that sets neither `train.epochs` nor `train.steps`."""
     if _learns_online(job) and job.train.min_steps == DEFAULT_STEPS:
-        epochs = ONLINE_EPOCHS[job.task.use]
-        if rows <= FEW_ONLINE_ROWS * job.data.shards:
-            epochs = max(epochs, DEFAULT_EPOCHS)
-        return epochs * per_epoch
+        if job.task.use in CLICK_MODELS:
+            return min(DEFAULT_EPOCHS, max(1, CLICK_EXAMPLES // rows)) * per_epoch
+        return FACTORIZATION_EPOCHS * per_epoch
     # Enforce a minimum: on a small dataset, the default epochs give too few steps to learn anything.
     minimum = min(job.train.min_steps, max(DEFAULT_STEPS, MAX_DEFAULT_EPOCHS * per_epoch))
     return max(DEFAULT_EPOCHS * per_epoch, minimum)

@@ -125,7 +125,7 @@ class DataSection(Section):
     batch_size: int = Field(default=256, ge=0)
     #: What `batch_size` counts: the rows of each shard, or those of a step over all shards.
     batch_of: Literal["shard", "step"] = "shard"
-    #: Scale every numeric column to (x − mean) / deviation, over all shards. Sparse data is not centred.
+    #: Scale every numeric column to (x − mean) / deviation, over all shards. Sparse matrices are not centred.
     standardize: bool = False
     #: `linear_regression` and `mlp` learn values as (y − mean) / deviation. Results keep the unit of the labels.
     standardize_label: bool = False
@@ -198,11 +198,6 @@ class DataSection(Section):
             raise ValueError(
                 f"batch_size = {self.batch_size} is less than shards = {self.shards}, but a step needs a row of every "
                 f"shard: use a larger batch_size, or shards={self.batch_size}"
-            )
-        if self.hash and self.missing == "mean":
-            raise ValueError(
-                "missing = 'mean' cannot be combined with hash: set missing='drop', which leaves out rows with empty "
-                "cells, or fill the cells first"
             )
         if self.features and self.ignore:
             raise ValueError("features and ignore are both set; give the columns to use, or those to leave out")

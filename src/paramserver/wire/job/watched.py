@@ -11,6 +11,7 @@ BUILT_IN_SCORES = {
     "balanced_accuracy": True,
     "auc": True,
     "log_loss": False,
+    "d2": True,
     "r2": True,
     "rmse": False,
     "poisson_deviance": False,

@@ -94,6 +94,8 @@ def scores_from(sums: pb.ScoreSums, auc: float | None) -> tuple[float, dict[str,
             variance = np.mean(sums.label_m2) / weight
             scores["r2"] = float(1 - squared / variance)
     scores |= means
+    if "log_loss" in means and (constant := _entropy(sums.class_weights)):
+        scores["d2"] = 1 - means["log_loss"] / constant
     if auc is not None:
         scores["auc"] = auc
     loss = sums.loss / np.float64(sums.denominator)
@@ -117,6 +119,13 @@ def auc_error(parts: Sequence[pb.ScoreSums]) -> float:
     total = add_sums(parts)
     positives, negatives = _aligned(total.positives, total.negatives)
     return float(np.nan_to_num((positives * negatives).sum() / (2 * positives.sum() * negatives.sum())))
+
+
+def _entropy(class_weights: Mapping[int, float]) -> float:
+    """Return the log loss of always predicting the share of each class; 0 unless there are several classes."""
+    [sizes] = _aligned(class_weights)
+    shares = sizes[sizes > 0] / sizes.sum()
+    return float(-np.sum(shares * np.log(shares)))
 
 
 def _add_histogram(total: MutableMapping[int, float], part: Mapping[int, float]) -> None:

@@ -1,4 +1,4 @@
-"""How soon a sparse model is good, beside Vowpal Wabbit and scikit-learn: `python -m benchmarks.clicks [--write]`.
+"""Times one pass over an svmlight file, beside Vowpal Wabbit and scikit-learn.
 
 Clicks are made from hidden weights: rows of 20 categorical features with a million values in all. Every program reads
 them from a text file and passes over them once. The log loss is that of rows kept apart.
@@ -6,7 +6,6 @@ them from a text file and passes over them once. The log loss is that of rows ke
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import subprocess
@@ -20,7 +19,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from benchmarks.page import ROOT, environment, number, table, write_between
+from benchmarks.page import ROOT, number, table
 from paramserver import train
 from paramserver.client.connection.updates import Update
 
@@ -105,17 +104,12 @@ def median(runs: list[list[Score]]) -> list[Score]:
     return sorted(runs, key=lambda scores: scores[-1].seconds)[len(runs) // 2]
 
 
-def main() -> None:
-    """Measure and print the table."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--write", action="store_true", help="put the table into docs/performance.md")
-    parser.add_argument("--rows", type=int, default=2_400_000)
-    parser.add_argument("--repeats", type=int, default=3)
-    chosen, where = parser.parse_args(), environment()
+def run(rows: int = 2_400_000, repeats: int = 3) -> list[str]:
+    """Measure, and return the lines of the table."""
     runs: dict[str, list[list[Score]]] = {name: [] for name in PROGRAMS}
     with tempfile.TemporaryDirectory() as name:
-        write(Path(name), chosen.rows)
-        for _ in range(chosen.repeats):
+        write(Path(name), rows)
+        for _ in range(repeats):
             for program, measure in PROGRAMS.items():
                 # An empty cache, so that the text is read each time.
                 with tempfile.TemporaryDirectory() as os.environ["XDG_CACHE_HOME"]:
@@ -123,11 +117,4 @@ def main() -> None:
                 print(program, *runs[program][-1][-1], file=sys.stderr)
     found = {program: median(each) for program, each in runs.items()}
     body = [[program, number(scores[-1].seconds), f"{scores[-1].loss:.4f}"] for program, scores in found.items()]
-    lines = [*table(["", "seconds", "log loss"], body), "", where]
-    print("\n".join(lines))
-    if chosen.write:
-        write_between(ROOT / "docs/performance.md", "clicks", lines)
-
-
-if __name__ == "__main__":
-    main()
+    return table(["", "seconds", "log loss"], body)

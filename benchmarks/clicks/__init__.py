@@ -1,0 +1,1 @@
+"""Measures the sparse models on generated click logs, beside Vowpal Wabbit."""

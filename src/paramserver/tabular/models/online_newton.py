@@ -1,0 +1,311 @@
+"""Trains the linear model and the factorization machine example by example, on all shards at once.
+
+**The step.** A weight moves by its gradient divided by its *precision*: that of a Gaussian prior, plus the curvature of
+the loss in all its examples so far. This is a diagonal Newton step, as in an extended Kalman filter. It is damped by
+its own effect on the example's score, so it does not overshoot.
+
+**The prior.** The features of an example share one prior variance, so the number of columns does not matter (Ross,
+Mineiro and Langford, "Normalized Online Learning", 2013). The variance is estimated from how well the earlier examples
+of a key predict its later ones (empirical Bayes). Only the first epoch adds evidence. Later epochs apply the prior as a
+penalty, so they converge instead of memorising the rows.
+
+**The shards.** If a key occurs in n shards of a step, each lets its examples count n times, which stands in for the
+examples of the others. The server's average then adds up the evidence of all shards without overshooting. This is the
+scaled local problem of Ma et al., "Adding vs. Averaging in Distributed Primal-Dual Optimization", 2015, with a separate
+factor for each key.
+
+**The factors.** Their penalty is about as large as the gradient that noise alone would cause. So the factors of a key
+stay near zero until its examples show an interaction.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import cache
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paramserver.models.batches import Batch
+from paramserver.wire.tensors import kernels
+
+#: The columns of the table `w`. `COUNT` is the number of examples with this key.
+WEIGHT, PRECISION, COUNT = range(3)
+
+#: The prior variance of an example's score, until the data gives an estimate.
+INITIAL_VARIANCE = 1.5
+#: The estimate covers all columns, so it must not fall to 0 when most of them are noise.
+MIN_VARIANCE = 0.25
+#: The largest curvature of the log loss. Values are scaled so that their squared error has this curvature too.
+MAX_CURVATURE = 0.25
+#: A feature is scaled down if its root mean square is larger than this.
+LARGE_VALUE = 3.0
+#: The penalty on factors, in units of the gradient noise of their key.
+NOISE_PENALTY = 0.6
+#: A further penalty on factors for each feature of an example. It keeps a single example from being memorised.
+EXAMPLE_PENALTY = 2.0
+#: Factors start near a saddle point, and leave it sooner with this multiple of the Newton step.
+FACTOR_RATE = 2.0
+
+
+class Memory(NamedTuple):
+    """The tensor `memory`: sums over the first epoch of all data so far."""
+
+    examples: float = 0.0
+    intercept_precision: float = 0.0
+    #: The squared differences between labels and predictions.
+    squared_error: float = 0.0
+    #: `covariance / information` estimates the prior variance, and 1 / `information` is the variance of that estimate.
+    covariance: float = 0.0
+    information: float = 0.0
+
+    @property
+    def prior_variance(self) -> float:
+        """The variance of a score before any example, as a weighted mean of the estimate and `INITIAL_VARIANCE`."""
+        weight = 1 / INITIAL_VARIANCE**2
+        return max(MIN_VARIANCE, (self.covariance + weight * INITIAL_VARIANCE) / (self.information + weight))
+
+
+def learn_scores(
+    params: dict[str, NDArray[Any]], places: NDArray[np.int32], batch: Batch, rate: float, is_logistic: bool, l2: float
+) -> float:
+    """Train a linear model, or a factorization machine if there is a table `v`, and return the mean loss.
+
+    Args:
+        params: the intercept `b` (1,), `memory`, `w` (keys, 3) and `v` (keys, rank + 1), which are changed in place.
+            The last column of `v` is the sum of the mean squared gradients of the factors.
+        places: the row number of each stored entry of x, in both tables.
+        batch: the examples.
+        rate: a factor for the prior variance.
+        is_logistic: whether the loss is the log loss of two classes. Otherwise it is the squared error.
+        l2: strength of a further L2 penalty on the rows that an example uses.
+    """
+    memory = Memory(*params["memory"].tolist())
+    target = np.asarray(batch.labels if is_logistic else batch.y, np.float64)
+    squared_error = (memory.squared_error + batch.n * float(target.var())) / (memory.examples + batch.n)
+    unit = 1.0 if is_logistic else math.sqrt(squared_error * MAX_CURVATURE) or 1.0
+    counts = np.bincount(places, minlength=len(params["w"]))
+    values, scales = _scaled_features(batch.x.data, places, counts)
+    repeats = _shards_with_key(counts, params["w"][:, COUNT], memory.examples, batch)
+
+    # The loop works in float64, because the steps of a frequent key are too small for float32.
+    tables = {name: params[name].astype(np.float64) for name in ("w", "v") if name in params}
+    units = _units(tables, scales, unit)
+    before = {name: rows / units[name] for name, rows in tables.items()}
+    after = {name: rows.copy() for name, rows in before.items()}
+    intercept = params["b"].astype(np.float64) / unit
+    sums = np.array(memory)
+    features = float(np.square(values).sum(dtype=np.float64)) / batch.n or 1.0
+    loss = _compiled_loop(values.dtype)(
+        after["w"],
+        after.get("v", np.empty((0, 1))),
+        intercept,
+        sums,
+        before["w"],
+        repeats,
+        places,
+        values,
+        batch.x.indptr.astype(np.int64),
+        target / unit,
+        np.ones(batch.n) if batch.weights is None else batch.weights.astype(np.float64),
+        _Settings(
+            is_logistic=is_logistic,
+            is_first_epoch=batch.epoch == 0,
+            epochs=batch.epoch + 1.0,
+            shards=float(batch.shards),
+            unit=unit,
+            features=features,
+            prior=features / (rate * memory.prior_variance),
+            noise=squared_error if is_logistic else MAX_CURVATURE,
+            weight_l2=2 * l2 if is_logistic else l2 * MAX_CURVATURE,
+            factor_l2=2 * l2 if is_logistic else l2 * MAX_CURVATURE / unit,
+        ),
+    )
+
+    # The server divides every change by `shards`. A key has counted `repeats` times, so this leaves its true change.
+    factors = (batch.shards / repeats)[:, None]
+    for name, rows in tables.items():
+        params[name][:] = rows + (after[name] - before[name]) * units[name] * factors
+    params["b"][:] = intercept * unit
+    params["memory"][:] = sums
+    return float(loss)
+
+
+def _scaled_features(
+    values: NDArray[Any], places: NDArray[np.int32], counts: NDArray[np.int64]
+) -> tuple[NDArray[Any], NDArray[np.float64] | None]:
+    """Return the stored entries with large features scaled down, and the divisor of each key; None if all are 1."""
+    if np.abs(values).max(initial=0) <= LARGE_VALUE:
+        return values, None
+    mean_squares = np.bincount(places, np.square(values, dtype=np.float64)) / counts
+    scales = np.maximum(1, np.sqrt(mean_squares) / LARGE_VALUE)
+    return (values / scales[places]).astype(values.dtype), scales
+
+
+def _units(
+    tables: dict[str, NDArray[np.float64]], scales: NDArray[np.float64] | None, unit: float
+) -> dict[str, NDArray[np.float64]]:
+    """Return what the loop's numbers must be multiplied by, if labels were divided by `unit` and keys by `scales`."""
+    scales = np.ones(1) if scales is None else scales
+    units = {"w": np.column_stack([unit / scales, scales**2, np.ones_like(scales)])}
+    if "v" in tables:
+        rank = tables["v"].shape[1] - 1
+        units["v"] = np.column_stack([*[math.sqrt(unit) / scales] * rank, scales**2])
+    return units
+
+
+def _shards_with_key(
+    counts: NDArray[np.int64], earlier_counts: NDArray[Any], earlier_examples: float, batch: Batch
+) -> NDArray[np.float64]:
+    """Estimate in how many shards of this step each key occurs. A high estimate is safe, and a low one overshoots."""
+    if not earlier_examples:
+        return np.full(len(counts), float(batch.shards))
+    expected = batch.n * (earlier_counts.astype(np.float64) + 0.5) / earlier_examples
+    # A key that occurs twice in this batch may have just become frequent.
+    chance = np.minimum(1, np.maximum(expected, counts - 1))
+    return np.asarray(1 + (batch.shards - 1) * chance)
+
+
+class _Settings(NamedTuple):
+    """The numbers that stay the same during `_learn`."""
+
+    is_logistic: bool
+    is_first_epoch: bool
+    #: The number of epochs, including this one.
+    epochs: float
+    shards: float
+    #: The labels were divided by this number.
+    unit: float
+    #: The mean of ‖x‖², which is the number of columns if all values are 1.
+    features: float
+    #: The prior precision of a weight.
+    prior: float
+    #: The mean squared derivative of the loss with respect to the score.
+    noise: float
+    weight_l2: float
+    factor_l2: float
+
+
+@cache
+def _compiled_loop(dtype: np.dtype[Any]) -> Callable[..., Any]:
+    import numba  # an extra, and slow to import
+
+    def read_only(scalar: Any) -> Any:
+        return numba.types.Array(scalar, 1, "C", readonly=True)
+
+    table = numba.float64[:, ::1]
+    vector = numba.float64[::1]
+    params = table, table, vector, vector, table, vector
+    x = read_only(numba.int32), read_only(numba.from_dtype(dtype)), read_only(numba.int64)
+    settings = numba.typeof(_Settings(True, True, *[0.0] * 8))
+    return kernels.compiled(_learn, *params, *x, vector, vector, settings)
+
+
+def _learn(
+    w: Any,
+    v: Any,
+    b: Any,
+    sums: Any,
+    pulled: Any,
+    repeats: Any,
+    places: Any,
+    values: Any,
+    starts: Any,
+    target: Any,
+    weights: Any,
+    settings: _Settings,
+) -> float:
+    """Change `w`, `v`, `b` and `sums` in place, and return the mean loss. `pulled` is `w` before the first example."""
+    rank = v.shape[1] - 1
+    prior = settings.prior
+    shards = settings.shards
+    examples, intercept_precision, squared_error, covariance, information = sums
+    total = np.zeros(rank)
+    longest = np.diff(starts).max()
+    weight_steps = np.empty(longest)
+    factor_steps = np.empty(longest)
+    penalties = np.empty(longest)
+    loss = 0.0
+    for row in range(target.size):
+        weight = weights[row]
+        if weight == 0:
+            continue
+        keys = places[starts[row] : starts[row + 1]]
+        x = values[starts[row] : starts[row + 1]]
+
+        # Predict the example.
+        score = b[0]
+        total[:] = 0
+        for i in range(keys.size):
+            score += w[keys[i], WEIGHT] * x[i]
+            for f in range(rank):
+                term = v[keys[i], f] * x[i]
+                total[f] += term
+                score -= term * term / 2
+        for f in range(rank):
+            score += total[f] * total[f] / 2
+        if settings.is_logistic:
+            small = math.exp(-abs(score))
+            loss += weight * (max(score, 0.0) - score * target[row] + math.log1p(small))
+            error = (1 if score >= 0 else small) / (1 + small) - target[row]
+            slope = weight * error
+            curvature = weight * small / (1 + small) ** 2
+        else:
+            error = (score - target[row]) * settings.unit
+            loss += weight * error * error
+            slope = weight * MAX_CURVATURE * (score - target[row])
+            curvature = weight * MAX_CURVATURE
+
+        # Find the step sizes. `reach` is how far they would move the score for a slope of 1.
+        # The examples of the other shards get the largest curvature, because their labels are unknown.
+        intercept_step = shards / (1 + settings.epochs * intercept_precision + MAX_CURVATURE * (shards - 1))
+        reach = intercept_step
+        for i in range(keys.size):
+            key = keys[i]
+            others = MAX_CURVATURE * (repeats[key] - 1)
+            weight_steps[i] = repeats[key] / (prior + settings.epochs * w[key, PRECISION] + others)
+            reach += weight_steps[i] * x[i] * x[i]
+            if rank:
+                squares = 0.0
+                for f in range(rank):
+                    squares += (x[i] * (total[f] - v[key, f] * x[i])) ** 2
+                v[key, rank] += repeats[key] * slope * slope * squares / rank
+                noise = abs(x[i]) * math.sqrt(w[key, COUNT] * settings.noise * settings.features)
+                penalties[i] = NOISE_PENALTY * noise + EXAMPLE_PENALTY * settings.features
+                factor_steps[i] = repeats[key] / (penalties[i] / FACTOR_RATE + v[key, rank])
+                reach += factor_steps[i] * squares
+        damping = 1 / (1 + curvature * reach)
+
+        # Add the evidence of the example.
+        if settings.is_first_epoch:
+            examples += shards
+            intercept_precision += shards * damping * curvature
+            squared_error += shards * weight * error * error
+            for i in range(keys.size):
+                key = keys[i]
+                shrinkage = prior / (prior + pulled[key, PRECISION])
+                # Both `later` and the pulled weight estimate the true weight, from different examples.
+                later = x[i] * (curvature * x[i] * w[key, WEIGHT] - slope)
+                covariance += shards * shrinkage * later * pulled[key, WEIGHT] * prior / settings.features
+                scaled = shrinkage * x[i] / settings.features
+                information += shards * scaled * scaled * curvature * pulled[key, PRECISION]
+                w[key, PRECISION] += repeats[key] * damping * curvature * x[i] * x[i]
+                w[key, COUNT] += repeats[key]
+
+        # Take the step. Each example of a key carries an equal share of its penalties.
+        b[0] -= intercept_step * damping * slope
+        for i in range(keys.size):
+            key = keys[i]
+            share = 1 / max(1.0, w[key, COUNT])
+            step = damping * weight_steps[i]
+            penalty = settings.weight_l2 + (0.0 if settings.is_first_epoch else prior * share)
+            w[key, WEIGHT] = (w[key, WEIGHT] - step * slope * x[i]) / (1 + step * penalty)
+            if rank:
+                step = damping * factor_steps[i]
+                kept = 1 / (1 + step * (settings.factor_l2 + penalties[i] * share))
+                for f in range(rank):
+                    v[key, f] = kept * (v[key, f] - step * slope * x[i] * (total[f] - v[key, f] * x[i]))
+    sums[:] = examples, intercept_precision, squared_error, covariance, information
+    return float(loss / target.size)
