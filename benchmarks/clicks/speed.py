@@ -42,7 +42,7 @@ def paramserver(use: str, suffix: str, extra: str, stem: Path) -> float:
         job = Path(name, "job.toml")
         data = f'source = "{stem.with_suffix(suffix)}"\nlabel = "{LABEL}"\nhash = {SPEC.hashed}\nmissing = "mean"'
         job.write_text(f'task.use = "{use}"\ntrain.epochs = 1\n{extra}\n[data]\n{data}\n', encoding="utf-8")
-        command = [sys.executable, "-m", "paramserver", "train", str(job), "--workers", "2", "--run", f"{name}/run"]
+        command = [sys.executable, "-m", "paramserver.cli", "train", str(job), "--workers", "2", "--run", f"{name}/run"]
         before = _children_cpu_s()
         subprocess.run(command, env=os.environ | {"XDG_CACHE_HOME": name}, capture_output=True, check=True)
         return _children_cpu_s() - before

@@ -107,6 +107,8 @@ class BatchOrder:
     ) -> None:
         self._batches = batches
         self._per_epoch = batches.per_epoch
+        #: True if the shard certainly has a new row in every batch, even in the two short ones that end an epoch.
+        self._has_no_repeats = isinstance(batches, ShardBatches) or batches.rows >= 4 * self._per_epoch
         self._shuffle_of = partial(EpochShuffle, seed, shard, rows=batches.rows, windows=windows, read_ahead=read_ahead)
         #: The order of the last epoch, which is slow to compute.
         self._shuffle = self._shuffle_of(0)
@@ -122,14 +124,18 @@ class BatchOrder:
 
     def without_repeats(self, batches: range) -> list[int]:
         """Leave out the batches that repeat a row only to avoid being empty. At least one batch remains."""
-        if isinstance(self._batches, ShardBatches):
+        if self._has_no_repeats:
             return [*batches]
+        assert isinstance(self._batches, StepBatches)
         kept = [number for number in batches if not self._batches.is_repeat(number % self._per_epoch)]
         return kept or [batches[0]]
 
     def rows_to_learn(self, batches: Sequence[int]) -> NDArray[np.int64]:
-        """Return the shuffled rows of some batches, counted from the start of the shard."""
-        return np.concatenate([self._rows_of(number) for number in batches])
+        """Return the shuffled rows of the batches that `without_repeats` has returned, counted from the start of the shard."""
+        first, last = batches[0], batches[-1]
+        if self._has_no_repeats and self.epoch_of(first) == self.epoch_of(last):
+            return self._rows_of(first, last)
+        return np.concatenate([self._rows_of(number, number) for number in batches])
 
     def rows_of(self, step: int) -> slice | NDArray[np.int64]:
         """Return the rows of a batch, counted from the start of the shard, in ascending order.
@@ -139,12 +145,14 @@ class BatchOrder:
         if self.is_whole:
             return slice(0, self._batches.rows)
         # Sort the rows, because a memory-mapped file is faster to read sequentially.
-        return np.sort(self._rows_of(step))
+        return np.sort(self._rows_of(step, step))
 
-    def _rows_of(self, step: int) -> NDArray[np.int64]:
-        """Return the rows of a batch in the order of the epoch."""
-        epoch, position = divmod(step, self._per_epoch)
-        start, stop = self._batches.part(position)
+    def _rows_of(self, first: int, last: int) -> NDArray[np.int64]:
+        """Return the rows from the first to the last of some batches of one epoch, in the order of that epoch."""
+        epoch = self.epoch_of(first)
+        start, stop = self._batches.part(first % self._per_epoch)
+        if last != first:
+            _, stop = self._batches.part(last % self._per_epoch)
         # Use a local name, because another thread may read a different epoch.
         shuffle = self._shuffle
         if shuffle.epoch != epoch:

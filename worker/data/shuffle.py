@@ -36,7 +36,10 @@ def count_windows(rows: int, values: int) -> int:
 
 def epoch_order(seed: int, shard: int, epoch: int, rows: int, stream: int = 0) -> NDArray[np.int64]:
     """Return a permutation, shape (rows,): the stable argsort of the first `rows` random words."""
-    return np.argsort(_words(seed, shard, epoch, stream, rows), kind="stable")
+    words = _words(seed, shard, epoch, stream, rows)
+    # An unstable sort is several times as fast, and gives the same order unless two words are equal.
+    order = np.argsort(words)
+    return order if np.diff(words[order]).all() else np.argsort(words, kind="stable")
 
 
 def _words(seed: int, shard: int, epoch: int, stream: int, count: int) -> NDArray[np.uint64]:

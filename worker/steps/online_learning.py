@@ -21,11 +21,8 @@ from paramserver.models.model import (
 )
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors import kernels
-from paramserver.wire.tensors.embeddings import Keys, Table
+from paramserver.wire.tensors.embeddings import GOLDEN_GAMMA, Keys, Table
 from paramserver.worker.data.job_data import JobData
-
-#: 2⁶⁴ divided by the golden ratio. The highest bits of a product with it differ even for neighbouring keys.
-_HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 
 
 class IndexedBatch(NamedTuple):
@@ -124,7 +121,7 @@ def unique_keys(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
     """
     if not kernels.AVAILABLE:
         raise ModelError("learning example by example needs numba, which is missing: pip install 'paramserver[sparse]'")
-    bits = max(10, (2 * keys.size).bit_length())
+    bits = max(10, (keys.size + keys.size // 4).bit_length())
     slots = np.full(1 << bits, -1, np.int32)
     unique = np.empty(keys.size, np.uint64)
     places = np.empty(keys.size, np.int32)
@@ -133,7 +130,7 @@ def unique_keys(keys: Keys) -> tuple[Keys, NDArray[np.int32]]:
     order = np.argsort(distinct_keys)
     ranks = np.empty(count, np.int32)
     ranks[order] = np.arange(count, dtype=np.int32)
-    return distinct_keys[order], ranks[places].reshape(keys.shape)
+    return distinct_keys[order], ranks.take(places).reshape(keys.shape)
 
 
 @lru_cache
@@ -150,7 +147,7 @@ def _distinct(keys: Any, slots: Any, shift: Any, unique: Any, places: Any) -> in
     count = 0
     mask = slots.size - 1
     for i in range(keys.size):
-        slot = np.int64((keys[i] * _HASH_MULTIPLIER) >> shift)
+        slot = np.int64((keys[i] * GOLDEN_GAMMA) >> shift)
         while slots[slot] >= 0 and unique[slots[slot]] != keys[i]:
             slot = (slot + 1) & mask
         if slots[slot] < 0:

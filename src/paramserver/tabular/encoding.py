@@ -8,7 +8,7 @@ If there are too many categories, rare and unseen ones share one "other" feature
 Otherwise, an unseen category is encoded as all zeros. If the job allows many features and most of them are 0,
 the rows are sparse.
 
-With `data.hash`, the categories are keys already, and only the numbers beside them are encoded.
+With `data.hash`, the rows are sparse: a category is a feature whose number is its key, see `columns.hashing`.
 
 The means and the categories are computed over all shards. Test data and new rows are encoded in the same way.
 """
@@ -25,7 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.loading.error_text import safe_repr
-from paramserver.tabular.sparse import Features, mapped_csr
+from paramserver.tabular.sparse import HASHED_FEATURES, Features, mapped_csr
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job.schema import DataSection
 from paramserver.wire.statistics.labels import FEW_CATEGORIES
@@ -81,8 +81,8 @@ class Encoding:
         self.stats = stats
         #: Mean and deviation of every column; None if the job does not need them.
         self.scaling = scaling
-        self._is_hashed = not stats.features
-        self._categories = {each.column: each for each in stats.categories if not self._is_hashed}
+        self.is_hashed = stats.sparse and not stats.features
+        self._categories = {each.column: each for each in stats.categories if not self.is_hashed}
         # List the numeric columns only if there are categories: for sparse data, the list might not fit in memory.
         self._numeric_columns = np.delete(np.arange(stats.features if self._categories else 0), [*self._categories])
         #: Column i becomes the features `starts[i]:starts[i + 1]`.
@@ -98,7 +98,7 @@ class Encoding:
         if scaling is not None:
             self._means = scaling.mean if data.missing == "mean" else None
             # A sparse matrix was scaled but not centred, so dense rows must not be centred either.
-            centring = 0.0 if stats.sparse and not self._is_hashed else 1.0
+            centring = 0.0 if stats.sparse and not self.is_hashed else 1.0
             centre = scaling.mean * centring
             self._standardizer = Standardizer(centre, scaling.std) if data.standardize else None
             self.scaling_tensors = {"mean": centre} | ({"deviation": scaling.std} if data.standardize else {})
@@ -113,7 +113,7 @@ class Encoding:
     @property
     def changes(self) -> bool:
         """Whether the features differ from the columns."""
-        return bool(self._categories) or self._means is not None or self._standardizer is not None
+        return self.is_hashed or bool(self._categories) or self._means is not None or self._standardizer is not None
 
     @property
     def features(self) -> int:
@@ -123,6 +123,8 @@ class Encoding:
     @property
     def width(self) -> int:
         """The number of values that a row of dense data takes in memory."""
+        if self.is_hashed:
+            return len(self.stats.columns)
         return int(self.stats.features) if self._is_sparse else self.features
 
     @property
@@ -163,8 +165,8 @@ class Encoding:
             x: the columns, shape (n, columns), dense or csr.
             categories: the `Source.categories` of the source.
         """
-        if self._is_hashed:
-            return self._encode_beside_keys(x)
+        if self.is_hashed:
+            return self._hashed_features(x)
         if self._standardizer is not None and not self.stats.sparse and not isinstance(x, np.ndarray):
             # Densify the rows, so that they are centred as the dense training data was.
             x = x.toarray()
@@ -187,22 +189,23 @@ class Encoding:
                 into[rows, chosen[rows]] = 1
         return features
 
-    def _encode_beside_keys(self, x: Features) -> Features:
-        """Return csr rows of a hashed table with their numbers encoded. Every number is stored, so it can be centred."""
-        if not self.changes:
-            return x
-        assert self.scaling is not None
-        entries = np.flatnonzero(x.indices < len(self.scaling.mean))
-        columns = x.indices[entries]
-        numbers = x.data[entries]
+    def _hashed_features(self, x: NDArray[np.float64]) -> Features:
+        """Return the features as csr, with one entry for each column. The key of a number is its column."""
+        columns = np.delete(np.arange(x.shape[1]), [each.column for each in self.stats.categories])
+        numbers = x[:, columns]
         if self._means is not None:
-            numbers = np.where(np.isnan(numbers), self._means[columns], numbers)
+            numbers = _impute_means(numbers, self._means[columns])
         if self._standardizer is not None:
-            numbers = (numbers - self._standardizer.mean[columns]) / self._standardizer.std[columns]
+            numbers = Standardizer(self._standardizer.mean[columns], self._standardizer.std[columns]).apply(numbers)
             np.clip(numbers, -MAX_DEVIATIONS, MAX_DEVIATIONS, out=numbers)
-        values = np.array(x.data)
-        values[entries] = numbers
-        return mapped_csr(values, x.indices, x.indptr, x.shape[1])
+        values = np.ones(x.shape)
+        values[:, columns] = numbers
+        # The numbers may not fit in an integer, but they are replaced next.
+        with np.errstate(invalid="ignore"):
+            keys = x.astype(np.int64)
+        keys[:, columns] = columns
+        starts = np.arange(len(x) + 1, dtype=np.int64) * x.shape[1]
+        return mapped_csr(values.ravel(), keys.ravel(), starts, HASHED_FEATURES)
 
     def _impute_and_scale(self, x: Features) -> Features:
         """Return the columns with missing values filled in and numbers scaled."""

@@ -13,7 +13,7 @@ from paramserver.models.loading.error_text import safe_repr
 from paramserver.tabular.columns.cells import Kind
 from paramserver.tabular.columns.column_roles import TrainingColumns
 from paramserver.tabular.selection import Selection
-from paramserver.tabular.sparse import HASHED_FEATURES, Features, row_range
+from paramserver.tabular.sparse import Features, row_range
 from paramserver.wire.errors import DataError
 
 #: The advice for rows without a label.
@@ -25,6 +25,7 @@ COLUMN_ATTRIBUTES = (
     "notes",
     "shape",
     "categories",
+    "is_hashed",
     "whole",
     "dates",
     "label_categories",
@@ -103,8 +104,9 @@ class Source:
     #: The shape of one example, such as (28, 28) for images; empty if it is (features,). `read` returns flat examples.
     shape: tuple[int, ...] = ()
     #: The categories of each text column, by column number in x. x holds codes, which are indices into this list.
-    #: With `data.hash`, x holds hashes, and only the first categories are listed.
     categories: Mapping[int, Sequence[str]] = MappingProxyType({})
+    #: With `data.hash`, the text columns of x hold keys instead of codes, and only their first categories are listed.
+    is_hashed: bool = False
     #: The columns in `data.hash` that hold whole numbers.
     whole: Sequence[int] = ()
     #: The features that hold dates, as days since 1970.
@@ -167,17 +169,20 @@ class Source:
         """Return how error messages refer to a feature, or to the label if `column` is None."""
         if column is None:
             return f"the label {self.label!r}" if self.label else "the label"
-        # With hashed columns, the other features keep their column numbers.
-        has_names = self.features in (len(self.columns), HASHED_FEATURES)
+        has_names = self.features == len(self.columns)
         return f"feature {self.columns[column]!r}" if has_names else f"feature {column}"
 
     @property
     def known(self) -> TrainingColumns:
         """The columns that test data and new rows must match, if this is the training data."""
         kinds: dict[int, Kind] = dict.fromkeys(self.dates, "date")
-        if self.features != HASHED_FEATURES:
-            kinds |= dict.fromkeys(self.categories, "category")
+        kinds |= dict.fromkeys(self.coded_columns, "category")
         return TrainingColumns(self.columns, self.label, kinds, self.label_categories is not None, self.features)
+
+    @property
+    def coded_columns(self) -> Mapping[int, Sequence[str]]:
+        """The `categories` of the columns that hold codes."""
+        return {} if self.is_hashed else self.categories
 
     def read(self, start: int, stop: int) -> tuple[Features, NDArray[Any]]:
         """Return views of x (stop − start, features) and y (stop − start,) of these rows.

@@ -43,12 +43,7 @@ def as_csr(x: Any) -> Features:
 
 
 def with_features(x: Features, features: int) -> Features:
-    """Return csr `x` with this number of features. Extra features are dropped, and missing ones are zero.
-
-    If column numbers are hashes, nothing is dropped.
-    """
-    if x.shape[1] == HASHED_FEATURES:
-        return x
+    """Return csr `x` with this number of features. Extra features are dropped, and missing ones are zero."""
     if x.shape[1] > features:
         return x[:, :features]
     return mapped_csr(x.data, x.indices, x.indptr, features)

@@ -121,7 +121,7 @@ def as_text(cells: Any) -> Any:
 
 def category_names(strings: Any) -> Any:
     """Return an Arrow array of text without the ".0" that pandas adds to whole numbers if another cell is empty."""
-    if not (text_bytes(strings)[0] == ord(".")).any():
+    if not (np.frombuffer(strings.buffers()[2] or b"", np.uint8) == ord(".")).any():
         return strings
     return pc.replace_substring_regex(strings, r"^(-?\d+)\.0+$", r"\1")
 

@@ -7,6 +7,7 @@ only most of them do, an error asks the user to decide.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -52,6 +53,8 @@ class ColumnConverter:
         self._origin = origin
         self._decimal = decimal
         self._is_typed = not decimal
+        #: False once a cell needed cleaning. A cast that fails is slow, so it is not tried again.
+        self._are_plain = True
         #: The code of each category. Codes count up in the order in which the categories were read.
         self.categories: dict[str, int] = {}
         #: Whether all cells so far were whole numbers. `reader` updates this only for the columns in `data.hash`.
@@ -65,6 +68,11 @@ class ColumnConverter:
         Raises:
             DataError: if the cells are of another kind than earlier ones.
         """
+        if self.kind == "number" and is_text(cells.type) and self._are_plain:
+            # Most columns have plain numbers, and need none of the cleaning that `_convert` does.
+            with suppress(pa.ArrowInvalid):
+                return to_floats(cells.cast(pa.float64()))
+            self._are_plain = False
         return self._numbers(self._convert(cells, place))
 
     def read_text(self, cells: Any, place: Callable[[int], str]) -> Any:

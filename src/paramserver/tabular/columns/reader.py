@@ -16,7 +16,6 @@ from paramserver.tabular.columns.column_roles import ALL_FEATURES, UNNAMED_LABEL
 from paramserver.tabular.columns.column_types import LOOKALIKE_PATTERNS, ColumnConverter
 from paramserver.tabular.columns.hashing import hash_cells
 from paramserver.tabular.source import Rows, Source
-from paramserver.tabular.sparse import HASHED_FEATURES, Features, mapped_csr
 from paramserver.wire.errors import DataError
 from paramserver.wire.statistics.labels import common_type
 
@@ -30,6 +29,8 @@ _MIN_ROWS_FOR_DISTINCT_CHECK = 50
 _DECIMAL = re.compile(r"-?\d+[.,]\d+")
 #: A column with fewer distinct decimals than this may just hold the names of sizes.
 _MIN_DISTINCT_DECIMALS = 10
+#: Columns that are written into the rows together. They fill a cache line, which a single column would waste.
+_COLUMNS_AT_ONCE = 8
 
 
 def record_label_kind(source: Source, column: ColumnConverter) -> None:
@@ -118,13 +119,13 @@ class TableReader:
             return self._place(start + row)
 
         rows = len(table[self._features[0].name])
-        x: Features
-        if self._hashed_columns:
-            x = self._with_keys(table, rows, place)
-        else:
-            x = np.empty((rows, len(self._features)))
-            for number, column in enumerate(self._features):
-                x[:, number] = column.read(table[column.name], place)
+        x = np.empty((rows, len(self._features)))
+        for first in range(0, len(self._features), _COLUMNS_AT_ONCE):
+            group = self._features[first : first + _COLUMNS_AT_ONCE]
+            by_column = np.empty((len(group), rows))
+            for number, column in enumerate(group):
+                by_column[number] = self._read_feature(first + number, table[column.name], place)
+            x[:, first : first + len(group)] = by_column.T
         y = np.zeros(rows) if self._label is None else self._label.read_labels(table[self._label.name], place)
         return Rows(x, y, None if self._weight is None else self._weight.read(table[self._weight.name], place))
 
@@ -134,12 +135,25 @@ class TableReader:
         source = Source(self._origin, rows.x, rows.y, self.columns, self.label, **options)
         kinds = [column.kind for column in self._features]
         source.categories = {n: [*self._features[n].categories] for n, kind in enumerate(kinds) if kind == "category"}
+        source.is_hashed = bool(self._hashed_columns)
         source.whole = [number for number in self._hashed_columns if self._features[number].is_whole]
         source.dates = [number for number, kind in enumerate(kinds) if kind == "date"]
         if self._label is not None:
             record_label_kind(source, self._label)
         source.notes = tuple(self._notes(rows.x.shape[0])) if self._is_training_data else ()
         return source
+
+    def _read_feature(self, number: int, cells: Any, place: Callable[[int], str]) -> NDArray[Any]:
+        column = self._features[number]
+        if number in self._hashed_columns:
+            return self._keys(column, cells, place)
+        values = column.read(cells, place)
+        if self._hashed_columns and column.kind == "category":
+            raise DataError(
+                f"{self._origin}: column {column.name!r} holds text, but `hash` does not name it. Add it there, or "
+                f"leave it out: ignore = [{column.name!r}]"
+            )
+        return values
 
     def _keys(self, column: ColumnConverter, cells: Any, place: Callable[[int], str]) -> NDArray[np.int64]:
         """Return the keys of a hashed column, and remember its first categories to show them to the user."""
@@ -150,27 +164,6 @@ class TableReader:
             # Missing values have a key too.
             column.categories |= {name or "": 0 for name in names}
         return hash_cells(column.name, strings)
-
-    def _with_keys(self, table: Mapping[str, Any], rows: int, place: Callable[[int], str]) -> Features:
-        """Return x as csr. The hashed columns come first, in the order of `hash`, and have keys as column numbers."""
-        others = [number for number in range(len(self._features)) if number not in self._hashed_columns]
-        # Fill one column after another, and transpose at the end, which is faster than writing across rows.
-        values = np.ones((len(self._features), rows))
-        keys = np.empty(values.shape, np.int64)
-        for position, number in enumerate([*self._hashed_columns, *others]):
-            column = self._features[number]
-            if number in self._hashed_columns:
-                keys[position] = self._keys(column, table[column.name], place)
-                continue
-            keys[position] = number
-            values[position] = column.read(table[column.name], place)
-            if column.kind == "category":
-                raise DataError(
-                    f"{self._origin}: column {column.name!r} holds text, but `hash` does not name it. Add it there, or "
-                    f"leave it out: ignore = [{column.name!r}]"
-                )
-        starts = np.arange(rows + 1, dtype=np.int64) * len(keys)
-        return mapped_csr(values.T.ravel(), keys.T.ravel(), starts, HASHED_FEATURES)
 
     def _notes(self, rows: int) -> Iterator[str]:
         """Yield notes on what the user should check; `rows` is the number of rows read."""

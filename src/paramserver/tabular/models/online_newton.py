@@ -91,19 +91,18 @@ def learn_scores(
     repeats = _shards_with_key(counts, params["w"][:, COUNT], memory.examples, batch)
 
     # The loop works in float64, because the steps of a frequent key are too small for float32.
-    tables = {name: params[name].astype(np.float64) for name in ("w", "v") if name in params}
-    units = _units(tables, scales, unit)
-    before = {name: rows / units[name] for name, rows in tables.items()}
-    after = {name: rows.copy() for name, rows in before.items()}
-    intercept = params["b"].astype(np.float64) / unit
-    sums = np.array(memory)
-    features = float(np.square(values).sum(dtype=np.float64)) / batch.n or 1.0
-    loss = _compiled_loop(values.dtype)(
-        after["w"],
-        after.get("v", np.empty((0, 1))),
+    units = _units(params, scales, unit)
+    pulled = {name: params[name] / units[name] for name in units}
+    local = {name: rows.copy() for name, rows in pulled.items()}
+    intercept = np.array([params["b"][0] / unit, memory.intercept_precision], np.float64)
+    evidence = np.zeros((len(counts), 2))
+    features = float(np.square(values).sum()) / batch.n or 1.0
+    prior = features / (rate * memory.prior_variance)
+    log_loss_sum, squared_error_sum = _compiled_loop(values.dtype)(
+        local["w"],
+        local.get("v", np.empty((0, 1))),
         intercept,
-        sums,
-        before["w"],
+        evidence,
         repeats,
         places,
         values,
@@ -115,9 +114,8 @@ def learn_scores(
             is_first_epoch=batch.epoch == 0,
             epochs=batch.epoch + 1.0,
             shards=float(batch.shards),
-            unit=unit,
             features=features,
-            prior=features / (rate * memory.prior_variance),
+            prior=prior,
             noise=squared_error if is_logistic else MAX_CURVATURE,
             weight_l2=2 * l2 if is_logistic else l2 * MAX_CURVATURE,
             factor_l2=2 * l2 if is_logistic else l2 * MAX_CURVATURE / unit,
@@ -126,18 +124,39 @@ def learn_scores(
 
     # The server divides every change by `shards`. A key has counted `repeats` times, so this leaves its true change.
     factors = (batch.shards / repeats)[:, None]
-    for name, rows in tables.items():
-        params[name][:] = rows + (after[name] - before[name]) * units[name] * factors
-    params["b"][:] = intercept * unit
-    params["memory"][:] = sums
-    return float(loss)
+    for name, change in local.items():
+        change -= pulled[name]
+        change *= factors
+        change *= units[name]
+        params[name] += change
+    params["b"][:] = intercept[WEIGHT] * unit
+    if batch.epoch == 0:
+        covariance, information = _variance_evidence(pulled["w"], evidence, prior, features)
+        added = Memory(batch.n, 0.0, squared_error_sum * unit**2, covariance, information)
+        total = Memory(*np.add(memory, batch.shards * np.array(added)))
+        params["memory"][:] = total._replace(intercept_precision=intercept[PRECISION])
+    return float((log_loss_sum if is_logistic else squared_error_sum * unit**2) / batch.n)
+
+
+def _variance_evidence(
+    pulled: NDArray[np.float64], evidence: NDArray[np.float64], prior: float, features: float
+) -> tuple[float, float]:
+    """Return what a batch adds to `Memory.covariance` and `Memory.information`.
+
+    A key's pulled weight and its examples in the batch are independent estimates of its true weight, so their product
+    estimates the variance of the true weights. `shrinkage` keeps frequent keys from dominating that estimate.
+    """
+    shrinkage = prior / (prior + pulled[:, PRECISION])
+    covariance = np.sum(shrinkage * evidence[:, WEIGHT] * pulled[:, WEIGHT]) * prior / features
+    information = np.sum(shrinkage**2 * evidence[:, PRECISION] * pulled[:, PRECISION]) / features**2
+    return float(covariance), float(information)
 
 
 def _scaled_features(
     values: NDArray[Any], places: NDArray[np.int32], counts: NDArray[np.int64]
 ) -> tuple[NDArray[Any], NDArray[np.float64] | None]:
     """Return the stored entries with large features scaled down, and the divisor of each key; None if all are 1."""
-    if np.abs(values).max(initial=0) <= LARGE_VALUE:
+    if -LARGE_VALUE <= values.min(initial=0) <= values.max(initial=0) <= LARGE_VALUE:
         return values, None
     mean_squares = np.bincount(places, np.square(values, dtype=np.float64)) / counts
     scales = np.maximum(1, np.sqrt(mean_squares) / LARGE_VALUE)
@@ -145,13 +164,13 @@ def _scaled_features(
 
 
 def _units(
-    tables: dict[str, NDArray[np.float64]], scales: NDArray[np.float64] | None, unit: float
+    params: dict[str, NDArray[Any]], scales: NDArray[np.float64] | None, unit: float
 ) -> dict[str, NDArray[np.float64]]:
     """Return what the loop's numbers must be multiplied by, if labels were divided by `unit` and keys by `scales`."""
     scales = np.ones(1) if scales is None else scales
     units = {"w": np.column_stack([unit / scales, scales**2, np.ones_like(scales)])}
-    if "v" in tables:
-        rank = tables["v"].shape[1] - 1
+    if "v" in params:
+        rank = params["v"].shape[1] - 1
         units["v"] = np.column_stack([*[math.sqrt(unit) / scales] * rank, scales**2])
     return units
 
@@ -176,8 +195,6 @@ class _Settings(NamedTuple):
     #: The number of epochs, including this one.
     epochs: float
     shards: float
-    #: The labels were divided by this number.
-    unit: float
     #: The mean of ‖x‖², which is the number of columns if all values are 1.
     features: float
     #: The prior precision of a weight.
@@ -197,9 +214,9 @@ def _compiled_loop(dtype: np.dtype[Any]) -> Callable[..., Any]:
 
     table = numba.float64[:, ::1]
     vector = numba.float64[::1]
-    params = table, table, vector, vector, table, vector
+    params = table, table, vector, table, vector
     x = read_only(numba.int32), read_only(numba.from_dtype(dtype)), read_only(numba.int64)
-    settings = numba.typeof(_Settings(True, True, *[0.0] * 8))
+    settings = numba.typeof(_Settings(True, True, *[0.0] * 7))
     return kernels.compiled(_learn, *params, *x, vector, vector, settings)
 
 
@@ -207,8 +224,7 @@ def _learn(
     w: Any,
     v: Any,
     b: Any,
-    sums: Any,
-    pulled: Any,
+    evidence: Any,
     repeats: Any,
     places: Any,
     values: Any,
@@ -216,96 +232,93 @@ def _learn(
     target: Any,
     weights: Any,
     settings: _Settings,
-) -> float:
-    """Change `w`, `v`, `b` and `sums` in place, and return the mean loss. `pulled` is `w` before the first example."""
+) -> tuple[float, float]:
+    """Change the first four arrays in place, and return the sums of the log losses and of the squared errors.
+
+    `b` holds the intercept and its precision. For each key, `evidence` gets the weight that this batch alone suggests,
+    times its precision, and that precision.
+    """
     rank = v.shape[1] - 1
-    prior = settings.prior
     shards = settings.shards
-    examples, intercept_precision, squared_error, covariance, information = sums
     total = np.zeros(rank)
     longest = np.diff(starts).max()
     weight_steps = np.empty(longest)
     factor_steps = np.empty(longest)
     penalties = np.empty(longest)
-    loss = 0.0
+    log_loss = 0.0
+    squared_error = 0.0
     for row in range(target.size):
         weight = weights[row]
         if weight == 0:
             continue
-        keys = places[starts[row] : starts[row + 1]]
-        x = values[starts[row] : starts[row + 1]]
+        start = starts[row]
+        count = starts[row + 1] - start
 
         # Predict the example.
-        score = b[0]
+        score = b[WEIGHT]
         total[:] = 0
-        for i in range(keys.size):
-            score += w[keys[i], WEIGHT] * x[i]
+        for i in range(count):
+            key, x = places[start + i], values[start + i]
+            score += w[key, WEIGHT] * x
             for f in range(rank):
-                term = v[keys[i], f] * x[i]
+                term = v[key, f] * x
                 total[f] += term
                 score -= term * term / 2
         for f in range(rank):
             score += total[f] * total[f] / 2
         if settings.is_logistic:
             small = math.exp(-abs(score))
-            loss += weight * (max(score, 0.0) - score * target[row] + math.log1p(small))
+            log_loss += weight * (max(score, 0.0) - score * target[row] + math.log1p(small))
             error = (1 if score >= 0 else small) / (1 + small) - target[row]
             slope = weight * error
             curvature = weight * small / (1 + small) ** 2
         else:
-            error = (score - target[row]) * settings.unit
-            loss += weight * error * error
-            slope = weight * MAX_CURVATURE * (score - target[row])
+            error = score - target[row]
             curvature = weight * MAX_CURVATURE
+            slope = curvature * error
+        squared_error += weight * error * error
 
         # Find the step sizes. `reach` is how far they would move the score for a slope of 1.
         # The examples of the other shards get the largest curvature, because their labels are unknown.
-        intercept_step = shards / (1 + settings.epochs * intercept_precision + MAX_CURVATURE * (shards - 1))
+        intercept_step = shards / (1 + settings.epochs * b[PRECISION] + MAX_CURVATURE * (shards - 1))
         reach = intercept_step
-        for i in range(keys.size):
-            key = keys[i]
+        for i in range(count):
+            key, x = places[start + i], values[start + i]
             others = MAX_CURVATURE * (repeats[key] - 1)
-            weight_steps[i] = repeats[key] / (prior + settings.epochs * w[key, PRECISION] + others)
-            reach += weight_steps[i] * x[i] * x[i]
+            weight_steps[i] = repeats[key] / (settings.prior + settings.epochs * w[key, PRECISION] + others)
+            reach += weight_steps[i] * x * x
             if rank:
                 squares = 0.0
                 for f in range(rank):
-                    squares += (x[i] * (total[f] - v[key, f] * x[i])) ** 2
+                    squares += (x * (total[f] - v[key, f] * x)) ** 2
                 v[key, rank] += repeats[key] * slope * slope * squares / rank
-                noise = abs(x[i]) * math.sqrt(w[key, COUNT] * settings.noise * settings.features)
+                noise = abs(x) * math.sqrt(w[key, COUNT] * settings.noise * settings.features)
                 penalties[i] = NOISE_PENALTY * noise + EXAMPLE_PENALTY * settings.features
                 factor_steps[i] = repeats[key] / (penalties[i] / FACTOR_RATE + v[key, rank])
                 reach += factor_steps[i] * squares
         damping = 1 / (1 + curvature * reach)
 
-        # Add the evidence of the example.
-        if settings.is_first_epoch:
-            examples += shards
-            intercept_precision += shards * damping * curvature
-            squared_error += shards * weight * error * error
-            for i in range(keys.size):
-                key = keys[i]
-                shrinkage = prior / (prior + pulled[key, PRECISION])
-                # Both `later` and the pulled weight estimate the true weight, from different examples.
-                later = x[i] * (curvature * x[i] * w[key, WEIGHT] - slope)
-                covariance += shards * shrinkage * later * pulled[key, WEIGHT] * prior / settings.features
-                scaled = shrinkage * x[i] / settings.features
-                information += shards * scaled * scaled * curvature * pulled[key, PRECISION]
-                w[key, PRECISION] += repeats[key] * damping * curvature * x[i] * x[i]
-                w[key, COUNT] += repeats[key]
-
         # Take the step. Each example of a key carries an equal share of its penalties.
-        b[0] -= intercept_step * damping * slope
-        for i in range(keys.size):
-            key = keys[i]
-            share = 1 / max(1.0, w[key, COUNT])
+        b[WEIGHT] -= intercept_step * damping * slope
+        if settings.is_first_epoch:
+            b[PRECISION] += shards * damping * curvature
+        for i in range(count):
+            key, x = places[start + i], values[start + i]
+            penalty = settings.weight_l2
+            if settings.is_first_epoch:
+                evidence[key, WEIGHT] += x * (curvature * x * w[key, WEIGHT] - slope)
+                evidence[key, PRECISION] += curvature * x * x
+                w[key, PRECISION] += repeats[key] * damping * curvature * x * x
+                w[key, COUNT] += repeats[key]
+            else:
+                penalty += settings.prior / max(1.0, w[key, COUNT])
             step = damping * weight_steps[i]
-            penalty = settings.weight_l2 + (0.0 if settings.is_first_epoch else prior * share)
-            w[key, WEIGHT] = (w[key, WEIGHT] - step * slope * x[i]) / (1 + step * penalty)
+            w[key, WEIGHT] -= step * slope * x
+            if penalty:
+                w[key, WEIGHT] /= 1 + step * penalty
             if rank:
                 step = damping * factor_steps[i]
-                kept = 1 / (1 + step * (settings.factor_l2 + penalties[i] * share))
+                kept = 1 / (1 + step * (settings.factor_l2 + penalties[i] / max(1.0, w[key, COUNT])))
                 for f in range(rank):
-                    v[key, f] = kept * (v[key, f] - step * slope * x[i] * (total[f] - v[key, f] * x[i]))
-    sums[:] = examples, intercept_precision, squared_error, covariance, information
-    return float(loss / target.size)
+                    v[key, f] = kept * (v[key, f] - step * slope * x * (total[f] - v[key, f] * x))
+    return log_loss, squared_error

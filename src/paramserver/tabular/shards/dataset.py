@@ -160,8 +160,9 @@ def sketch_of_table(source: Source) -> str:
     x, y = copy_rows(x, rows), y[rows]
     if isinstance(x, np.ndarray):
         x = x.astype(np.float64)
-        for column, names in source.categories.items():
-            x[:, column] = _codes_to_name_hashes(x[:, column], names) % _MODULUS
+        for column, names in source.coded_columns.items():
+            x[:, column] = _codes_to_name_hashes(x[:, column], names)
+        x[:, [*source.categories]] %= _MODULUS
         # Sort the columns by name, because their order may differ between workers.
         parts = [x[:, np.argsort(source.columns, kind="stable")] if len(source.columns) == x.shape[1] else x]
     else:
@@ -175,7 +176,7 @@ def _row_hashes(source: Source) -> Iterator[NDArray[np.uint64]]:
     x, y, weights = source.unchecked
     y = y if source.label_categories is None else _codes_to_name_hashes(y, source.label_categories)
     others = np.column_stack([y] if weights is None else [y, weights])
-    names = {column: _name_hashes(each) for column, each in source.categories.items()}
+    names = {column: _name_hashes(each) for column, each in source.coded_columns.items()}
     for rows, block in Selection(x).blocks():
         if isinstance(block, np.ndarray):
             values = block.astype(np.float64)

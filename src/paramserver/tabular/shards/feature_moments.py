@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -27,13 +28,15 @@ def find_large_feature(x: Features) -> int | None:
     return int(large.min()) if large.size else None
 
 
-def moments(x: Features | Selection, weights: NDArray[Any] | None = None, columns: int | None = None) -> Moments:
+def moments(
+    x: Features | Selection, weights: NDArray[Any] | None = None, columns: Sequence[int] | None = None
+) -> Moments:
     """Return the moments of the rows of `x`, dense or csr, of any real dtype, computed in float64.
 
     Args:
         x: the rows, with NaN for empty cells, which do not count.
         weights: the weight of each row, shape (n,).
-        columns: how many of the first columns are wanted; None for all.
+        columns: the columns of dense rows that are wanted; None for all.
 
     Raises:
         DataError: if a feature has infinite values.
@@ -41,13 +44,14 @@ def moments(x: Features | Selection, weights: NDArray[Any] | None = None, column
     total = None
     with np.errstate(invalid="ignore", over="ignore"):
         for rows, block in (x if isinstance(x, Selection) else Selection(x)).scan():
-            wanted = block if columns is None else block[:, :columns]
+            wanted = block if columns is None else block.take(np.array(columns, np.int64), axis=1)
             part = _block_moments(wanted, None if weights is None else weights[rows])
             total = part if total is None else combine([total, part])
     assert total is not None
     bad = total.overflown
     if bad.size:
-        raise DataError(f"feature {bad[0]} has NaN, infinite or very large values, so it has no mean and deviation")
+        column = bad[0] if columns is None else columns[bad[0]]
+        raise DataError(f"feature {column} has NaN, infinite or very large values, so it has no mean and deviation")
     return total
 
 

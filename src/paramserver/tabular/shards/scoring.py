@@ -208,7 +208,10 @@ def batch_without_labels(x: Features, source: Source, encoding: Encoding, job: J
     stats = encoding.stats
     count = encoding.stats.features
     dtype = np.dtype(job.train.dtype)
-    if not isinstance(x, np.ndarray):
+    if encoding.is_hashed:
+        if not source.is_hashed:
+            raise DataError(f"{name}: a table with the columns {', '.join(stats.columns)} is expected, as in training")
+    elif not isinstance(x, np.ndarray):
         x = with_features(x, count)
     elif x.shape[1] != count:
         raise DataError(f"{name}: {x.shape[1]} features, but training has {count}")

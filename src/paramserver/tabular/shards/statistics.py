@@ -10,7 +10,6 @@ from paramserver.tabular.selection import label_blocks
 from paramserver.tabular.shards.feature_moments import LARGE_SCALE, find_large_feature, moments
 from paramserver.tabular.shards.label_statistics import add_label_moments, class_sizes
 from paramserver.tabular.source import SelectedRows, Source
-from paramserver.tabular.sparse import HASHED_FEATURES
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, how_to_set
 from paramserver.wire.job.schema import Job
@@ -48,7 +47,7 @@ def statistics_of(
     Raises:
         DataError: if the job needs the mean of a feature that is not finite, or of too many features.
     """
-    features = 0 if rows.x.matrix.shape[1] == HASHED_FEATURES else rows.x.matrix.shape[1]
+    features = 0 if source.is_hashed else rows.x.matrix.shape[1]
     has_moments = job.data.needs_moments
     if has_moments and features > MAX_STANDARDIZED_FEATURES:
         raise DataError(
@@ -74,11 +73,11 @@ def statistics_of(
         label=source.label,
         notes=(
             *source.notes,
-            *_withheld_column_notes(job, source, rows),
+            *_withheld_column_notes(job, source),
             *_feature_scale_notes(job, source, rows),
             *(() if has_classes else _label_scale_notes(job, source, rows)),
         )[:MAX_NOTES],
-        sparse=not rows.x.is_dense,
+        sparse=source.is_hashed or not rows.x.is_dense,
         categories=_category_stats(job, source, rows),
         dates=source.dates,
         label_type="" if names else label_type,
@@ -108,11 +107,10 @@ def _class_names(source: Source, rows: SelectedRows) -> list[str]:
 
 def _category_stats(job: Job, source: Source, rows: SelectedRows) -> list[pb.Categories]:
     by_column = []
-    x = rows.x
-    row_counts = _rows_by_category(source, rows) if x.is_dense and source.categories else {}
+    row_counts = _rows_by_category(source, rows) if source.coded_columns else {}
     for column, categories in sorted(source.categories.items()):
         is_withheld = _identifies_rows(job, source, column)
-        if not x.is_dense:
+        if source.is_hashed:
             many = is_withheld or len(categories) > job.data.max_categories
             whole = column in source.whole
             by_column.append(
@@ -145,28 +143,32 @@ def _identifies_rows(job: Job, source: Source, column: int) -> bool:
     return not is_allowed and len(source.categories[column]) > max(FEW_IDENTIFIERS, IDENTIFYING_SHARE * source.rows)
 
 
-def _withheld_column_notes(job: Job, source: Source, rows: SelectedRows) -> list[str]:
+def _withheld_column_notes(job: Job, source: Source) -> list[str]:
     """Return a note on each column whose values stay at this site, unless the source already has one."""
-    columns = [column for column in sorted(source.categories) if _identifies_rows(job, source, column)]
+    columns = [column for column in sorted(source.coded_columns) if _identifies_rows(job, source, column)]
     if source.notes:
         columns = [column for column in columns if not is_mostly_unique_text(source.categories[column], source.rows)]
     return [
         f"column {name!r} has a different text in most rows of a site, so its texts stay there and get no features. If "
         f"they are names or ids, set ignore = [{name!r}]. If they may leave the site, set categories = [{name!r}]"
-        for name in (source.columns[column] for column in columns if rows.x.is_dense)
+        for name in (source.columns[column] for column in columns)
     ]
 
 
 def _moments(source: Source, rows: SelectedRows) -> Moments:
-    if rows.x.matrix.shape[1] == HASHED_FEATURES:
-        return moments(rows.x, rows.weights, len(source.columns))
-    total = moments(rows.x, rows.weights)
-    columns = list(source.categories)
+    if not source.categories:
+        return moments(rows.x, rows.weights)
+    columns = [column for column in range(source.features) if column not in source.categories]
+    numbers = moments(rows.x, rows.weights, columns)
     # Categories have no mean, and an empty cell is a category too.
-    total.mean[columns] = total.m2[columns] = 0
-    if not isinstance(total.count, int):
-        total.count[columns] = len(rows.x) if rows.weights is None else rows.weights.sum(dtype=np.float64)
-    return total
+    mean, m2 = np.zeros((2, source.features))
+    mean[columns] = numbers.mean
+    m2[columns] = numbers.m2
+    if isinstance(numbers.count, int):
+        return Moments(numbers.count, mean, m2)
+    count = np.full(source.features, len(rows.x) if rows.weights is None else rows.weights.sum(dtype=np.float64), float)
+    count[columns] = numbers.count
+    return Moments(count, mean, m2)
 
 
 def _feature_scale_notes(job: Job, source: Source, rows: SelectedRows) -> tuple[str, ...]:

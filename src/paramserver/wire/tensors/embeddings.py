@@ -32,7 +32,8 @@ MAX_TABLES = 1024
 #: The widest row and its key fit in a chunk of 1 MiB.
 MAX_DIM = 65_536
 
-_GAMMA = np.uint64(0x9E3779B97F4A7C15)
+#: 2⁶⁴ divided by the golden ratio. The highest bits of its multiples differ even for neighbouring numbers.
+GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)
 _FIRST_MULTIPLIER = np.uint64(0xBF58476D1CE4E5B9)
 _SECOND_MULTIPLIER = np.uint64(0x94D049BB133111EB)
 
@@ -263,7 +264,7 @@ def initial_rows(seed: int, name: str, table: Table, keys: Keys, dtype: np.dtype
         return rows
     digest = hashlib.blake2b(f"{seed}/{name}".encode(), digest_size=8).digest()
     table_seed = np.frombuffer(digest, "<u8").astype(np.uint64)
-    counters = np.arange(1, random_columns + 1, dtype=np.uint64) * _GAMMA
+    counters = np.arange(1, random_columns + 1, dtype=np.uint64) * GOLDEN_GAMMA
     words = mix(mix(keys.view(np.uint64) ^ table_seed)[:, None] + counters)
     # 53 bits are exact in float64: the only rounding is the last one, to the table's dtype.
     rows[:, :random_columns] = ((words >> np.uint64(11)) * 2.0**-52 - 1.0) * table.scale
