@@ -125,7 +125,7 @@ def _probabilities(score: NDArray[np.float64], mean: float) -> NDArray[np.float6
         shift = (low + high) / 2
         probabilities = 1 / (1 + np.exp(-score - shift))
         low, high = (shift, high) if probabilities.mean() < mean else (low, shift)
-    return probabilities
+    return np.asarray(probabilities)
 
 
 def _log_uniform(rng: np.random.Generator, low: float, high: float) -> float:

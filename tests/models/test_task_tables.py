@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from paramserver.models.batches import Batch
-from paramserver.models.embeddings import declared_tables, keys_of, with_rows
+from paramserver.models.embeddings import declared_tables, keys_of, with_rows, zero_untrained_rows
 from paramserver.wire.errors import ModelError
 from paramserver.wire.tensors.embeddings import Table, initial_rows
 
@@ -86,13 +86,21 @@ def test_unsigned_keys_keep_their_bits() -> None:
     assert found["w"].tolist() == [-1, -(2**63), 5]
 
 
-def test_rows_are_looked_up_in_theta_and_missing_keys_get_initial_rows() -> None:
+def test_rows_are_looked_up_in_theta_and_missing_keys_get_zeros() -> None:
     tables = {"w": Table(2, 0.5)}
     task = Model(tables, {"w": np.array([[7, 1], [9, 7]])})
     theta = {"b": np.zeros(1), "w.keys": np.array([1, 7]), "w.rows": np.array([[1.0, 2.0], [3.0, 4.0]])}
     params = with_rows(task, theta, BATCH, 5)
-    (nine,) = initial_rows(5, "w", tables["w"], np.array([9]), np.dtype(np.float64)).tolist()
     assert set(params) == {"b", "w"}
-    assert params["w"].tolist() == [[[3, 4], [1, 2]], [nine, [3, 4]]]
+    assert params["w"].tolist() == [[[3, 4], [1, 2]], [[0, 0], [3, 4]]]
     empty = theta | {"w.keys": np.empty(0, np.int64), "w.rows": np.empty((0, 2))}
-    assert with_rows(task, empty, BATCH, 5)["w"][1, 0].tolist() == nine
+    assert with_rows(task, empty, BATCH, 5)["w"][1, 0].tolist() == [0, 0]
+
+
+def test_pulled_rows_are_zero_only_if_they_have_all_their_initial_values() -> None:
+    table, keys = Table(3, 0.5, memory=1), np.array([[7, 1], [9, 7]])
+    rows = initial_rows(5, "w", table, keys.ravel(), np.dtype(np.float32))[:, :2].reshape(2, 2, 2)
+    rows[0, 1, 0] += 1
+    rows[1, 0, 1] += 1
+    expected = rows * (keys != 7)[..., None]
+    np.testing.assert_array_equal(zero_untrained_rows("w", table, 5, keys, rows), expected)

@@ -18,6 +18,7 @@ X = csr_array(RNG.standard_normal((600, 30)) * (RNG.random((600, 30)) < 0.2))
 Y = (X.sum(axis=1) > 0).astype(int)
 VISITS = pd.DataFrame({"city": RNG.choice(["Graz", "Oslo"], 200), "age": RNG.integers(20, 60, 200)})
 VISITS["buys"] = np.where(VISITS["city"] == "Oslo", "yes", "no")
+RATINGS = VISITS[["city", "buys", "age"]]
 
 
 @pytest.mark.parametrize(
@@ -71,12 +72,13 @@ def test_sparse_rows_with_a_missing_value_can_be_dropped() -> None:
 @pytest.mark.parametrize(
     ("model", "data", "settings", "message"),
     [
-        (LINEAR, (X, Y), {"learning_rate": 1e300}, r"lower local_learning_rate=1e\+300"),
+        ("matrix_factorization", RATINGS, {"label": "age", "learning_rate": 1e300}, r"local_learning_rate=1e\+300"),
         (LINEAR, (X, Y), {"learning_rate": -1}, r"learning_rate' is -1"),
         (LINEAR, (X, Y), {"batch_size": "32"}, r"batch_size' is '32'"),
         (LINEAR, (X, Y), {"shards": -1}, r"shards' is -1"),
         (LINEAR, (X.toarray(), Y), {}, r"a scipy.sparse matrix"),
-        (LINEAR, VISITS, {"label": "buys", "hash": ["city"], "missing": "mean"}, r"set missing='drop'"),
+        (LINEAR, VISITS.assign(age=[None, 30] * 100), {"label": "buys", "hash": ["city"]}, r'Set missing="mean"'),
+        (LINEAR, (X, Y), {"push": "int8"}, r"wire.push = 'int8' would damage the intercept .* leave out push"),
         (
             "matrix_factorization",
             VISITS[["city", "age"]].assign(stars=5),

@@ -131,7 +131,7 @@ class BatchOrder:
         return kept or [batches[0]]
 
     def rows_to_learn(self, batches: Sequence[int]) -> NDArray[np.int64]:
-        """Return the shuffled rows of the batches that `without_repeats` has returned, counted from the start of the shard."""
+        """Return the shuffled rows of a result of `without_repeats`, counted from the start of the shard."""
         first, last = batches[0], batches[-1]
         if self._has_no_repeats and self.epoch_of(first) == self.epoch_of(last):
             return self._rows_of(first, last)

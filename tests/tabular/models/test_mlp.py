@@ -37,6 +37,6 @@ def test_values_far_from_zero_are_learnt_at_the_default_rate():
 def test_metrics_depend_on_the_output_type():
     batch = Batch(np.eye(3), np.arange(3.0), classes=3)
     rng = np.random.default_rng(0)
-    for output, keys in (("auto", {"accuracy", "balanced_accuracy", "log_loss"}), ("value", {"rmse", "r2"})):
+    for output, keys in (("auto", {"accuracy", "balanced_accuracy", "log_loss", "d2"}), ("value", {"rmse", "r2"})):
         task = load_model("mlp", {"hidden": [4], "output": output})
         assert set(metrics(task, initial_parameters(task, rng, batch), batch)) == keys

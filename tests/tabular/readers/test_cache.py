@@ -98,13 +98,13 @@ def test_unused_cache_entries_are_removed(tmp_path):
 
 
 @pytest.mark.usefixtures("parsed")
-def test_hashed_columns_stay_sparse(tmp_path, monkeypatch):
+def test_hashed_columns_keep_their_keys(tmp_path, monkeypatch):
     found = open_source("data.csv", access=Access.unrestricted(tmp_path), hash=["c"]).read(20, 40)[0]
     (tmp_path / "small.csv").write_text(TEXT)
     monkeypatch.setattr(data_file, "LARGE_BYTES", 1 << 20)
     expected = open_source("small.csv", access=Access.unrestricted(tmp_path), hash=["c"]).read(20, 40)[0]
-    for part in ("data", "indices", "indptr"):
-        np.testing.assert_array_equal(getattr(found, part), getattr(expected, part))
+    np.testing.assert_array_equal(found, expected)
+    assert open_source("data.csv", access=Access.unrestricted(tmp_path), hash=["c"]).is_hashed
 
 
 @pytest.mark.usefixtures("parsed")

@@ -56,6 +56,7 @@ def test_blocks_without_usable_rows_are_skipped_and_counted_together(table: pd.D
             "test_accuracy": metrics.accuracy_score(kept.y, ones > 0.5, sample_weight=kept.w),
             "test_balanced_accuracy": metrics.balanced_accuracy_score(kept.y, ones > 0.5, sample_weight=kept.w),
             "test_log_loss": metrics.log_loss(kept.y, ones, sample_weight=kept.w),
+            "test_d2": metrics.d2_log_loss_score(kept.y, ones, sample_weight=kept.w),
             "test_auc": metrics.roc_auc_score(kept.y, ones, sample_weight=kept.w),
         }
     )

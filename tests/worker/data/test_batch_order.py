@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.worker.data.batch_order import BatchOrder, ShardBatches, StepBatches, shard_range
+from paramserver.worker.data.shuffle import epoch_order
 
 counts = st.integers(1, 60)
 
@@ -69,3 +70,15 @@ def test_a_batch_does_not_depend_on_the_steps_asked_for_before(steps):
 def test_a_batch_of_the_whole_shard_is_a_slice():
     for size in (0, 10, 11):
         assert BatchOrder(0, 0, ShardBatches(10, size)).rows_of(5) == slice(0, 10)
+
+
+@given(rows=st.integers(1, 300), others=st.integers(2, 900), batch_size=st.integers(3, 60), size=st.integers(1, 9))
+def test_local_steps_learn_every_row_of_an_epoch_once(rows, others, batch_size, size):
+    batches = StepBatches(rows, batch_size, rows + others, 1, 3)
+    order = BatchOrder(0, 1, batches)
+    epoch = range(batches.per_epoch, 2 * batches.per_epoch)
+    steps = [epoch[start : start + size] for start in range(0, len(epoch), size)]
+    # A step in which the shard has no row of its own repeats one.
+    own = [step for step in steps if not all(batches.is_repeat(number % batches.per_epoch) for number in step)]
+    learnt = np.concatenate([order.rows_to_learn(order.without_repeats(step)) for step in own])
+    assert learnt.tolist() == epoch_order(0, 1, 1, rows).tolist()

@@ -216,7 +216,7 @@ def _compiled_loop(dtype: np.dtype[Any]) -> Callable[..., Any]:
     vector = numba.float64[::1]
     params = table, table, vector, table, vector
     x = read_only(numba.int32), read_only(numba.from_dtype(dtype)), read_only(numba.int64)
-    settings = numba.typeof(_Settings(True, True, *[0.0] * 7))
+    settings = numba.typeof(_Settings(True, True, *[0.0] * 7))  # type: ignore[no-untyped-call, unused-ignore]
     return kernels.compiled(_learn, *params, *x, vector, vector, settings)
 
 

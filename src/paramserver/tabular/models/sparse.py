@@ -57,7 +57,7 @@ class _SparseModel:
         Raises:
             ModelError: if the model classifies, but the labels are not two classes.
         """
-        memory = np.array(Memory())
+        memory = np.array(Memory(), batch.y.dtype)
         if not self.classifies(batch):
             return {"b": batch.mean_label, "memory": memory}
         if batch.classes not in (1, 2):
@@ -66,7 +66,7 @@ class _SparseModel:
             )
         negatives, positives = 0.5 + np.bincount(batch.labels, batch.weights, minlength=2)
         log_odds = np.clip(np.log([positives / negatives]), -_MAX_INITIAL_LOG_ODDS, _MAX_INITIAL_LOG_ODDS)
-        return {"b": log_odds, "memory": memory}
+        return {"b": log_odds.astype(batch.y.dtype), "memory": memory}
 
     def learn(self, params: Params, places: dict[str, NDArray[np.int32]], batch: Batch, learning_rate: float) -> float:
         """Learn example by example, and return the mean loss; see `online_newton`."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays
 
 from paramserver.tabular.columns.column_roles import TrainingColumns
+from paramserver.tabular.columns.hashing import hash_categories
 from paramserver.tabular.readers.formats import open_source
 from paramserver.tabular.readers.tables import csv_file
 from paramserver.wire.errors import DataError
@@ -294,35 +294,26 @@ def test_new_rows_need_neither_titles_nor_label(
     assert cells(source)[0] == columns
 
 
-def entries(x: Any) -> list[dict[int, float]]:
-    return [
-        dict(zip(x.indices[a:b].tolist(), x.data[a:b].tolist(), strict=True))
-        for a, b in zip(x.indptr[:-1], x.indptr[1:], strict=True)
-    ]
+def key(column: str, text: str) -> int:
+    return int(hash_categories(column, [text])[0])
 
 
-def key(title: str, text: str) -> int:
-    digest = hashlib.blake2b(title.encode() + b"\0" + text.encode(), digest_size=8).digest()
-    return int.from_bytes(digest, "little") >> 1
-
-
-def test_hashed_columns_become_keys_and_numbers_keep_their_column(write: Write) -> None:
-    path = write('city,hour,y,price\nGraz,"a, b",1,2.5\n01,,0,-1\nGraz,x,1,0\n')
+def test_hashed_columns_become_keys_and_numbers_stay(write: Write) -> None:
+    path = write('city,hour,y,price\nGraz,"a, b",1,2.5\n01,,0,-1\nGraz,7.0,1,0\n')
     source = open_source(path, "y", hash=["hour", "city"])
     x, y = source.read(0, 3)
     assert y.tolist() == [1, 0, 1]
-    assert entries(x) == [
-        {key("hour", "a, b"): 1, key("city", "Graz"): 1, 2: 2.5},
-        {key("hour", ""): 1, key("city", "01"): 1, 2: -1},
-        {key("hour", "x"): 1, key("city", "Graz"): 1, 2: 0},
+    assert x.tolist() == [
+        [key("city", "Graz"), key("hour", "a, b"), 2.5],
+        [key("city", "01"), key("hour", ""), -1],
+        [key("city", "Graz"), key("hour", "7"), 0],
     ]
-    assert entries(source.read(1, 2)[0]) == entries(x)[1:2]
     untitled = open_source(write("u1,f1,3\nu2,f1,4\n"), "2", hash=["0", "1"])
-    assert entries(untitled.read(0, 2)[0])[0] == {key("0", "u1"): 1, key("1", "f1"): 1}
+    assert untitled.read(0, 1)[0].tolist() == [[key("0", "u1"), key("1", "f1")]]
 
 
 def test_hashed_test_data_keep_the_keys_of_training(write: Write) -> None:
     train = open_source(write("city,y,hour,price\nGraz,1,7,2.5\n"), "y", hash=["city"])
     path = write("price,note,hour,city,y\n2.5,x,7,Graz,1\n", "test.csv")
     test = open_source(path, "y", hash=["city"], known=train.known)
-    assert entries(test.read(0, 1)[0]) == entries(train.read(0, 1)[0]) == [{key("city", "Graz"): 1, 1: 7, 2: 2.5}]
+    assert test.read(0, 1)[0].tolist() == train.read(0, 1)[0].tolist() == [[key("city", "Graz"), 7, 2.5]]

@@ -1,0 +1,197 @@
+"""The models for click data with their defaults, compared with a constant, scikit-learn and plain pandas."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy.sparse import csr_array, hstack
+from sklearn.linear_model import LogisticRegression, Ridge
+from sklearn.metrics import log_loss
+from sklearn.model_selection import KFold
+from sklearn.preprocessing import OneHotEncoder
+
+import paramserver as ps
+from benchmarks.clicks.logs import LABEL, LogSpec, generate
+from paramserver.tabular.models.online_newton import Memory
+
+LINEAR = "sparse_logistic_regression"
+FACTORS = "factorization_machine"
+IDS = ["user", "ad", "site"]
+CRITEO = Path(__file__).parents[3] / "shared" / "data" / "criteo.csv"
+
+both_models = pytest.mark.parametrize("use", [LINEAR, FACTORS])
+
+
+def clicks(rows: int, seed: int, effect: float = 0.7, users: int = 2000) -> pd.DataFrame:
+    """Return rows with three columns of ids. The effects of the ids are the same for every seed."""
+    rng, truth = np.random.default_rng(seed), np.random.default_rng(99)
+    table = pd.DataFrame({name: rng.integers(0, size, rows) for name, size in zip(IDS, (users, 60, 8), strict=True)})
+    score = sum(truth.normal(0, effect, 2000)[table[name]] for name in IDS) - 1
+    return table.assign(**{LABEL: (rng.random(rows) < 1 / (1 + np.exp(-score))).astype(int)})
+
+
+def train(use: str, table: pd.DataFrame, **settings: Any) -> ps.Result:
+    return ps.train(use, table, **{"label": LABEL, "hash": IDS, "workers": 0, **settings})
+
+
+def loss(model: Any, test: pd.DataFrame) -> float:
+    return float(log_loss(test[LABEL], model.predict_proba(test)))
+
+
+def constant(training: pd.DataFrame, test: pd.DataFrame) -> float:
+    return float(log_loss(test[LABEL], np.full(len(test), training[LABEL].mean())))
+
+
+@pytest.mark.parametrize("shards", [1, 8])
+def test_further_epochs_converge_to_the_penalised_minimum(shards: int) -> None:
+    table = clicks(2000, 0, users=300)
+    result = train(LINEAR, table, epochs=30, shards=shards)
+    x = OneHotEncoder().fit_transform(table[IDS])
+    variance = Memory(*result.theta["memory"]).prior_variance / len(IDS)
+    expected = LogisticRegression(C=variance, tol=1e-8, max_iter=1000).fit(x, table[LABEL]).predict_proba(x)
+    assert np.abs(result.predict_proba(table) - expected).mean() < 0.01
+
+
+@pytest.mark.parametrize("effect", [0.4, 1.1])
+def test_the_prior_variance_is_estimated_from_the_data(effect: float) -> None:
+    result = train(LINEAR, clicks(30_000, 0, effect), epochs=1)
+    assert 0.5 < Memory(*result.theta["memory"]).prior_variance / (len(IDS) * effect**2) < 1.5
+
+
+@both_models
+def test_ids_without_an_effect_are_not_memorised_in_many_epochs(use: str) -> None:
+    training, test = clicks(4000, 0, effect=0, users=600), clicks(20_000, 1, effect=0, users=600)
+    assert loss(train(use, training, epochs=20), test) < constant(training, test) + 0.01
+
+
+@both_models
+def test_one_epoch_on_many_columns_does_not_depend_on_the_shards(use: str) -> None:
+    spec = LogSpec(seed=5, rows=20_000, id_columns=24, count_columns=6, click_rate=0.2, signal=1.2, has_time=True)
+    training, test = generate(spec)
+    test = test[:10_000]
+    settings = {"hash": spec.hashed, "missing": "mean", "epochs": 1}
+    one, many = (loss(train(use, training, shards=shards, **settings), test) for shards in (1, 32))
+    assert one < constant(training, test) - 0.02
+    assert many == pytest.approx(one, abs=0.01)
+
+
+@pytest.mark.ci
+def test_a_factorization_machine_learns_interactions() -> None:
+    spec = LogSpec(seed=2, rows=30_000, id_columns=5, count_columns=0, click_rate=0.3, signal=1, has_interactions=True)
+    training, test = generate(spec)
+    linear, factors = (loss(train(use, training, hash=spec.hashed), test) for use in (LINEAR, FACTORS))
+    assert factors < linear - 0.02
+
+
+@pytest.mark.long
+@both_models
+def test_real_criteo_rows_are_predicted_better_than_by_a_constant(use: str) -> None:
+    if not CRITEO.exists():
+        pytest.skip("needs a sample of Criteo's data, which is not part of the repository")
+    table = pd.read_csv(CRITEO).rename(columns={"Label": LABEL})
+    settings = {"hash": [name for name in table if name.startswith("C")], "ignore": ["Id"], "missing": "mean"}
+    for rows, held_out in KFold(5, shuffle=True, random_state=0).split(table):
+        training, test = table.iloc[rows], table.iloc[held_out]
+        assert loss(train(use, training, **settings), test) < constant(training, test)
+
+
+def test_numbers_beside_ids_are_filled_and_scaled_as_by_pandas(tmp_path: Path) -> None:
+    rng = np.random.default_rng(0)
+    table = clicks(1000, 0)
+    table["visits"] = np.where(rng.random(1000) < 0.6, np.nan, rng.poisson(2 + 2 * table[LABEL]) ** 3)
+    filled = table["visits"].fillna(table["visits"].mean())
+    scaled = (filled - filled.mean()) / filled.std(ddof=0)
+    assert scaled.max() > 3
+    by_hand = table.assign(visits=scaled.clip(-3, 3))
+    expected = train(LINEAR, by_hand, standardize=False).predict_proba(by_hand)
+    train(LINEAR, table, missing="mean").save(tmp_path)
+    np.testing.assert_allclose(ps.load(tmp_path).predict_proba(table), expected, atol=1e-5)
+
+
+@both_models
+def test_dates_constant_columns_and_long_tails_do_no_harm(use: str) -> None:
+    training, test = clicks(5000, 0), clicks(5000, 1)
+    expected = loss(train(use, training), test)
+    rng = np.random.default_rng(0)
+    for table, day in ((training, 1), (test, 28)):
+        table["time"] = pd.Timestamp(2026, 2, day) + pd.to_timedelta(rng.random(5000), "D")
+        table["hour"] = 26020000 + 100 * day
+        table["count"] = np.floor(rng.pareto(0.5, 5000))
+    result = train(use, training, test=test)
+    assert loss(result, test) < expected + 0.005
+    assert not result.data.notes
+
+
+def test_large_values_of_a_sparse_matrix_do_no_harm() -> None:
+    table = clicks(10_000, 0)
+    ids, labels = OneHotEncoder().fit_transform(table[IDS]), table[LABEL].to_numpy()
+    counts = csr_array(np.random.default_rng(0).integers(0, 10**6, (10_000, 1)))
+
+    def held_out_loss(x: Any) -> float:
+        return ps.train(LINEAR, (x[:5000], labels[:5000]), test=(x[5000:], labels[5000:]), workers=0).metrics[
+            "test_log_loss"
+        ]
+
+    assert held_out_loss(hstack([ids, counts], format="csr")) < held_out_loss(ids) + 0.02
+
+
+@pytest.mark.parametrize("scale", [1, 10_000])
+def test_values_of_any_scale_are_predicted_as_well_as_by_ridge(scale: int) -> None:
+    table = clicks(8000, 0, users=300)
+    effects, noise = np.random.default_rng(1).normal(size=(2, 8000))
+    table[LABEL] = scale * (3 + 0.5 * effects[table["user"]] + 0.5 * effects[300 + table["ad"]] + noise)
+    x = OneHotEncoder().fit_transform(table[IDS])
+    ridge = Ridge(alpha=4).fit(x[:4000], table[LABEL][:4000]).score(x[4000:], table[LABEL][4000:])
+    assert train(FACTORS, table[:4000]).evaluate(table[4000:])["r2"] > ridge - 0.01
+
+
+@pytest.mark.parametrize("settings", [{}, {"optimizer": "adagrad", "epochs": 1}])
+def test_an_unknown_id_adds_nothing_to_predictions_or_to_validation(settings: dict[str, Any]) -> None:
+    training = clicks(2000, 0, users=100)
+    new = clicks(300, 1).assign(user=[f"new {number}" for number in range(300)])
+    result = train(FACTORS, training, validation=new, scale=0.5, **settings)
+
+    def rows_of(table: str, column: str) -> np.ndarray:
+        keys = [result.data.keys[f"{column}={value}"] for value in new[column]]
+        return result.theta[f"{table}.rows"][np.searchsorted(result.theta[f"{table}.keys"], keys)]
+
+    pair = (rows_of("v", "ad")[:, :8] * rows_of("v", "site")[:, :8]).sum(axis=1)
+    expected = 1 / (1 + np.exp(-result.theta["b"] - rows_of("w", "ad")[:, 0] - rows_of("w", "site")[:, 0] - pair))
+    np.testing.assert_allclose(result.predict_proba(new)[:, 1], expected, atol=1e-6)
+    assert result.best.loss == pytest.approx(log_loss(new[LABEL], expected), abs=1e-6)
+
+
+@pytest.mark.parametrize("use", [LINEAR, FACTORS, "mlp", "logistic_regression"])
+def test_a_small_day_does_not_undo_a_model(use: str) -> None:
+    past, today, test = (clicks(rows, seed, users=20) for seed, rows in enumerate([5000, 100, 5000]))
+    settings = {} if use in (LINEAR, FACTORS) else {"hash": [], "categories": IDS}
+    model = train(use, past, epochs=10, **settings)
+    assert loss(train(use, today, start=model, **settings), test) < loss(model, test) + 0.005
+
+
+def test_daily_updates_are_as_good_as_training_at_once() -> None:
+    days, test = [clicks(3000, seed) for seed in range(5)], clicks(20_000, 5)
+    model = train(LINEAR, days[0])
+    for day in days[1:]:
+        model = train(LINEAR, day, start=model)
+    assert loss(model, test) < loss(train(LINEAR, pd.concat(days, ignore_index=True)), test) + 0.004
+
+
+def test_an_id_that_suddenly_becomes_frequent_does_not_overshoot() -> None:
+    model = train(LINEAR, clicks(50_000, 0), epochs=1)
+    today = clicks(2000, 1).assign(user="new", ad="new")
+    today[LABEL] = (np.arange(2000) % 10 < 7).astype(int)
+    updated = train(LINEAR, today, start=model, shards=32, batch_size=2000)
+    assert model.predict_proba(today)[:, 1].mean() < 0.45 < updated.predict_proba(today)[:, 1].mean() < 0.75
+
+
+def test_ftrl_makes_one_pass_in_batches_that_grow_with_the_data() -> None:
+    training, test = clicks(40_000, 0), clicks(5000, 1)
+    result = train(LINEAR, training, optimizer="ftrl")
+    assert result.history[-1].epoch == 1
+    assert result.job.data.batch_size > train(LINEAR, test, optimizer="ftrl").job.data.batch_size
+    assert loss(result, test) < constant(training, test) - 0.04
