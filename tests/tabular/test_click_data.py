@@ -79,6 +79,13 @@ def test_one_epoch_on_many_columns_does_not_depend_on_the_shards(use: str) -> No
     assert many == pytest.approx(one, abs=0.01)
 
 
+def test_rare_clicks_on_many_small_shards_do_not_make_the_steps_oscillate() -> None:
+    spec = LogSpec(seed=25, rows=10_000, id_columns=20, count_columns=1, click_rate=0.03, signal=0.4)
+    training, test = generate(spec)
+    result = train(LINEAR, training, hash=spec.hashed, missing="mean", shards=32, epochs=1)
+    assert loss(result, test) < constant(training, test) + 0.002
+
+
 @pytest.mark.ci
 def test_a_factorization_machine_learns_interactions() -> None:
     spec = LogSpec(seed=2, rows=30_000, id_columns=5, count_columns=0, click_rate=0.3, signal=1, has_interactions=True)

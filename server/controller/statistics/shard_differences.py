@@ -73,6 +73,9 @@ def _difference(shards: Sequence[pb.ShardStats], moments: Sequence[Moments | Non
     """Return what the shards differ in; empty if they are alike, as far as their statistics show."""
     if labels_differ([shard.label_summary for shard in shards]):
         return "their labels"
+    if not shards[0].features:
+        # The daily files of a click log differ in their times and counts, which does no harm beside hashed ids.
+        return ""
     known = [each for each in moments if each is not None and len(each.mean) == len(shards[0].columns)]
     if len(known) < len(shards):
         return ""

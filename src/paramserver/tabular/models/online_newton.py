@@ -15,7 +15,8 @@ scaled local problem of Ma et al., "Adding vs. Averaging in Distributed Primal-D
 factor for each key.
 
 **The factors.** Their penalty is about as large as the gradient that noise alone would cause. So the factors of a key
-stay near zero until its examples show an interaction.
+stay near zero until its examples show an interaction. Within a step, the score is linearised around the pulled factors
+(Gauss-Newton). Otherwise the changes of two keys would multiply, and so would their noise.
 """
 
 from __future__ import annotations
@@ -40,6 +41,9 @@ INITIAL_VARIANCE = 1.5
 MIN_VARIANCE = 0.25
 #: The largest curvature of the log loss. Values are scaled so that their squared error has this curvature too.
 MAX_CURVATURE = 0.25
+#: An example that stands in for those of other shards moves its score by at most this much. If clicks are rare, the
+#: curvature alone would let a click move it so far that the next examples could not correct it.
+MAX_JUMP = 8.0
 #: A feature is scaled down if its root mean square is larger than this.
 LARGE_VALUE = 3.0
 #: The penalty on factors, in units of the gradient noise of their key.
@@ -47,7 +51,7 @@ NOISE_PENALTY = 0.6
 #: A further penalty on factors for each feature of an example. It keeps a single example from being memorised.
 EXAMPLE_PENALTY = 2.0
 #: Factors start near a saddle point, and leave it sooner with this multiple of the Newton step.
-FACTOR_RATE = 2.0
+FACTOR_RATE = 4.0
 
 
 class Memory(NamedTuple):
@@ -240,6 +244,7 @@ def _learn(
     """
     rank = v.shape[1] - 1
     shards = settings.shards
+    pulled = v.copy()
     total = np.zeros(rank)
     longest = np.diff(starts).max()
     weight_steps = np.empty(longest)
@@ -261,11 +266,13 @@ def _learn(
             key, x = places[start + i], values[start + i]
             score += w[key, WEIGHT] * x
             for f in range(rank):
-                term = v[key, f] * x
-                total[f] += term
-                score -= term * term / 2
-        for f in range(rank):
-            score += total[f] * total[f] / 2
+                total[f] += pulled[key, f] * x
+        if rank:
+            for i in range(count):
+                key, x = places[start + i], values[start + i]
+                for f in range(rank):
+                    # Each pulled pair is counted at both of its keys, so half of it is subtracted.
+                    score += (v[key, f] - pulled[key, f] / 2) * x * (total[f] - pulled[key, f] * x)
         if settings.is_logistic:
             small = math.exp(-abs(score))
             log_loss += weight * (max(score, 0.0) - score * target[row] + math.log1p(small))
@@ -278,28 +285,29 @@ def _learn(
             slope = curvature * error
         squared_error += weight * error * error
 
-        # Find the step sizes. `reach` is how far they would move the score for a slope of 1.
-        # The examples of the other shards get the largest curvature, because their labels are unknown.
-        intercept_step = shards / (1 + settings.epochs * b[PRECISION] + MAX_CURVATURE * (shards - 1))
-        reach = intercept_step
+        # Find the step sizes, and how far they would move the score for a slope of 1.
+        intercept_step = 1 / (1 + settings.epochs * b[PRECISION])
+        own_reach = intercept_step
+        others_reach = (shards - 1) * intercept_step
         for i in range(count):
             key, x = places[start + i], values[start + i]
-            others = MAX_CURVATURE * (repeats[key] - 1)
-            weight_steps[i] = repeats[key] / (settings.prior + settings.epochs * w[key, PRECISION] + others)
-            reach += weight_steps[i] * x * x
+            weight_steps[i] = 1 / (settings.prior + settings.epochs * w[key, PRECISION])
+            reach = weight_steps[i] * x * x
             if rank:
                 squares = 0.0
                 for f in range(rank):
-                    squares += (x * (total[f] - v[key, f] * x)) ** 2
+                    squares += (x * (total[f] - pulled[key, f] * x)) ** 2
                 v[key, rank] += repeats[key] * slope * slope * squares / rank
                 noise = abs(x) * math.sqrt(w[key, COUNT] * settings.noise * settings.features)
                 penalties[i] = NOISE_PENALTY * noise + EXAMPLE_PENALTY * settings.features
-                factor_steps[i] = repeats[key] / (penalties[i] / FACTOR_RATE + v[key, rank])
+                factor_steps[i] = 1 / (penalties[i] / FACTOR_RATE + v[key, rank])
                 reach += factor_steps[i] * squares
-        damping = 1 / (1 + curvature * reach)
+            own_reach += reach
+            others_reach += (repeats[key] - 1) * reach
+        damping = 1 / (1 + curvature * own_reach + max(curvature, 1 / MAX_JUMP) * others_reach)
 
         # Take the step. Each example of a key carries an equal share of its penalties.
-        b[WEIGHT] -= intercept_step * damping * slope
+        b[WEIGHT] -= shards * intercept_step * damping * slope
         if settings.is_first_epoch:
             b[PRECISION] += shards * damping * curvature
         for i in range(count):
@@ -312,13 +320,13 @@ def _learn(
                 w[key, COUNT] += repeats[key]
             else:
                 penalty += settings.prior / max(1.0, w[key, COUNT])
-            step = damping * weight_steps[i]
+            step = repeats[key] * damping * weight_steps[i]
             w[key, WEIGHT] -= step * slope * x
             if penalty:
                 w[key, WEIGHT] /= 1 + step * penalty
             if rank:
-                step = damping * factor_steps[i]
+                step = repeats[key] * damping * factor_steps[i]
                 kept = 1 / (1 + step * (settings.factor_l2 + penalties[i] / max(1.0, w[key, COUNT])))
                 for f in range(rank):
-                    v[key, f] = kept * (v[key, f] - step * slope * x * (total[f] - v[key, f] * x))
+                    v[key, f] = kept * (v[key, f] - step * slope * x * (total[f] - pulled[key, f] * x))
     return log_loss, squared_error
