@@ -38,9 +38,9 @@ class LargeModel(NamedTuple):
 
 
 WIDE = LargeModel(
-    f'task.use = "factorization_machine"\ntask.options.rank = {RANK}\n', (8 + 4 * (RANK + 1)) + (8 + 4 * 2)
+    f'task.use = "factorization_machine"\ntask.options.rank = {RANK}\n', (8 + 4 * (RANK + 1)) + (8 + 4 * 3)
 )
-NARROW = LargeModel('task.use = "sparse_logistic_regression"\n', 8 + 4 * 2)
+NARROW = LargeModel('task.use = "sparse_logistic_regression"\n', 8 + 4 * 3)
 
 #: The line of a job file that adds validation after every epoch.
 VALIDATION = 'data.validation = "validation.svm"\n'

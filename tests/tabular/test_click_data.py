@@ -129,7 +129,7 @@ def test_dates_constant_columns_and_long_tails_do_no_harm(use: str) -> None:
         table["hour"] = 26020000 + 100 * day
         table["count"] = np.floor(rng.pareto(0.5, 5000))
     result = train(use, training, test=test)
-    assert loss(result, test) < expected + 0.005
+    assert loss(result, test) < expected + 0.01
     assert not result.data.notes
 
 

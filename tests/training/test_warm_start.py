@@ -48,10 +48,10 @@ def test_earlier_table_rows_are_kept_and_new_rows_are_initialised_as_usual() -> 
     assert before.job.train.uses_local_steps
     now = ps.train("factorization_machine", clicks(20), start=before, learning_rate=1e-9, **settings)
     assert now.theta["v.keys"].tolist() == [*range(50)]
-    # This includes the optimizer state of each row, in the last column.
-    for rows in ("w.rows", "v.rows"):
+    # This includes the optimizer state of each row, in the last columns.
+    for rows, width in (("w.rows", 1), ("v.rows", 4)):
         assert now.theta[rows][:20].tobytes() == before.theta[rows][:20].tobytes()
-        np.testing.assert_allclose(now.theta[rows][20:30, :-1], before.theta[rows][20:30, :-1], atol=1e-6)
+        np.testing.assert_allclose(now.theta[rows][20:30, :width], before.theta[rows][20:30, :width], atol=1e-6)
     new = initial_rows(0, "v", Table(4, 0.05), np.arange(30, 50), np.dtype(np.float32))
     np.testing.assert_allclose(now.theta["v.rows"][30:, :4], new, atol=1e-6)
     assert (now.theta["v.rows"][:30, 4] >= before.theta["v.rows"][:, 4]).all()
@@ -83,10 +83,12 @@ def test_a_model_of_another_shape_is_named(tmp_path: Path) -> None:
     # The rows have nine numbers too, but the last is not a factor.
     with pytest.raises(ps.ModelError, match=r"table 'v' has .* shape \(30, 9\); .* rows \(n, 10\) are expected"):
         ps.train("factorization_machine", (X, Y), options={"rank": 9}, start=before, optimizer="sgd", workers=0)
-    with pytest.raises(ps.ModelError, match=r"has the parameters b \(1,\), v.keys .* need b \(1,\), w \(30,\)"):
+    with pytest.raises(
+        ps.ModelError, match=r"has the parameters b \(1,\), memory \(5,\), v.keys .* need b \(1,\), w \(30,\)"
+    ):
         ps.train("logistic_regression", (X, Y), start=before, standardize=False, workers=0)
     dense = ps.train("logistic_regression", (X, Y), standardize=False, workers=0)
-    with pytest.raises(ps.ModelError, match=r"has the parameters b .*, w .*, but .* need b \(1,\), w.keys, w.rows"):
+    with pytest.raises(ps.ModelError, match=r"has the parameters b .*, w .*, but .* need b \(1,\), .*, w.keys, w.rows"):
         ps.train("sparse_logistic_regression", (X, Y), start=dense, workers=0)
     np.savez(tmp_path / "theta.npz", **before.theta | {"v.keys": before.theta["v.keys"][::-1]})
     with pytest.raises(ps.ModelError, match=r"ascending keys"):

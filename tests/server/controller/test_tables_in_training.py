@@ -12,6 +12,7 @@ import pytest
 from paramserver.models.loading.access import Access
 from paramserver.server.controller.controller import Controller
 from paramserver.server.controller.export import removed_rows
+from paramserver.server.controller.statistics.data_statistics import CollectedStats
 from paramserver.server.partition.worker_session import Session
 from paramserver.snapshots.snapshot import Snapshot, parse
 from paramserver.training.in_process.client import LocalStream
@@ -46,12 +47,15 @@ def tables(training: Training) -> dict[str, dict[int, list[float]]]:
 def reference_ftrl(job: Job) -> tuple[float, dict[int, float]]:
     """FTRL logistic regression after McMahan et al. 2013, algorithm 1, on the mean gradient of a round."""
     computation = GradientComputation(job, access=Access.unrestricted())
+    stats = CollectedStats()
     for shard in range(SHARDS):
-        computation.shard_stats(shard)
-    computation.data.prepare(pb.DatasetStats(classes=2), None)
+        stats.hold(*computation.shard_stats(shard))
+    computation.data.prepare(*stats.combine(needs_moments=False))
     alpha, l1 = job.optimizer.learning_rate, job.optimizer.l1
-    z: dict[Any, float] = {}
-    n: dict[Any, float] = {}
+    # This z gives the model's first intercept.
+    first = float(computation.initial(0)["b"][0])
+    z: dict[Any, float] = {"b": -first / alpha - np.sign(first) * l1}
+    n: dict[Any, float] = {"b": 0.0}
 
     def weight(key: Any) -> float:
         if abs(z.get(key, 0.0)) <= l1:

@@ -17,7 +17,7 @@ from paramserver.tabular import solvers
 from paramserver.tabular.readers import data_profile
 from paramserver.training import train_call
 from paramserver.training.settings.defaults import complete
-from paramserver.wire.job.length import total_steps
+from paramserver.wire.job.length import total_epochs, total_steps
 
 ROWS = 800
 FORMS = ["all.txt", "parts", "parts/*.txt", "s3://parts"]
@@ -54,8 +54,7 @@ def test_data_that_is_not_counted_trains_just_as_long(source: str, monkeypatch: 
     monkeypatch.delattr(data_profile, "open_source")
     assert total_steps(completed("mlp", source, batch_size=8), [ROWS]) == 30 * ROWS // 8
     sparse = completed("sparse_logistic_regression", source)
-    assert total_steps(sparse, [ROWS]) == 10
-    assert total_steps(sparse, [150_000]) == 2
+    assert [total_epochs(sparse, [rows]) for rows in (ROWS, 60_000, 150_000)] == [10, 3, 1]
 
 
 @pytest.mark.parametrize("source", FORMS)

@@ -75,7 +75,7 @@ class ColumnConverter:
             self._are_plain = False
         return self._numbers(self._convert(cells, place))
 
-    def read_text(self, cells: Any, place: Callable[[int], str]) -> Any:
+    def read_categories(self, cells: Any, place: Callable[[int], str]) -> Any:
         """Return the categories of a column as an Arrow array of text, without giving them codes."""
         return category_names(as_text(self._convert(cells, place)))
 

@@ -157,7 +157,7 @@ class TableReader:
 
     def _keys(self, column: ColumnConverter, cells: Any, place: Callable[[int], str]) -> NDArray[np.int64]:
         """Return the keys of a hashed column, and remember its first categories to show them to the user."""
-        strings = column.read_text(cells, place)
+        strings = column.read_categories(cells, place)
         if len(column.categories) <= self._max_categories:
             column.is_whole = column.is_whole and column.holds_whole_numbers(cells)
             names = strings.unique()[: self._max_categories + 2].to_pylist()

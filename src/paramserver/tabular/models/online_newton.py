@@ -82,7 +82,7 @@ def learn_scores(
             The last column of `v` is the sum of the mean squared gradients of the factors.
         places: the row number of each stored entry of x, in both tables.
         batch: the examples.
-        rate: a factor for the prior variance.
+        rate: a factor for the first steps of every key. It multiplies the prior variance.
         is_logistic: whether the loss is the log loss of two classes. Otherwise it is the squared error.
         l2: strength of a further L2 penalty on the rows that an example uses.
     """
@@ -99,14 +99,16 @@ def learn_scores(
     pulled = {name: params[name] / units[name] for name in units}
     local = {name: rows.copy() for name, rows in pulled.items()}
     intercept = np.array([params["b"][0] / unit, memory.intercept_precision], np.float64)
+    no_factors = np.empty((0, 1))
     evidence = np.zeros((len(counts), 2))
     features = float(np.square(values).sum()) / batch.n or 1.0
     prior = features / (rate * memory.prior_variance)
     log_loss_sum, squared_error_sum = _compiled_loop(values.dtype)(
         local["w"],
-        local.get("v", np.empty((0, 1))),
+        local.get("v", no_factors),
         intercept,
         evidence,
+        pulled.get("v", no_factors),
         repeats,
         places,
         values,
@@ -116,8 +118,10 @@ def learn_scores(
         _Settings(
             is_logistic=is_logistic,
             is_first_epoch=batch.epoch == 0,
+            longest_row=int(np.diff(batch.x.indptr).max()),
             epochs=batch.epoch + 1.0,
             shards=float(batch.shards),
+            rate=float(rate),
             features=features,
             prior=prior,
             noise=squared_error if is_logistic else MAX_CURVATURE,
@@ -196,9 +200,12 @@ class _Settings(NamedTuple):
 
     is_logistic: bool
     is_first_epoch: bool
+    #: The largest number of stored entries in an example.
+    longest_row: int
     #: The number of epochs, including this one.
     epochs: float
     shards: float
+    rate: float
     #: The mean of ‖x‖², which is the number of columns if all values are 1.
     features: float
     #: The prior precision of a weight.
@@ -218,9 +225,9 @@ def _compiled_loop(dtype: np.dtype[Any]) -> Callable[..., Any]:
 
     table = numba.float64[:, ::1]
     vector = numba.float64[::1]
-    params = table, table, vector, table, vector
+    params = table, table, vector, table, table, vector
     x = read_only(numba.int32), read_only(numba.from_dtype(dtype)), read_only(numba.int64)
-    settings = numba.typeof(_Settings(True, True, *[0.0] * 7))  # type: ignore[no-untyped-call, unused-ignore]
+    settings = numba.typeof(_Settings(True, True, 0, *[0.0] * 8))  # type: ignore[no-untyped-call, unused-ignore]
     return kernels.compiled(_learn, *params, *x, vector, vector, settings)
 
 
@@ -229,6 +236,7 @@ def _learn(
     v: Any,
     b: Any,
     evidence: Any,
+    pulled: Any,
     repeats: Any,
     places: Any,
     values: Any,
@@ -240,16 +248,14 @@ def _learn(
     """Change the first four arrays in place, and return the sums of the log losses and of the squared errors.
 
     `b` holds the intercept and its precision. For each key, `evidence` gets the weight that this batch alone suggests,
-    times its precision, and that precision.
+    times its precision, and that precision. `pulled` is `v` before the first example.
     """
     rank = v.shape[1] - 1
     shards = settings.shards
-    pulled = v.copy()
-    total = np.zeros(rank)
-    longest = np.diff(starts).max()
-    weight_steps = np.empty(longest)
-    factor_steps = np.empty(longest)
-    penalties = np.empty(longest)
+    total = np.empty(rank)
+    weight_steps = np.empty(settings.longest_row)
+    factor_steps = np.empty(settings.longest_row)
+    penalties = np.empty(settings.longest_row)
     log_loss = 0.0
     squared_error = 0.0
     for row in range(target.size):
@@ -286,7 +292,7 @@ def _learn(
         squared_error += weight * error * error
 
         # Find the step sizes, and how far they would move the score for a slope of 1.
-        intercept_step = 1 / (1 + settings.epochs * b[PRECISION])
+        intercept_step = 1 / (1 / settings.rate + settings.epochs * b[PRECISION])
         own_reach = intercept_step
         others_reach = (shards - 1) * intercept_step
         for i in range(count):
@@ -300,7 +306,7 @@ def _learn(
                 v[key, rank] += repeats[key] * slope * slope * squares / rank
                 noise = abs(x) * math.sqrt(w[key, COUNT] * settings.noise * settings.features)
                 penalties[i] = NOISE_PENALTY * noise + EXAMPLE_PENALTY * settings.features
-                factor_steps[i] = 1 / (penalties[i] / FACTOR_RATE + v[key, rank])
+                factor_steps[i] = 1 / (penalties[i] / (FACTOR_RATE * settings.rate) + v[key, rank])
                 reach += factor_steps[i] * squares
             own_reach += reach
             others_reach += (repeats[key] - 1) * reach

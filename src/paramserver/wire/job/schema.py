@@ -129,7 +129,7 @@ class DataSection(Section):
     standardize: bool = False
     #: `linear_regression` and `mlp` learn values as (y − mean) / deviation. Results keep the unit of the labels.
     standardize_label: bool = False
-    #: Text columns, by name or number, whose cells become 64-bit keys. See docs/tables.md#sparse-models.
+    #: Text columns, by name or number, whose cells become embedding keys. See docs/tables.md#sparse-models.
     hash: list[str] = Field(default_factory=list, fail_fast=True)
     #: The columns that are features, by name or number; empty: all except the label and the weight.
     features: list[str] = Field(default_factory=list, fail_fast=True)
