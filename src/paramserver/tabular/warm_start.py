@@ -22,6 +22,7 @@ from paramserver.models.loading.session_objects import PREFIX
 from paramserver.models.model import Model, Params
 from paramserver.tabular.encoding import Encoding
 from paramserver.tabular.linear_units import has_linear_shapes, to_training_units
+from paramserver.tabular.models.sparse import FactorizationMachine, SparseLogisticRegression
 from paramserver.tabular.saved_model import (
     DATA_FILE,
     JOB_FILE,
@@ -34,7 +35,6 @@ from paramserver.tabular.saved_model import (
 from paramserver.tabular.shards.warm_start_statistics import adopt_categories, adopt_labels, with_earlier_scaling
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import DataError, ModelError, RequestError, how_to_set
-from paramserver.wire.job.length import CLICK_MODELS
 from paramserver.wire.job.schema import Job, named_arrays
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table, is_ascending, tensor_names, versions_name
@@ -126,7 +126,7 @@ class WarmStart(NamedTuple):
         table_tensors = {tensor for table in tables for tensor in tensor_names(table)}
         if reads_examples(model):
             start = _for_module(start, initial, tables)
-        if job.task.use in CLICK_MODELS:
+        if isinstance(model, SparseLogisticRegression | FactorizationMachine):
             # Parameters from another program have no `memory`.
             start = {**start, "memory": start.get("memory", initial["memory"])}
         if job.task.use in BUILT_IN and encoding.features > trained_by[1].features:

@@ -139,7 +139,8 @@ def learn_scores(
         params[name] += change
     params["b"][:] = intercept[WEIGHT] * unit
     if batch.epoch == 0:
-        covariance, information = _variance_evidence(pulled["w"], evidence, prior, features)
+        # An earlier model may have had a higher rate. Its weights would then seem to have overcome a strong prior.
+        covariance, information = _variance_evidence(pulled["w"], evidence, prior * min(1, rate), features)
         added = Memory(batch.n, 0.0, squared_error_sum * unit**2, covariance, information)
         total = Memory(*np.add(memory, batch.shards * np.array(added)))
         params["memory"][:] = total._replace(intercept_precision=intercept[PRECISION])
