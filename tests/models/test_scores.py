@@ -41,6 +41,7 @@ def test_classification_scores_match_scikit_learn(classes: int, weights: NDArray
         "accuracy": metrics.accuracy_score(y, predicted, sample_weight=weights),
         "balanced_accuracy": metrics.balanced_accuracy_score(y, predicted, sample_weight=weights),
         "log_loss": metrics.log_loss(y, probabilities, sample_weight=weights),
+        "d2": metrics.d2_log_loss_score(y, probabilities, sample_weight=weights),
     }
     if classes == 2:
         expected["auc"] = metrics.roc_auc_score(y, probabilities[:, 1], sample_weight=weights)
@@ -94,6 +95,7 @@ def test_the_sums_of_sites_with_one_class_each_give_the_scores_of_all_rows(weigh
             "accuracy": metrics.accuracy_score(y, ones > 0.5, sample_weight=weights),
             "balanced_accuracy": metrics.balanced_accuracy_score(y, ones > 0.5, sample_weight=weights),
             "log_loss": metrics.log_loss(y, ones, sample_weight=weights),
+            "d2": metrics.d2_log_loss_score(y, ones, sample_weight=weights),
             "auc": metrics.roc_auc_score(y, ones, sample_weight=weights),
         }
     )

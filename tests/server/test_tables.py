@@ -119,6 +119,7 @@ def test_tables_are_exported_as_keys_and_rows(cluster: Cluster) -> None:
     tensors = load_file(out)
     assert {name: (values.dtype.name, values.shape[1:]) for name, values in tensors.items()} == {
         "b": ("float32", ()),
+        "memory": ("float32", ()),
         "w.keys": ("int64", ()),
         "w.rows": ("float32", (1,)),
         "v.keys": ("int64", ()),

@@ -7,16 +7,19 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 from scipy.sparse import csr_array, hstack
 from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.metrics import log_loss
 from sklearn.model_selection import KFold
 from sklearn.preprocessing import OneHotEncoder
+from sklearn.utils.class_weight import compute_sample_weight
 
 import paramserver as ps
 from benchmarks.clicks.logs import LABEL, LogSpec, generate
 from paramserver.tabular.models.online_newton import Memory
+from paramserver.wire.job.length import total_epochs
 
 LINEAR = "sparse_logistic_regression"
 FACTORS = "factorization_machine"
@@ -178,6 +181,47 @@ def test_a_small_day_does_not_undo_a_model(use: str) -> None:
     settings = {} if use in (LINEAR, FACTORS) else {"hash": [], "categories": IDS}
     model = train(use, past, epochs=10, **settings)
     assert loss(train(use, today, start=model, **settings), test) < loss(model, test) + 0.005
+
+
+def test_a_model_from_ftrl_continues_with_its_optimizer() -> None:
+    test = clicks(5000, 2)
+    model = train(LINEAR, clicks(20_000, 0), optimizer="ftrl", l1=0.5)
+    updated = train(LINEAR, clicks(300, 1), start=model)
+    assert updated.job.optimizer == model.job.optimizer
+    assert loss(updated, test) < loss(model, test) + 0.01
+
+
+def test_rows_of_weight_zero_count_as_little_as_absent_rows() -> None:
+    table, test = clicks(8000, 0), clicks(5000, 1)
+    weighted = train(LINEAR, table.assign(weight=(table.index % 20 == 0) * 1.0), weight="weight")
+    assert loss(weighted, test) == pytest.approx(loss(train(LINEAR, table[::20]), test), abs=0.015)
+
+
+@both_models
+def test_balanced_classes_do_not_memorise_the_ids_of_rare_clicks(use: str) -> None:
+    spec = LogSpec(seed=1, rows=20_000, id_columns=4, count_columns=0, click_rate=0.01, signal=1)
+    training, test = generate(spec)
+    result = train(use, training, hash=spec.hashed, class_weight="balanced")
+    weights = compute_sample_weight("balanced", test[LABEL])
+    assert log_loss(test[LABEL], result.predict_proba(test), sample_weight=weights) < np.log(2) + 0.01
+
+
+def test_early_stopping_gets_several_epochs_on_large_data_too() -> None:
+    job = train(LINEAR, clicks(100, 0), validation=0.2, early_stopping=2).job
+    assert total_epochs(job, [10**6]) == 10
+
+
+def test_ids_that_floats_have_rounded_are_refused() -> None:
+    table = clicks(100, 0)
+    with pytest.raises(ps.DataError, match=r"column 'user' holds floats above 2\*\*53.*dtype=\{'user': str\}"):
+        train(LINEAR, table.assign(user=table["user"] + 2.0**60))
+
+
+def test_nan_is_the_same_id_as_an_empty_cell() -> None:
+    result = train(LINEAR, clicks(500, 0, users=3).replace({"user": {0: np.nan}}))
+    rows = pa.table({"user": [np.nan, None, 77.0], "ad": [1] * 3, "site": [1] * 3})
+    nan, empty, unknown = result.predict_proba(rows)[:, 1]
+    assert nan == empty != unknown
 
 
 def test_daily_updates_are_as_good_as_training_at_once() -> None:

@@ -357,6 +357,7 @@ def _dataset_stats(shards: list[pb.ShardStats], max_categories: int) -> pb.Datas
         names=names,
         categories=[_merge_categories(each, not shards[0].features, max_categories) for each in by_column.values()],
         weight=sum(shard.weight for shard in shards),
+        squared_weight=sum(shard.squared_weight for shard in shards),
         dates=shards[0].dates,
         label_type=common_type([shard.label_type for shard in shards]),
         label_is_column=any(shard.label_is_column for shard in shards),

@@ -19,6 +19,8 @@ class RowWeights:
     values: NDArray[Any]
     #: For validation and test rows: the factor that restores the original weights.
     unit: float = 1.0
+    #: For training rows: how many independent examples a weight of 1 stands for. It is lower if weights differ.
+    examples: float = 1.0
     were_read: bool = False
 
 

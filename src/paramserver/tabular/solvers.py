@@ -54,7 +54,7 @@ _SPARSE_MODELS = CLICK_MODELS | {"matrix_factorization"}
 #: The learning rate of a matrix factorization for one shard. With n shards, their changes are averaged, so the rate can
 #: be √n times as large.
 _FACTORIZATION_RATE = 0.07
-#: With `ftrl`, a model for click data takes about this many steps. Fewer steps learn less, and each one costs time.
+#: With `ftrl`, a model for click data takes about this many steps. Fewer steps learn less; more take longer.
 _FTRL_STEPS = 128
 #: The smallest and the largest default batch of such a step.
 _FTRL_BATCH_RANGE = (64, 16_384)
@@ -86,7 +86,10 @@ def choose_problem(sections: Sections, use: str, base: Path, profile: DataProfil
         use = sections["task"]["use"] = "sparse_logistic_regression"
     if sections.get("privacy") is not None and use in _SPARSE_MODELS:
         raise JobError(f"{use} cannot be combined with privacy, which must hide the rows that a batch looks up")
-    apply_recipe(sections, use, profile.is_sparse, earlier or _read_warm_start_job(_earlier_model(sections), base))
+    earlier = earlier or _read_warm_start_job(_earlier_model(sections), base)
+    apply_recipe(sections, use, profile.is_sparse, earlier)
+    if use in CLICK_MODELS and earlier is not None and earlier.task.use == use and not earlier.train.uses_local_steps:
+        _inherit_optimizer(sections, earlier)
     if _uses_lbfgs(use, sections):
         optimizer["name"] = "lbfgs"
         if use in LINEAR_MODELS:
@@ -209,6 +212,21 @@ def _default_to_one_epoch(sections: Sections) -> None:
         train["epochs"] = 1
 
 
+def _inherit_optimizer(sections: Sections, earlier: Job) -> None:
+    """Keep the optimizer of a model that did not learn example by example, unless the user names another.
+
+    Its rows do not record how much they have seen, so the default update would let a small day overwrite them.
+    """
+    optimizer = sections["optimizer"]
+    train = sections.setdefault("train", {})
+    if "name" in optimizer or "local_update" in train:
+        return
+    train["local_update"] = "gradient"
+    train.setdefault("reduce", earlier.train.reduce)
+    inherited = earlier.optimizer.model_dump(exclude_defaults=True) | {"name": earlier.optimizer.name}
+    optimizer.update(inherited | optimizer)
+
+
 def _choose_ftrl_steps(sections: Sections, profile: DataProfile) -> None:
     """Choose one pass in large batches. FTRL has no prior, so further epochs would memorise rare ids."""
     data = sections["data"]
@@ -223,7 +241,7 @@ def _choose_ftrl_steps(sections: Sections, profile: DataProfile) -> None:
 
 
 def _refuse_quantization(wire: Mapping[str, Any], use: str) -> None:
-    """Refuse a codec that would round the intercept in units of the much larger sums in the tensor `memory`."""
+    """Refuse int8 and int4: the intercept would share a scale with the large sums in `memory`, and be rounded away."""
     for key in ("push", "pull"):
         if wire.get(key) in ("int8", "int4"):
             raise JobError(

@@ -100,7 +100,7 @@ class Output(_message.Message):
     def __init__(self, number: _Optional[int] = ..., process: _Optional[str] = ..., stream: _Optional[_Union[Output.Stream, str]] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class DatasetStats(_message.Message):
-    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_deviation", "class_sizes", "sites", "largest_shard_rows")
+    __slots__ = ("rows", "features", "classes", "columns", "label", "notes", "left_out_rows", "labels", "sparse", "categories", "names", "weight", "squared_weight", "source_version", "dates", "label_type", "label_is_column", "label_mean", "label_deviation", "class_sizes", "sites", "largest_shard_rows")
     ROWS_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     CLASSES_FIELD_NUMBER: _ClassVar[int]
@@ -113,6 +113,7 @@ class DatasetStats(_message.Message):
     CATEGORIES_FIELD_NUMBER: _ClassVar[int]
     NAMES_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    SQUARED_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     SOURCE_VERSION_FIELD_NUMBER: _ClassVar[int]
     DATES_FIELD_NUMBER: _ClassVar[int]
     LABEL_TYPE_FIELD_NUMBER: _ClassVar[int]
@@ -134,6 +135,7 @@ class DatasetStats(_message.Message):
     categories: _containers.RepeatedCompositeFieldContainer[Categories]
     names: _containers.RepeatedScalarFieldContainer[str]
     weight: float
+    squared_weight: float
     source_version: str
     dates: _containers.RepeatedScalarFieldContainer[int]
     label_type: str
@@ -143,7 +145,7 @@ class DatasetStats(_message.Message):
     class_sizes: _containers.RepeatedCompositeFieldContainer[ClassSize]
     sites: _containers.RepeatedCompositeFieldContainer[SiteSize]
     largest_shard_rows: int
-    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_deviation: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ..., sites: _Optional[_Iterable[_Union[SiteSize, _Mapping]]] = ..., largest_shard_rows: _Optional[int] = ...) -> None: ...
+    def __init__(self, rows: _Optional[int] = ..., features: _Optional[int] = ..., classes: _Optional[int] = ..., columns: _Optional[_Iterable[str]] = ..., label: _Optional[str] = ..., notes: _Optional[_Iterable[str]] = ..., left_out_rows: _Optional[int] = ..., labels: _Optional[_Iterable[int]] = ..., sparse: bool = ..., categories: _Optional[_Iterable[_Union[Categories, _Mapping]]] = ..., names: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., squared_weight: _Optional[float] = ..., source_version: _Optional[str] = ..., dates: _Optional[_Iterable[int]] = ..., label_type: _Optional[str] = ..., label_is_column: bool = ..., label_mean: _Optional[float] = ..., label_deviation: _Optional[float] = ..., class_sizes: _Optional[_Iterable[_Union[ClassSize, _Mapping]]] = ..., sites: _Optional[_Iterable[_Union[SiteSize, _Mapping]]] = ..., largest_shard_rows: _Optional[int] = ...) -> None: ...
 
 class SiteSize(_message.Message):
     __slots__ = ("name", "rows")

@@ -114,8 +114,11 @@ def parse_strings(strings: Any, decimal: str = ".") -> Any:
 def as_text(cells: Any) -> Any:
     """Return an Arrow array as text. Integers have no decimal point, even if a missing value has made them floats."""
     cells = to_plain_array(cells)
-    if pa.types.is_floating(cells.type) and pc.all(pc.equal(pc.floor(cells), cells), min_count=0).as_py():
-        cells = cells.cast(pa.int64(), safe=False)
+    if pa.types.is_floating(cells.type):
+        # polars keeps NaN apart from missing values.
+        cells = pc.if_else(pc.is_nan(cells), pa.nulls(len(cells), cells.type), cells)
+        if pc.all(pc.equal(pc.floor(cells), cells), min_count=0).as_py():
+            cells = cells.cast(pa.int64(), safe=False)
     return cells.cast(pa.string())
 
 

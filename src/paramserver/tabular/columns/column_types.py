@@ -76,7 +76,16 @@ class ColumnConverter:
         return self._numbers(self._convert(cells, place))
 
     def read_categories(self, cells: Any, place: Callable[[int], str]) -> Any:
-        """Return the categories of a column as an Arrow array of text, without giving them codes."""
+        """Return the categories of a column as an Arrow array of text, without giving them codes.
+
+        Raises:
+            DataError: if they are floats that are too large to hold all digits of an id.
+        """
+        if pa.types.is_float64(cells.type) and (pc.max(pc.abs(cells)).as_py() or 0) > 2**53:
+            raise DataError(
+                f"{self._origin}: column {self.name!r} holds floats above 2**53, so different ids may have been "
+                f"rounded to the same one. Read it as text, in pandas with dtype={{{self.name!r}: str}}"
+            )
         return category_names(as_text(self._convert(cells, place)))
 
     def holds_whole_numbers(self, cells: Any) -> bool:

@@ -150,8 +150,8 @@ class TableReader:
         values = column.read(cells, place)
         if self._hashed_columns and column.kind == "category":
             raise DataError(
-                f"{self._origin}: column {column.name!r} holds text, but `hash` does not name it. Add it there, or "
-                f"leave it out: ignore = [{column.name!r}]"
+                f"{self._origin}: column {column.name!r} holds categories, but `hash` does not name it. Add it there, "
+                f"or leave it out: ignore = [{column.name!r}]"
             )
         return values
 

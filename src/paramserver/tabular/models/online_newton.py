@@ -1,16 +1,16 @@
 """Trains the linear model and the factorization machine example by example, on all shards at once.
 
-**The step.** A weight moves by its gradient divided by its *precision*: that of a Gaussian prior, plus the curvature of
-the loss in all its examples so far. This is a diagonal Newton step, as in an extended Kalman filter. It is damped by
-its own effect on the example's score, so it does not overshoot.
+**The step.** A weight moves by its gradient divided by its *precision*, which is the precision of a Gaussian prior plus
+the loss's curvature, summed over the weight's examples so far. This is a diagonal Newton step, as in an extended Kalman
+filter. It is damped by its own effect on the example's score, so it does not overshoot.
 
 **The prior.** The features of an example share one prior variance, so the number of columns does not matter (Ross,
 Mineiro and Langford, "Normalized Online Learning", 2013). The variance is estimated from how well the earlier examples
 of a key predict its later ones (empirical Bayes). Only the first epoch adds evidence. Later epochs apply the prior as a
 penalty, so they converge instead of memorising the rows.
 
-**The shards.** If a key occurs in n shards of a step, each lets its examples count n times, which stands in for the
-examples of the others. The server's average then adds up the evidence of all shards without overshooting. This is the
+**The shards.** If a key occurs in n shards of a step, each of them counts its own examples n times, in place of those
+that it cannot see. The server's average then adds up the evidence of all shards without overshooting. This is the
 scaled local problem of Ma et al., "Adding vs. Averaging in Distributed Primal-Dual Optimization", 2015, with a separate
 factor for each key.
 
@@ -39,7 +39,7 @@ WEIGHT, PRECISION, COUNT = range(3)
 INITIAL_VARIANCE = 1.5
 #: The estimate covers all columns, so it must not fall to 0 when most of them are noise.
 MIN_VARIANCE = 0.25
-#: The largest curvature of the log loss. Values are scaled so that their squared error has this curvature too.
+#: The largest curvature of the log loss. Regression labels are scaled so that their squared error has it too.
 MAX_CURVATURE = 0.25
 #: An example that stands in for those of other shards moves its score by at most this much. If clicks are rare, the
 #: curvature alone would let a click move it so far that the next examples could not correct it.
@@ -82,12 +82,14 @@ def learn_scores(
             The last column of `v` is the sum of the mean squared gradients of the factors.
         places: the row number of each stored entry of x, in both tables.
         batch: the examples.
-        rate: a factor for the first steps of every key. It multiplies the prior variance.
+        rate: multiplies the prior variance, and so the first steps of every key.
         is_logistic: whether the loss is the log loss of two classes. Otherwise it is the squared error.
         l2: strength of a further L2 penalty on the rows that an example uses.
     """
     memory = Memory(*params["memory"].tolist())
     target = np.asarray(batch.labels if is_logistic else batch.y, np.float64)
+    examples_per_weight = 1.0 if batch.row_weights is None else batch.row_weights.examples
+    weights = np.ones(batch.n) if batch.weights is None else examples_per_weight * batch.weights.astype(np.float64)
     squared_error = (memory.squared_error + batch.n * float(target.var())) / (memory.examples + batch.n)
     unit = 1.0 if is_logistic else math.sqrt(squared_error * MAX_CURVATURE) or 1.0
     counts = np.bincount(places, minlength=len(params["w"]))
@@ -114,7 +116,7 @@ def learn_scores(
         values,
         batch.x.indptr.astype(np.int64),
         target / unit,
-        np.ones(batch.n) if batch.weights is None else batch.weights.astype(np.float64),
+        weights,
         _Settings(
             is_logistic=is_logistic,
             is_first_epoch=batch.epoch == 0,
@@ -124,13 +126,13 @@ def learn_scores(
             rate=float(rate),
             features=features,
             prior=prior,
-            noise=squared_error if is_logistic else MAX_CURVATURE,
+            noise=examples_per_weight * (squared_error if is_logistic else MAX_CURVATURE),
             weight_l2=2 * l2 if is_logistic else l2 * MAX_CURVATURE,
             factor_l2=2 * l2 if is_logistic else l2 * MAX_CURVATURE / unit,
         ),
     )
 
-    # The server divides every change by `shards`. A key has counted `repeats` times, so this leaves its true change.
+    # The server divides every change by `shards`. A key's examples were counted `repeats` times, which this undoes.
     factors = (batch.shards / repeats)[:, None]
     for name, change in local.items():
         change -= pulled[name]
@@ -141,10 +143,11 @@ def learn_scores(
     if batch.epoch == 0:
         # An earlier model may have had a higher rate. Its weights would then seem to have overcome a strong prior.
         covariance, information = _variance_evidence(pulled["w"], evidence, prior * min(1, rate), features)
-        added = Memory(batch.n, 0.0, squared_error_sum * unit**2, covariance, information)
+        added = Memory(batch.n, 0.0, squared_error_sum * unit**2 / examples_per_weight, covariance, information)
         total = Memory(*np.add(memory, batch.shards * np.array(added)))
         params["memory"][:] = total._replace(intercept_precision=intercept[PRECISION])
-    return float((log_loss_sum if is_logistic else squared_error_sum * unit**2) / batch.n)
+    loss_sum = log_loss_sum if is_logistic else squared_error_sum * unit**2
+    return float(loss_sum / (batch.n * examples_per_weight))
 
 
 def _variance_evidence(
@@ -175,7 +178,7 @@ def _scaled_features(
 def _units(
     params: dict[str, NDArray[Any]], scales: NDArray[np.float64] | None, unit: float
 ) -> dict[str, NDArray[np.float64]]:
-    """Return what the loop's numbers must be multiplied by, if labels were divided by `unit` and keys by `scales`."""
+    """Return the multipliers that convert the loop's tables back to the units of the labels and the features."""
     scales = np.ones(1) if scales is None else scales
     units = {"w": np.column_stack([unit / scales, scales**2, np.ones_like(scales)])}
     if "v" in params:

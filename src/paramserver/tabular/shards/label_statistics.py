@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
@@ -52,6 +53,20 @@ def class_sizes(y: NDArray[Any], weights: NDArray[Any] | None, names: Sequence[s
         pb.ClassSize(label=label_text(label) if names is None else names[int(label)], weight=size)
         for label, size in sorted(sizes.items())
     ]
+
+
+def examples_per_weight(stats: pb.DatasetStats, factors: NDArray[np.float64] | None, weight_sum: float) -> float:
+    """Return `RowWeights.examples`. `factors` and `weight_sum` are the result of `class_factors`, if the job has any.
+
+    Unequal weights carry less evidence than equal ones. This is the effective sample size, (Σw)² / Σw², as a share of
+    the rows (Kish, "Survey Sampling", 1965). With class factors, a row of the heaviest class counts once.
+    """
+    share = 1.0
+    if 0 < stats.squared_weight < math.inf:
+        share = stats.weight / stats.squared_weight * stats.weight / stats.rows
+    if factors is not None and weight_sum:
+        share *= weight_sum / (stats.weight or stats.rows) / float(factors.max())
+    return share or 1.0
 
 
 def class_factors(data: DataSection, stats: pb.DatasetStats) -> tuple[NDArray[np.float64], float]:

@@ -26,7 +26,7 @@ from paramserver.tabular.shards.conversion import (
     usable_rows,
     weighted_by_class,
 )
-from paramserver.tabular.shards.label_statistics import class_factors, label_scaling
+from paramserver.tabular.shards.label_statistics import class_factors, examples_per_weight, label_scaling
 from paramserver.tabular.shards.sorted_rows import UNEVEN_WINDOWS_NOTE, summarize_labels
 from paramserver.tabular.shards.statistics import statistics_of
 from paramserver.tabular.source import SelectedRows, SharedSource
@@ -109,6 +109,7 @@ class Shard:
         self._class_factors: NDArray[np.float64] | None = None
         #: The sum of the weights in all shards, including these factors.
         self._weight_sum = 0.0
+        self._examples_per_weight = 1.0
         #: The targets of all rows; None if they are converted batch by batch.
         self._targets: _Targets | None = None
         #: The categories of each text column, by its column number in the dataset statistics.
@@ -177,6 +178,7 @@ class Shard:
         if self._data.class_weight:
             self._class_factors, self._weight_sum = class_factors(self._data, stats)
             self._total = max(1.0, self._weight_sum)
+        self._examples_per_weight = examples_per_weight(stats, self._class_factors, self._weight_sum)
         if self._windows == 1 or self.file is None:
             self._targets = self._targets_of(slice(None))
 
@@ -211,7 +213,7 @@ class Shard:
             self._stats.classes,
             numbers,
             self._kind,
-            None if weights is None else RowWeights(weights),
+            None if weights is None else RowWeights(weights, examples=self._examples_per_weight),
             (self._seed, self._number, step),
             self._total,
             label_scaling=self._label_scaling,

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
+from numpy.typing import NDArray
 
 from paramserver.tabular.columns.reader import is_mostly_unique_text
 from paramserver.tabular.encoding import count_categories
@@ -83,12 +86,18 @@ def statistics_of(
         label_type="" if names else label_type,
         label_is_column=source.label_is_column,
         weight=0.0 if rows.weights is None else float(rows.weights.sum(dtype=np.float64)),
+        squared_weight=0.0 if rows.weights is None else _sum_of_squares(rows.weights),
     )
     if job.data.standardize_label and rows.y.ndim == 1 and not names:
         add_label_moments(stats, rows.y, rows.weights)
     if job.data.class_weight and rows.y.ndim == 1 and stats.classes:
         stats.class_sizes.extend(class_sizes(rows.y, rows.weights, source.label_categories))
     return stats, feature_moments
+
+
+@np.errstate(over="ignore")
+def _sum_of_squares(weights: NDArray[Any]) -> float:
+    return sum(float(np.square(weights[block], dtype=np.float64).sum()) for block in label_blocks(len(weights)))
 
 
 def _class_names(source: Source, rows: SelectedRows) -> list[str]:

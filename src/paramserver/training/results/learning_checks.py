@@ -70,7 +70,9 @@ def _longer_run_setting(job: Job, epochs: float) -> str:
 
 def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -> str:
     """Warn if the loss is higher at the end than at the start."""
-    if len(history) < 2 or job.privacy is not None:
+    is_click_model = job.task.use in CLICK_MODELS
+    # With local steps, such a model reports the loss of each shard's own copy, which says little about θ.
+    if len(history) < 2 or job.privacy is not None or (is_click_model and job.train.uses_local_steps):
         return ""
     count = min(FINAL_LOSS_COUNT, len(history) // 2)
     # With tiny batches, use the highest of the first few losses as the baseline. A model is initialised to the mean
@@ -80,7 +82,7 @@ def loss_has_risen(job: Job, stats: pb.DatasetStats, history: Sequence[Point]) -
     last = history[-count:]
     # Require a large rise where the first loss is already low, and in a short run, where a small difference is just
     # noise. A model for click data starts from the click rate, and rarely gets far below its loss.
-    starts_low = job.task.start or job.task.use in CLICK_MODELS
+    starts_low = job.task.start or is_click_model
     margin = abs(first) if starts_low or len(history) < 2 * FINAL_LOSS_COUNT else 0.0
     if min(point.loss for point in last) <= first + margin:
         return ""

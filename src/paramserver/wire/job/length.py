@@ -20,9 +20,9 @@ MAX_LINE_SEARCH_STEPS = 1000
 CLICK_MODELS = frozenset({"sparse_logistic_regression", "factorization_machine"})
 #: By default, they take as many epochs as fit into this number of examples, from 1 to `DEFAULT_EPOCHS`.
 CLICK_EXAMPLES = 200_000
-#: They exchange their changes after about this many rows of all shards, so that no shard learns alone for long.
+#: Their target number of rows between two exchanges, over all shards. No shard should learn alone for long.
 ROWS_PER_EXCHANGE = 2048
-#: The bounds on the number of these exchanges in an epoch. `local_steps` can ask for more.
+#: The bounds on these exchanges per epoch, if it has that many batches. A small `local_steps` gives more.
 MIN_EXCHANGES, MAX_EXCHANGES = 8, 32
 #: The default epochs of a matrix factorization that learns example by example.
 FACTORIZATION_EPOCHS = 20
@@ -114,9 +114,11 @@ def _min_exchanges(job: Job, rows: int) -> int:
 def _default_batches(job: Job, rows: int, per_epoch: int) -> int:
     """Return the number of batches of a job that sets neither `train.epochs` nor `train.steps`."""
     if _learns_online(job) and job.train.min_steps == DEFAULT_STEPS:
-        if job.task.use in CLICK_MODELS:
-            return min(DEFAULT_EPOCHS, max(1, CLICK_EXAMPLES // rows)) * per_epoch
-        return FACTORIZATION_EPOCHS * per_epoch
+        if job.task.use not in CLICK_MODELS:
+            return FACTORIZATION_EPOCHS * per_epoch
+        if job.stop.early_stopping:
+            return DEFAULT_EPOCHS * per_epoch
+        return min(DEFAULT_EPOCHS, max(1, CLICK_EXAMPLES // rows)) * per_epoch
     # Enforce a minimum: on a small dataset, the default epochs give too few steps to learn anything.
     minimum = min(job.train.min_steps, max(DEFAULT_STEPS, MAX_DEFAULT_EPOCHS * per_epoch))
     return max(DEFAULT_EPOCHS * per_epoch, minimum)

@@ -207,7 +207,7 @@ ROWS = "1,2\n" * 30
         ("a,b,y\n1,2,3\n", {"ignore": ["a", "b"]}, "there is no feature besides the label"),
         ("a,b,y\n1,2,3\n1,-6,3\n", {"weight": "b"}, ":3: the weight is -6"),
         # Hashed columns.
-        ("a,b,y\nu,x,1\nv,w,1\n", {"hash": ["a"]}, "column 'b' holds text, but `hash` does not name it"),
+        ("a,b,y\nu,x,1\nv,w,1\n", {"hash": ["a"]}, "column 'b' holds categories, but `hash` does not name it"),
         ("a,b,y\nu,1,1\n", {"hash": ["aa"]}, "no column 'aa' for `hash`, did you mean 'a'"),
         ("a,b,y\nu,1,1\n", {"hash": ["y"]}, "column 'y' is in `hash`, but is no feature"),
     ],
