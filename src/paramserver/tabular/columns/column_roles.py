@@ -28,7 +28,7 @@ class ColumnChoice:
     """What to read from a table. Columns are given by name or by number."""
 
     label: str = ""
-    #: Columns that become 64-bit keys.
+    #: Columns whose cells become the keys of an embedding table.
     hash: Sequence[str] = ()
     #: The categories of a hashed column are listed for the user, unless there are more than this.
     max_categories: int = FEW_CATEGORIES

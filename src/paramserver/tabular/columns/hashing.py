@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from paramserver.tabular.columns.cells import string_array, text_bytes
 from paramserver.wire.tensors.embeddings import GOLDEN_GAMMA, Keys, mix
 
-#: A key fits in a float64 exactly, so a hashed table is stored like any other.
+#: A key fits in a float64 exactly, so a hashed column is stored like any other.
 KEY_BITS = 53
 #: Element n keeps the first n bytes of a little-endian word.
 _MASKS = np.array([(1 << 8 * count) - 1 for count in range(9)], np.uint64)

@@ -12,7 +12,7 @@ penalty, so they converge instead of memorising the rows.
 **The shards.** If a key occurs in n shards of a step, each of them counts its own examples n times, in place of those
 that it cannot see. The server's average then adds up the evidence of all shards without overshooting. This is the
 scaled local problem of Ma et al., "Adding vs. Averaging in Distributed Primal-Dual Optimization", 2015, with a separate
-factor for each key.
+scale for each key.
 
 **The factors.** Their penalty is about as large as the gradient that noise alone would cause. So the factors of a key
 stay near zero until its examples show an interaction. Within a step, the score is linearised around the pulled factors
@@ -133,10 +133,10 @@ def learn_scores(
     )
 
     # The server divides every change by `shards`. A key's examples were counted `repeats` times, which this undoes.
-    factors = (batch.shards / repeats)[:, None]
+    correction = (batch.shards / repeats)[:, None]
     for name, change in local.items():
         change -= pulled[name]
-        change *= factors
+        change *= correction
         change *= units[name]
         params[name] += change
     params["b"][:] = intercept[WEIGHT] * unit
