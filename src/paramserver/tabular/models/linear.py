@@ -45,11 +45,12 @@ class _LinearModel(Penalty, ABC):
         for start in range(0, batch.n, rows):
             block = slice(start, start + rows)
             part = x if rows >= batch.n else x[block]
-            mean, delta = loss(np.asarray(part @ w + b), labels[block], None if weights is None else weights[block])
+            scores = np.asarray(_product(part, w) + b)
+            mean, delta = loss(scores, labels[block], None if weights is None else weights[block])
             share = len(delta) / batch.n
             delta *= share
             total += share * mean
-            grad["w"] += part.T @ delta
+            grad["w"] += _product(part.T, delta)
             grad["b"] += delta.sum(axis=0)
         return total + self._penalise(batch, w, grad["w"]), grad
 
@@ -75,8 +76,17 @@ class _LinearModel(Penalty, ABC):
         return {"w": w_curvature, "b": np.full_like(params["b"], factor * float(row_weights.sum()))}
 
 
+@np.errstate(invalid="ignore")
+def _product(matrix: Any, other: NDArray[Any]) -> Any:
+    """Return `matrix @ other` without numpy's warning about invalid values. A real NaN still shows in the result.
+
+    For five float32 columns, the BLAS can raise that warning for a correct result, depending on unused stack memory.
+    """
+    return matrix @ other
+
+
 def _scores(params: Params, batch: Batch) -> NDArray[Any]:
-    return np.asarray(batch.flat @ params["w"] + params["b"])
+    return np.asarray(_product(batch.flat, params["w"]) + params["b"])
 
 
 @dataclass(frozen=True)
