@@ -9,25 +9,30 @@ from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from glob import glob
-from itertools import accumulate, islice
+from itertools import accumulate, groupby, islice
 from pathlib import Path
 
 from paramserver.client.gitignore import IgnoreRule, ignored_by_git, is_excluded, read_rules
 from paramserver.models.files.archive import is_sendable_path, pack
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.wire.errors import RequestError
-from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES, RETURNED_FOLDER, list_names
 from paramserver.wire.job.methods import custom_methods
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.section import is_custom
 from paramserver.wire.security.key_search import key_search
 from paramserver.wire.security.keys import key_file, old_key_file
+from paramserver.wire.security.printable import printable
 
 log = logging.getLogger(__name__)
 
 #: Files above this size are not sent. A folder or pattern that the job names as data counts as one file.
 MAX_FILE_BYTES = 10**7
 _TOO_LARGE_REASON = f"it is larger than {MAX_FILE_BYTES // 10**6} MB"
+
+#: Limits on the list of sent files that the user sees: for one top-level folder, and in all.
+_MAX_LISTED_IN_FOLDER = 20
+_MAX_LISTED = 200
 
 #: Names of files that usually hold a key.
 _KEY_NAMES = ("key", "*[._-]key", "*.pem", "*.crt", "id_rsa*", "id_ecdsa*", "id_ed25519*")
@@ -43,7 +48,7 @@ def with_project(job: Job) -> Job:
     job file in a folder that is too large. A job with sites or privacy takes only its code.
 
     Raises:
-        RequestError: if the folder of a script is too large, the code contains a key, or a file cannot be read.
+        RequestError: if a script's folder is too large, the code contains the user's key, or a file cannot be read.
     """
     folder = job.folder.resolve()
     try:
@@ -52,31 +57,38 @@ def with_project(job: Job) -> Job:
         files, excluded = _choose_files(job, folder, code) if code or not is_custom(job.task.use) else (code, {})
         if with_keys := _find_files_with_keys(folder, files, code):
             files = files - with_keys
-            excluded = excluded | dict.fromkeys(with_keys, "it contains a key")
+            excluded = excluded | dict.fromkeys(with_keys, "it contains your key")
         if not files:
             return job.with_archive("", b"")
         data = pack(folder, files, excluded)
     except OSError as error:
         raise RequestError(f"the files of the job cannot be sent: {error}") from None
-    large = [name for name, why in excluded.items() if why == _TOO_LARGE_REASON]
-    more = ", …" if len(large) > 3 else ""
-    note = f"; workers need their own copy of {', '.join(large[:3])}{more}" if large else ""
-    level = logging.WARNING if large and job.is_script else logging.INFO
-    log.log(level, "the job takes %d of the files in %s along (%.1f MB)%s", len(files), folder, len(data) / 1e6, note)
+    log.warning("sending from %s (%.1f MB): %s", folder, len(data) / 1e6, printable(_describe_files(files)))
+    if job.is_script and (large := [name for name, why in excluded.items() if why == _TOO_LARGE_REASON]):
+        log.warning("too large to send, so workers need their own copy: %s", printable(list_names(large)))
     return job.with_archive(hashlib.sha256(data).hexdigest(), data)
 
 
+def _describe_files(files: set[str]) -> str:
+    """Return the names of the files, so that the user can spot one that should stay. Large folders are only counted."""
+    entries: list[str] = []
+    for top, group in groupby(sorted(files), key=lambda name: name.partition("/")[0]):
+        names = [*group]
+        entries += names if len(names) <= _MAX_LISTED_IN_FOLDER else [f"{top}/ ({len(names):,} files)"]
+    return list_names(entries, _MAX_LISTED)
+
+
 def _find_files_with_keys(folder: Path, files: set[str], code: set[str]) -> set[str]:
-    """Return the files that contain a key; raise `RequestError` if the job needs one of them as code."""
+    """Return the files that contain the user's key; raise `RequestError` if the job needs one of them as code."""
     has_key = key_search()
     with_keys = {name for name in files if has_key((folder / name).read_bytes())}
     if needed := with_keys & code:
         raise RequestError(
-            f"{min(needed)} contains a key, which every worker could read: remove it from the file, and set "
+            f"{min(needed)} contains your key, which every worker could read: remove it from the file, and set "
             "PARAMSERVER_KEY or PARAMSERVER_KEY_FILE in your shell"
         )
     if with_keys:
-        log.warning("files that contain a key are not sent: %.300s", ", ".join(sorted(with_keys)))
+        log.warning("files that contain your key are not sent: %.300s", ", ".join(sorted(with_keys)))
     return with_keys
 
 
@@ -217,13 +229,15 @@ def _exclusion_reason(path: Path, folder: Path) -> str:
     if not os.access(path, os.R_OK) or not (path.is_dir() or path.is_file()):
         return "it cannot be read"
     if path.is_dir():
-        return "it holds runs or installed packages" if path.name == "runs" or _is_special_folder(path) else ""
+        return "it holds runs or installed packages" if _is_special_folder(path) else ""
     if _may_be_key(path):
         return "it may be a key"
     return _TOO_LARGE_REASON if path.stat().st_size > MAX_FILE_BYTES else ""
 
 
 def _is_special_folder(folder: Path) -> bool:
+    if folder.name == "runs" or RETURNED_FOLDER.fullmatch(folder.name):
+        return True
     return any(all((folder / name).exists() for name in mark) for mark in _SPECIAL_FOLDER_MARKERS)
 
 
@@ -232,20 +246,3 @@ def _may_be_key(path: Path) -> bool:
     return (
         any(fnmatch(path.name.lower().removesuffix(".old"), key) for key in _KEY_NAMES) or path.resolve() in key_files
     )
-
-
-def why_protected(folder: Path, name: str) -> str:
-    """Return why a worker's file must not be written to this place in the user's folder; empty if it may be."""
-    path = folder / name
-    real = folder.resolve()
-    if any(_is_special_folder(each) for each in (path.parent.resolve() / path.name).parents if real in each.parents):
-        return "is in a Python environment, a run directory or a state directory"
-    if not path.is_file():
-        return ""
-    if path.stat().st_size > MAX_PROJECT_BYTES:
-        return f"would replace a file of more than {MAX_PROJECT_BYTES // 10**6} MB"
-    with path.open("rb") as file:
-        content = file.read(MAX_FILE_BYTES)
-    if _may_be_key(path) or key_search()(content):
-        return "would replace a key"
-    return "would replace a program" if content.startswith((b"#!", b"\x7fELF")) else ""

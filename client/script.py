@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import codecs
+import hashlib
 import hmac
 import json
 import logging
-import os
 import sys
 import time
 from collections import defaultdict
@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.client.connection.client import FINAL_STATES, ControlClient
-from paramserver.client.project import why_protected
-from paramserver.models.files.archive import unpack, unpack_results
+from paramserver.client.results import fetch_into_run, unfetched_results
+from paramserver.models.files.archive import unpack
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.system.signals import Terminated
 from paramserver.v1 import paramserver_pb2 as pb
@@ -79,8 +79,18 @@ def script_job_id(job: Job, address: str, project: str = "") -> str:
     return hmac.new(own_key(address) or b"", text.encode(), "sha256").hexdigest()[:12]
 
 
-def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own_worker: bool = False) -> None:
-    """Submit a script unless it is waiting or running, show its output until it ends, and fetch its files.
+def default_run(file: str, arguments: Sequence[str], name: str = "") -> Path:
+    """Return `runs/NAME` for a file or a module, followed by a hash of the arguments and the name if there are any."""
+    suffix = f"-{hashlib.sha256(repr([[*arguments], name]).encode()).hexdigest()[:8]}" if arguments or name else ""
+    return Path("runs", Path(file).name.removesuffix(".py").removesuffix(".toml") + suffix)
+
+
+def run_script(
+    client: ControlClient, job: Job, run: Path, *, detach: bool = False, has_own_worker: bool = False
+) -> None:
+    """Submit a script unless it is waiting or running, show its output until it ends, and fetch its files into `run`.
+
+    If the job is done and only its files are missing, they are fetched without running it again.
 
     Ctrl-C stops the job once it has saved its state. With `has_own_worker`, so does SIGTERM, and a command that has
     only added its machine to a running job leaves the job as it is.
@@ -88,6 +98,7 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
     Raises:
         ScriptFailed: with the exit status of the script.
         JobFailed: if the job was stopped, or has failed for another reason.
+        RequestError, ProtocolError: if the job is done, but its files have not arrived.
     """
     assert job.script is not None
     job_id = _choose_id(client, job) if job.project and not has_own_worker else script_job_id(job, client.address)
@@ -95,8 +106,16 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
     after = 0
     joins_running_job = False
     if (earlier := _look_up(client, job_id)) is not None:
+        has_ended = enum_name(pb.JobState, earlier.job.state) in FINAL_STATES
+        if has_ended and job.project and (unfetched := unfetched_results(client, job_id)) is not None:
+            if unfetched.project != unpack(job.archive).version:
+                _fetch_earlier(client, earlier.job, run)
+            elif earlier.job.state == pb.JOB_STATE_DONE and not detach:
+                log.warning("job %s is done already; `paramserver logs` shows its output", earlier.job.name)
+                _finish(client, job, run, earlier)
+                return
         after = earlier.newest
-        joins_running_job = has_own_worker and enum_name(pb.JobState, earlier.job.state) not in FINAL_STATES
+        joins_running_job = has_own_worker and not has_ended
     try:
         client.submit(job, job_id, name=name)
         if detach:
@@ -110,18 +129,34 @@ def run_script(client: ControlClient, job: Job, *, detach: bool = False, has_own
                 client.stop("interrupted", interrupt=True)
         error.add_note("the same command continues from the saved state" if is_stopped else "the job continues")
         raise
-    state = enum_name(pb.JobState, reply.job.state)
-    reason = printable(reply.job.reason)
-    folder = job.folder if os.access(job.folder, os.W_OK) else Path.cwd()
-    has_returned = bool(job.project) and (state == "done" or reply.exit_status != 0)
-    # After a failure, skip files that were already fetched: a script that failed before `join` returned nothing, so the
-    # files may be from an earlier attempt.
-    if has_returned and (files := fetch_results(client, job_id, folder, unless_fetched=state != "done")):
-        log.warning("the script has written %s", ", ".join(map(str, files)))
-    if reply.exit_status:
-        raise ScriptFailed(reason, reply.exit_status)
-    if state != "done":
+    _finish(client, job, run, reply)
+
+
+def _fetch_earlier(client: ControlClient, earlier: pb.JobSummary, run: Path) -> None:
+    """Fetch what the job has returned with another version of the project, before its next attempt replaces that."""
+    # Damaged files could never be fetched, so they must not block the job.
+    with suppress(ProtocolError):
+        if fetched := fetch_into_run(client, earlier.job_id, run):
+            log.warning("the project has changed since job %s last ran. In that run, %s", earlier.name, fetched)
+
+
+def _finish(client: ControlClient, job: Job, run: Path, end: pb.ReadOutputResponse) -> None:
+    """Fetch the files of a job that has ended, say where they are, and raise unless it is done."""
+    state = enum_name(pb.JobState, end.job.state)
+    reason = printable(end.job.reason)
+    if state == "done":
+        if job.project and (fetched := fetch_into_run(client, end.job.job_id, run)):
+            log.warning("%s", fetched)
+        return
+    if not end.exit_status:
         raise JobFailed(f"the job was stopped: {reason}" if state == "stopped" else reason)
+    try:
+        # A script that failed before `join` has returned nothing, so skip the files of an earlier attempt.
+        if job.project and (fetched := fetch_into_run(client, end.job.job_id, run, unless_fetched=True)):
+            reason += f"; {fetched}"
+    except ParamserverError as error:
+        reason += f"; {error}"
+    raise ScriptFailed(reason, end.exit_status)
 
 
 def _look_up(client: ControlClient, job_id: str) -> pb.ReadOutputResponse | None:
@@ -131,22 +166,16 @@ def _look_up(client: ControlClient, job_id: str) -> pb.ReadOutputResponse | None
 
 
 def _choose_id(client: ControlClient, job: Job) -> str:
-    """Return the command's job id, or a versioned id if that job has different files and undelivered results."""
+    """Return the command's job id, or a versioned id if that job is waiting or running with different files."""
     archive = unpack(job.archive)
     command_id = script_job_id(job, client.address)
     versioned_id = script_job_id(job, client.address, archive.version)
     if _look_up(client, versioned_id) is not None:
         return versioned_id
-    if (earlier := _look_up(client, command_id)) is None or not (sent := client.files(command_id)):
+    if (earlier := _look_up(client, command_id)) is None or enum_name(pb.JobState, earlier.job.state) in FINAL_STATES:
         return command_id
-    if enum_name(pb.JobState, earlier.job.state) in FINAL_STATES:
-        results = client.files(command_id, returned=True, unless_fetched=True, is_preview=True)
-        try:
-            if not unpack_results(results).files:
-                return command_id
-        except ProtocolError:
-            # There are no results, or none that could ever be fetched.
-            return command_id
+    if not (sent := client.read_project(command_id)):
+        return command_id
     if not (changed := sorted(unpack(sent).digests.items() ^ archive.digests.items())):
         return command_id
     log.warning(
@@ -156,26 +185,6 @@ def _choose_id(client: ControlClient, job: Job) -> str:
         earlier.job.name,
     )
     return versioned_id
-
-
-def fetch_results(client: ControlClient, job_id: str, folder: Path, unless_fetched: bool = False) -> list[Path]:
-    """Write the files that a job has returned below a folder, and return their paths.
-
-    Raises:
-        ProtocolError: if a worker has returned code, or a name that leaves the folder. Nothing is written then.
-        RequestError: if a file cannot be written.
-    """
-    if not (data := client.files(job_id, returned=True, unless_fetched=unless_fetched)):
-        return []
-    archive = unpack_results(data)
-    try:
-        for name in archive.files:
-            if why := why_protected(folder, name):
-                raise RequestError(f"{name} {why}")
-        return archive.write(folder)
-    except (OSError, RequestError) as error:
-        again = f"paramserver export {job_id} --server {client.address} --out FOLDER"
-        raise RequestError(f"the job's files cannot be written: {error}. Fetch them with: {again}") from None
 
 
 def _follow(client: ControlClient, job: Job, job_id: str, after: int) -> pb.ReadOutputResponse:

@@ -44,8 +44,8 @@ class _OneJob(WorkerSession):
         super().__init__(identity, options.access, on_end=self._note_end, transport=options.transport, runner=runner)
         self._options = options
         self._has_begun = False
-        #: The job, and the folder of the files that were sent with it; None without such files.
-        self._project: tuple[str, Path] | None = None
+        #: The folder of the files that were sent with the job; None without such files.
+        self._project: Path | None = None
         # Duplicate stdout now, because the user's code may redirect it.
         self._supervisor_pipe = os.fdopen(os.dup(1), "wb", buffering=0) if options.is_supervised else None
         #: The exit status. With `--once` it starts as non-zero, so that a scheduler replaces a worker stopped mid-job.
@@ -65,7 +65,7 @@ class _OneJob(WorkerSession):
         if self._options.accepts_code and job.project:
             access = self._access
             folder = await self.runner.in_thread(open_project, self._options.server, job_id, job, access.base)
-            self._project = job_id, folder
+            self._project = folder
             self._access = replace(access, base=folder, folders=(access.base, *access.folders))
             os.chdir(folder)
         return await super()._begin_job(job_id, job)
@@ -73,14 +73,14 @@ class _OneJob(WorkerSession):
     def close(self, is_deliberate: bool) -> None:
         """Release the files of the job. Unless `is_deliberate`, the worker treats the exit as a crash."""
         if self._project is not None:
-            os.chdir(self._project[1].parent)
-            if notice := close_project(self._options.server, *self._project, was_main=False, returns=False):
+            os.chdir(self._project.parent)
+            if notice := close_project(self._project):
                 print(notice, file=sys.stderr)
         if is_deliberate:
             self._notify_supervisor(exit_status=self.status)
 
     async def _fail(self, error: Exception) -> None:
-        if self._project is not None and (hint := missing_file_hint(self._project[1], str(error))):
+        if self._project is not None and (hint := missing_file_hint(self._project, str(error))):
             error.args = (f"{error}{hint}",)
         await super()._fail(error)
 

@@ -3,6 +3,7 @@
 CACHE/paramserver/projects/<hash of the job id>-<number>/
     lock        held while a worker uses the folder; a second worker on this machine takes the next number
     given.json  the size and time of each file that the job did not write, the missing files, the project's version
+    main        empty; exists if the job's last main process ran here
     files/      the project, links to what only the worker's base has, and what the job writes
 """
 
@@ -14,23 +15,17 @@ import os
 import shutil
 import socket
 import tempfile
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from importlib.machinery import all_suffixes
 from itertools import accumulate, count, islice
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
 import grpc
 
-from paramserver.models.files.archive import (
-    Archive,
-    archive_chunks,
-    can_return,
-    join_archive_chunks,
-    pack,
-    unpack,
-    unpack_results,
-)
+from paramserver.models.files.archive import Archive, is_sendable_path, join_archive_chunks, unpack
+from paramserver.models.files.returned_files import FileChanged, ReturnedFiles, is_returnable, stream_files
 from paramserver.system import disk
 from paramserver.system.new_files import atomically, write_text
 from paramserver.system.owners import is_own_folder
@@ -38,7 +33,7 @@ from paramserver.system.processes import user_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import FileServiceStub
 from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable, from_rpc_error
-from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
+from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES, list_names
 from paramserver.wire.job.schema import Job
 from paramserver.wire.transport.address import Server, addresses_of
 from paramserver.wire.transport.grpc_channels import KEEPALIVE_OPTIONS, open_channel
@@ -51,6 +46,9 @@ KEPT_FOLDERS = 20
 #: A folder of the base with more entries is linked as a whole. A smaller one is linked file by file, so that the
 #: files that a job adds do not end up in the base.
 _LINK_WHOLE_FOLDER_ENTRIES = 200
+
+#: How often an upload begins if files change meanwhile.
+_UPLOAD_ATTEMPTS = 3
 
 #: The locks of the folders that this process has opened.
 _locks: dict[Path, BinaryIO] = {}
@@ -65,32 +63,22 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         Unreachable: if the server does not answer. The call can be repeated.
         ParamserverError: if the server lacks the files, or they cannot be written.
     """
-
-    def read(returned: bool) -> bytes:
-        request = pb.ReadFilesRequest(job_id=job_id, returned=returned)
-        return _call(server, lambda service: join_archive_chunks(service.ReadFiles(request)))
-
-    if not (data := read(returned=False)):
+    request = pb.ReadFilesRequest(job_id=job_id)
+    if not (data := _call(server, lambda service: join_archive_chunks(service.ReadFiles(request)))):
         raise RequestError(f"the server does not have the files of job {job_id}: submit the job again")
     project = unpack(data)
-    returned = read(returned=True) if job.is_script else b""
     try:
         folder = _claim_folder(job_id)
-        sent_code = {name for name in project.files if not can_return(name)}
-        earlier_results = {
-            name for name in _written_files(folder).keys() - sent_code if not (folder / name).is_symlink()
-        }
+        kept = {name for name in _written_files(folder) if not (folder / name).is_symlink()}
+        if _read_manifest(folder).get("project") != project.version:
+            # The user may have edited a file that the job has changed too.
+            kept -= project.files.keys()
         # Record the results first, so that if this process is killed, its successor can tell them from project files.
-        write_text(folder.with_name("given.json"), json.dumps({"kept": [*earlier_results]}))
-        for name in _stat_files(folder).keys() - earlier_results:
+        write_text(folder.with_name("given.json"), json.dumps({"kept": [*kept], "project": project.version}))
+        for name in _stat_files(folder).keys() - kept:
             (folder / name).unlink()
-        # Any worker may have sent these files. If they are missing or refused, the job runs without them.
-        with suppress(ProtocolError):
-            # A finished script runs its last lines again, which may read what it wrote the first time. If the project
-            # has changed, only files that cannot be sent are restored: the user may have replaced or deleted others.
-            earlier = unpack_results(returned)
-            stayed = tuple(f"{name}/" for name in project.stayed)
-            _write_missing(earlier, folder, ("",) if earlier.project == project.version else stayed)
+        if job.is_script:
+            _restore_returned(server, job_id, folder, project.version)
         written = _stat_files(folder)
         _write_missing(project, folder)
         _link(base.resolve(), folder)
@@ -102,6 +90,31 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
     except OSError as error:
         raise RequestError(f"this worker cannot write the job's files: {error}. Set XDG_CACHE_HOME") from None
     return folder
+
+
+def _restore_returned(server: Server, job_id: str, folder: Path, project: str) -> None:
+    """Fetch what the job has returned before, because a finished script runs its last lines again and may read it."""
+
+    def is_wanted(name: str) -> bool:
+        # Any worker's key may have sent these files, so leave out what Python would import or find as a package.
+        lower = name.casefold()
+        is_code = lower.endswith(tuple(all_suffixes())) or "-info/" in lower
+        return is_sendable_path(name) and not is_code and not (folder / name).exists()
+
+    def restore(service: Any) -> None:
+        replies = service.ReadFiles(pb.ReadFilesRequest(job_id=job_id, returned=True))
+        files = ReturnedFiles(reply.payload for reply in replies)
+        # With another project, the files could be stale, and the user would have no way to delete them.
+        if files.summary is not None and files.summary.project == project:
+            files.write(folder, is_wanted)
+
+    try:
+        with suppress(ProtocolError):
+            _call(server, restore)
+    except Unreachable:
+        # The next call must get the same folder, which has the files that were kept.
+        _locks.pop(folder).close()
+        raise
 
 
 def missing_file_hint(folder: Path, error: str) -> str:
@@ -116,46 +129,105 @@ def missing_file_hint(folder: Path, error: str) -> str:
     return ""
 
 
-def close_project(server: Server, job_id: str, folder: Path, was_main: bool, returns: bool) -> str:
-    """Release the folder of `open_project`. It is deleted, unless files that the job has written stay in it.
+def has_main_files(folder: Path) -> bool:
+    """Return whether the job's last main process ran in this folder, and its files have not been returned."""
+    return folder.with_name("main").exists()
 
-    Args:
-        was_main: whether the main process ran here.
-        returns: send the written files to the server, the smallest first, up to the limit. The job must be running.
+
+def record_main(folder: Path, is_here: bool) -> str:
+    """Record where the main process runs. Return a notice for the job's owner if it has left files behind here."""
+    with suppress(OSError):
+        if is_here:
+            folder.with_name("main").touch()
+        else:
+            folder.with_name("main").unlink()
+    if is_here or not (written := _written_files(folder)):
+        return ""
+    return f"the main process has moved to another worker, so these files will not come back: {_where(folder, written)}"
+
+
+def return_files(server: Server, job_id: str, folder: Path) -> str:
+    """Send the files that the running job has written to the server, and delete them here.
 
     Returns:
-        A notice for the job's owner that says which files stay; empty if none do.
+        Why they could not be sent; usually empty. They then stay in the folder.
 
     Raises:
         Unreachable: if the server does not answer. The call can be repeated.
     """
-    written = _written_files(folder)
-    sent = []
-    why = ""
-    if returns:
-        inside = (name for name in written if (folder / name).resolve().is_relative_to(folder))
-        sent = _smallest_within_limits({name: written[name] for name in inside if can_return(name)})
-        kinds = "links out of the folder, code, names that end with .key or .old, hidden files"
-        why = f": {kinds} and more than {MAX_PROJECT_BYTES // 10**6} MB are not returned"
-        try:
-            # Send the archive even if it is empty, to replace any archive from an earlier attempt.
-            data = pack(folder, sent, project=_read_manifest(folder).get("project", ""))
-            _call(server, lambda service: service.WriteResults(archive_chunks(pb.WriteResultsRequest, job_id, data)))
-        except Unreachable:
-            raise
-        except (ParamserverError, OSError) as error:
-            sent = []
-            why = f": {error}"
+    try:
+        for _ in range(_UPLOAD_ATTEMPTS - 1):
+            with suppress(FileChanged, FileNotFoundError):
+                sent = _upload(server, job_id, folder)
+                break
+        else:
+            sent = _upload(server, job_id, folder)
+    except Unreachable:
+        raise
+    except (ParamserverError, OSError) as error:
+        return (
+            f"the script's files have not come back: {error}. Once that is fixed, run the same command again. "
+            f"The files are kept: {_where(folder, _written_files(folder))}"
+        )
     for name in sent:
         (folder / name).unlink(missing_ok=True)
-    if not (left := sorted(written.keys() - sent)):
+    folder.with_name("main").unlink(missing_ok=True)
+    return ""
+
+
+def _upload(server: Server, job_id: str, folder: Path) -> Collection[str]:
+    """Send the written files, and return their names. Even no files replace those of an earlier attempt."""
+    files = _files_to_return(folder)
+    sizes = {name: files[name][0] for name in sorted(files)}
+    # gRPC would log an error in the requests, and raise one that does not name it.
+    errors: list[OSError] = []
+
+    def requests() -> Iterator[pb.WriteResultsRequest]:
+        try:
+            for chunk in stream_files(folder, sizes, _read_manifest(folder).get("project", "")):
+                yield pb.WriteResultsRequest(job_id=job_id, payload=chunk)
+            now = _stat_files(folder)
+            if changed := [name for name, version in files.items() if now.get(name) != version]:
+                raise FileChanged(f"{changed[0]} is still being written")
+        except OSError as error:
+            errors.append(error)
+        else:
+            yield pb.WriteResultsRequest(job_id=job_id, last=True)
+
+    try:
+        _call(server, lambda service: service.WriteResults(requests()))
+    except ParamserverError:
+        if errors:
+            raise errors[0] from None
+        raise
+    return sizes
+
+
+def _files_to_return(folder: Path) -> dict[str, list[int]]:
+    """Return the written files, except links that the job has made to files elsewhere."""
+    inputs = _read_manifest(folder).get("files", {})
+    return {
+        name: version
+        for name, version in _written_files(folder).items()
+        if is_returnable(name) and (name in inputs or (folder / name).resolve().is_relative_to(folder))
+    }
+
+
+def close_project(folder: Path) -> str:
+    """Release the folder of `open_project`. It is deleted, unless files that the job has written stay in it.
+
+    Returns:
+        A notice for the job's owner that says which files stay; empty if none do.
+    """
+    if not (left := _written_files(folder)):
         shutil.rmtree(folder, ignore_errors=True)
     if (lock := _locks.pop(folder, None)) is not None:
         lock.close()
-    if not left:
-        return ""
-    names = ", ".join(left[:3]) + (f" and {len(left) - 3} more" if len(left) > 3 else "")
-    return f"the {'main process' if was_main else 'job'} has left {names} on {socket.gethostname()} in {folder}{why}"
+    return f"the job has left {_where(folder, left)}" if left else ""
+
+
+def _where(folder: Path, names: Collection[str]) -> str:
+    return f"{list_names(sorted(names))} on {socket.gethostname()} in {folder}"
 
 
 def _call(server: Server, method: Callable[[Any], T]) -> T:
@@ -213,9 +285,9 @@ def _try_lock(job_folder: Path) -> BinaryIO | None:
     return None
 
 
-def _write_missing(archive: Archive, folder: Path, prefixes: tuple[str, ...] = ("",)) -> None:
-    names = (name for name in archive.files if f"{name}/".startswith(prefixes) and not (folder / name).exists())
-    archive._replace(files={name: archive.files[name] for name in names}).write(folder)
+def _write_missing(archive: Archive, folder: Path) -> None:
+    missing = {name: content for name, content in archive.files.items() if not (folder / name).exists()}
+    archive._replace(files=missing).write(folder)
 
 
 def _link(source: Path, folder: Path) -> None:

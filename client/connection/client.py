@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, NamedTuple, Self, TypeVar, cast
 
 import grpc
 
@@ -28,6 +28,7 @@ from paramserver.client.connection.status import JobSummary, Status
 from paramserver.client.connection.updates import Update, as_update
 from paramserver.client.project import with_project
 from paramserver.models.files.archive import archive_chunks, join_archive_chunks
+from paramserver.models.files.returned_files import ReturnedFiles
 from paramserver.models.loading.user_code import check_may_start
 from paramserver.snapshots.files import newest_snapshots
 from paramserver.snapshots.repartition import repartition
@@ -56,6 +57,8 @@ from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server, addresses_of, check_name, port_of
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 #: Pause between attempts to read the address of a server.
 _POLL_INTERVAL_S = 0.1
@@ -271,9 +274,7 @@ class ControlClient:
         if job.archive:
             try:
                 limit_unsent(port_of(self.address))
-                self._retry(absent_s).call(
-                    lambda _: self._files.WriteProject(archive_chunks(pb.WriteProjectRequest, job_id, job.archive))
-                )
+                self._retry(absent_s).call(lambda _: self._files.WriteProject(archive_chunks(job_id, job.archive)))
             except NotSaved as error:
                 if job.is_script:
                     raise
@@ -281,17 +282,37 @@ class ControlClient:
                 log.warning("%s", error)
         return job
 
-    def files(self, job: str, **which: bool) -> bytes:
-        """Return a ZIP archive of a job's files; empty if there are none. For `which`, see `ReadFilesRequest`."""
-        retry = self._retry(self.absent_s)
-        request = pb.ReadFilesRequest(job_id=job, **which)
+    def read_project(self, job: str) -> bytes:
+        """Return the ZIP archive of the files that were sent with a job; empty if there are none."""
+        return self._read_files(pb.ReadFilesRequest(job_id=job), join_archive_chunks)
 
-        def read(left_s: float) -> Iterator[pb.ReadFilesResponse]:
-            for reply in stream_replies(self._files.ReadFiles(request), left_s, self.address):
-                self._check_owner(job, reply.key)
+    def read_results(self, job: str, read: Callable[[ReturnedFiles], T], unless_fetched: bool = False) -> T:
+        """Pass the files that a job has returned to `read`, which is called again if the connection breaks.
+
+        With `unless_fetched`, there are no files if `mark_fetched` was called for them.
+        """
+        request = pb.ReadFilesRequest(job_id=job, returned=True, unless_fetched=unless_fetched)
+        return self._read_files(request, lambda replies: read(ReturnedFiles(reply.payload for reply in replies)))
+
+    def _read_files(self, request: pb.ReadFilesRequest, read: Callable[[Iterator[pb.ReadFilesResponse]], T]) -> T:
+        retry = self._retry(self.absent_s)
+
+        def replies() -> Generator[pb.ReadFilesResponse]:
+            for reply in stream_replies(self._files.ReadFiles(request), retry.left_s, self.address):
+                retry.answered()
+                self._check_owner(request.job_id, reply.key)
                 yield reply
 
-        return retry.call(lambda left_s: join_archive_chunks(read(left_s)))
+        def attempt(_left_s: float) -> T:
+            with closing(replies()) as stream:
+                return read(stream)
+
+        return retry.call(attempt)
+
+    def mark_fetched(self, job: str) -> None:
+        """Tell the server that the files that a job has returned are on this machine's disk."""
+        request = pb.MarkFetchedRequest(job_id=job)
+        self._retry().call(lambda left_s: self._files.MarkFetched(request, timeout=left_s))
 
     def read_snapshot(self, job_id: str) -> Any:
         """Return a gRPC call that streams a snapshot of a job, for `SnapshotCopier`. It is not retried."""

@@ -111,6 +111,15 @@ class Quotas:
             )
         self._check_room(key, nbytes, "the files of the job", _size(files))
 
+    def check_returned(self, owner: str, sender: str, nbytes: int) -> None:
+        """Check that a job can return this many bytes; raise `Busy` if it is too much for the owner or the sender."""
+        key = sender if owner == ROOT else owner
+        if key != ROOT and nbytes > self.quota:
+            raise Busy(
+                f"the key {key} may return at most {self.quota / 1e9:g} GB for one job: write less, or ask for a "
+                "higher `serve --quota`"
+            )
+
     def check_waiting(self, record: JobRecord, nbytes: int) -> None:
         """Check that a job can wait, with snapshots of `nbytes`; raise `Busy` if it cannot."""
         others = [each for each in self._jobs.waiting if each.key == record.key and each.job_id != record.job_id]
@@ -180,8 +189,9 @@ class Quotas:
                 log.info(
                     "the result of job %s of the key %s is not kept, because of %s", record.name, record.key, limit
                 )
-        self._files.keep_only(record for record in records if self.retention_by_job[record.job_id])
-        removed = {(record.key, record.job_id) for record in records if not self.retention_by_job[record.job_id]}
+        dropped = [record for record in records if not self.retention_by_job[record.job_id]]
+        self._files.keep_only((record for record in records if self.retention_by_job[record.job_id]), dropped)
+        removed = {(record.key, record.job_id) for record in dropped}
         self._states.remove(lambda state: (state.run.key, state.run.job_id) in removed)
         self._publish()
         if self._directory is not None:

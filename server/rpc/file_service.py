@@ -1,21 +1,25 @@
-"""The service that transfers a job's project archive and result archive."""
+"""The service that transfers a job's project, and the files that it returns."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import defaultdict
-from collections.abc import AsyncIterator
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
+from typing import TypeVar
 
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.rpc.caller import AbortOnError, Context, identity_of, meter_of, next_message, run_to_completion
-from paramserver.server.storage.job_files import write_archive
+from paramserver.server.storage.job_files import Upload, write_archive
 from paramserver.system.new_files import PRIVATE_MODE
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotAllowed, NotReady, NotSaved, RequestError, StateError
 from paramserver.wire.job.file_names import MAX_PROJECT_BYTES
+from paramserver.wire.security.ownership import KeyIdentity
+
+T = TypeVar("T")
 
 SERVICE = "paramserver.v1.FileService"
 
@@ -25,7 +29,7 @@ class FileService(rpc.FileServiceServicer):
 
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
-        #: Limits concurrent uploads per key, to bound memory use.
+        #: Limits concurrent uploads per key, to bound the use of memory and disk.
         self._upload_slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(2))
 
     async def WriteProject(
@@ -42,35 +46,57 @@ class FileService(rpc.FileServiceServicer):
             file = jobs.files.path(owner, job_id, "project")
             is_frozen = self._is_running(job_id) or jobs.job_list.is_waiting(job_id)
             if not (is_frozen and file.exists()):
+                # Renew the earlier upload first, or the check would remove it along with what the job has returned.
+                with suppress(OSError):
+                    os.utime(file)
                 jobs.quotas.check_upload(owner, len(data))
-                await _write(file, data, replace=not is_frozen)
+                with _as_not_saved():
+                    await run_to_completion(asyncio.to_thread(write_archive, file, data, not is_frozen))
         return pb.WriteProjectResponse()
 
     async def WriteResults(
         self, requests: AsyncIterator[pb.WriteResultsRequest], context: Context
     ) -> pb.WriteResultsResponse:
-        """Store the files that the running job has written."""
+        """Store the files that the running job has written. They go to the disk as they arrive."""
         jobs = self._jobs
         key = identity_of(context)
+        messages = aiter(requests)
+        meter = meter_of(context)
         async with AbortOnError(context), self._upload_slots[key.name]:
-            job_id, data = await _receive(requests, context)
-            if (record := jobs.job_list.check_access(job_id, key, computes=True)) is None or not self._is_running(
-                job_id
-            ):
-                raise NotAllowed(f"job {job_id} is not running, so it cannot return files")
-            file = jobs.files.path(record.key, job_id, "returned")
-            await _write(file, data, replace=True)
-            with suppress(OSError):
-                file.with_suffix(".fetched").unlink()
+            message = _require(await next_message(messages, meter))
+            job_id = message.job_id
+            owner = self._owner_of_running_job(job_id, key)
+            with _as_not_saved(), Upload(jobs.files.path(owner, job_id, "returned")) as upload:
+                while True:
+                    jobs.quotas.check_returned(owner, key.name, upload.nbytes + len(message.payload))
+                    await run_to_completion(asyncio.to_thread(upload.write, message.payload))
+                    if message.last:
+                        break
+                    message = _require(await next_message(messages, meter))
+                await run_to_completion(asyncio.to_thread(upload.sync))
+                self._owner_of_running_job(job_id, key)
+                jobs.files.path(owner, job_id, "fetched").unlink(missing_ok=True)
+                upload.commit()
         return pb.WriteResultsResponse()
 
+    def _owner_of_running_job(self, job_id: str, key: KeyIdentity) -> str:
+        record = self._jobs.job_list.check_access(job_id, key, computes=True)
+        if record is None or not self._is_running(job_id):
+            raise NotAllowed(f"job {job_id} is not running, so it cannot return files")
+        return record.key
+
     async def ReadFiles(self, request: pb.ReadFilesRequest, context: Context) -> AsyncIterator[pb.ReadFilesResponse]:
-        """Stream an archive to the job's owner, or to a worker while the job is running."""
+        """Stream the project or the returned files to the job's owner, or to a worker while the job is running."""
         async with AbortOnError(context):
             job_id = self._jobs.job_list.id_of(request.job_id)
             is_running = self._is_running(job_id)
             if (record := self._jobs.job_list.check_access(job_id, identity_of(context), computes=is_running)) is None:
                 raise NotReady(f"the server does not know job {job_id}: `paramserver jobs` lists all jobs")
+            if request.returned and not self._jobs.quotas.retention_by_job.get(job_id, True):
+                raise RequestError(
+                    f"the server has deleted the files of job {record.name} to make room for newer results: submit the "
+                    "job again, or ask for a higher `serve --quota` or `--keep-jobs`"
+                )
             try:
                 path = self._jobs.files.path(record.key, job_id, "returned" if request.returned else "project")
                 if request.unless_fetched and path.with_suffix(".fetched").exists():
@@ -78,35 +104,47 @@ class FileService(rpc.FileServiceServicer):
                 with suppress(FileNotFoundError), path.open("rb") as file:
                     while piece := await asyncio.to_thread(file.read, 1 << 20):
                         yield pb.ReadFilesResponse(key=record.key, payload=piece)
-                    if request.returned and not (is_running or request.is_preview):
-                        with suppress(OSError):
-                            path.with_suffix(".fetched").touch(PRIVATE_MODE)
             except OSError as error:
                 raise StateError(f"the server cannot read the files of job {record.name}: {error.strerror}") from None
+
+    async def MarkFetched(self, request: pb.MarkFetchedRequest, context: Context) -> pb.MarkFetchedResponse:
+        """Record that the owner has the files that a job has returned."""
+        async with AbortOnError(context):
+            job_id = self._jobs.job_list.id_of(request.job_id)
+            record = self._jobs.job_list.check_access(job_id, identity_of(context))
+            if record is not None and not self._is_running(job_id):
+                with _as_not_saved():
+                    self._jobs.files.path(record.key, job_id, "fetched").touch(PRIVATE_MODE)
+        return pb.MarkFetchedResponse()
 
     def _is_running(self, job_id: str) -> bool:
         controller = self._jobs.controller
         return controller is not None and controller.job_id == job_id and not controller.engine.ended
 
 
-async def _write(file: Path, data: bytearray, replace: bool) -> None:
+@contextmanager
+def _as_not_saved() -> Iterator[None]:
     try:
-        await run_to_completion(asyncio.to_thread(write_archive, file, data, replace))
+        yield
     except OSError as error:
         raise NotSaved(f"the server cannot save the files of the job: {error.strerror}") from None
 
 
-async def _receive(
-    requests: AsyncIterator[pb.WriteProjectRequest | pb.WriteResultsRequest], context: Context
-) -> tuple[str, bytearray]:
+def _require(message: T | None) -> T:
+    if message is None:
+        raise RequestError("the upload of the job's files is incomplete")
+    return message
+
+
+async def _receive(requests: AsyncIterator[pb.WriteProjectRequest], context: Context) -> tuple[str, bytearray]:
     messages = aiter(requests)
     meter = meter_of(context)
     data = bytearray()
-    while (message := await next_message(messages, meter)) is not None:
+    while True:
+        message = _require(await next_message(messages, meter))
         data += message.payload
         # Allow 10% extra for the archive's file names and headers.
         if len(data) > 1.1 * MAX_PROJECT_BYTES:
             raise RequestError(f"the files of a job may have at most {MAX_PROJECT_BYTES // 10**6} MB")
         if message.last:
             return message.job_id, data
-    raise RequestError("the archive of the job's files is incomplete")

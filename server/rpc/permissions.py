@@ -39,6 +39,7 @@ PERMISSIONS: dict[str, tuple[Role, ...]] = {
     "/paramserver.v1.FileService/WriteProject": _SUBMIT,
     "/paramserver.v1.FileService/WriteResults": _COMPUTE,
     "/paramserver.v1.FileService/ReadFiles": _COMPUTE,
+    "/paramserver.v1.FileService/MarkFetched": _SUBMIT,
     "/paramserver.v1.ScriptService/SaveState": _COMPUTE,
     "/paramserver.v1.ScriptService/LoadState": _COMPUTE,
     "/paramserver.v1.ScriptService/RunBlock": _COMPUTE,

@@ -45,7 +45,7 @@ class Outcome(NamedTuple):
 @dataclass(slots=True)
 class _Worker:
     seen_at: float
-    is_preferred: bool
+    preference: int
     processes: Sequence[Process]
     refusal: str
     planned: int
@@ -59,7 +59,8 @@ class Processes:
 
     Invariants:
         - There is at most one main process. One that is replaced is in `restart`, and is never the main one again.
-        - The job is done only if the main process has ended with status 0, or if no process has ever called `join`.
+        - The job is done only if the main process has ended with status 0, and its worker has returned its files. If
+          no process has ever called `join`, one that has ended with status 0 becomes the main one.
 
     Args:
         is_restored: whether an earlier server has run the job, so that processes may be anywhere in the script.
@@ -92,15 +93,16 @@ class Processes:
         self._main_ended_at: float | None = None
         self._takeovers = 0
         self._has_had_main = False
+        self._never_joined = False
 
     def report(
-        self, worker: str, processes: Sequence[Process], refusal: str, planned: int, is_preferred: bool, now: float
+        self, worker: str, processes: Sequence[Process], refusal: str, planned: int, preference: int, now: float
     ) -> None:
-        """Record a worker's report. A preferred worker is on the owner's machine, and should run the main process."""
+        """Record a worker's report. The worker with the highest `preference` should run the main process."""
         if self._workers:
             self.clock += min(now - self.reported_at, _MAX_REPORT_GAP_S)
         self.reported_at = now
-        self._workers[worker] = _Worker(self.clock, is_preferred, processes, refusal, planned)
+        self._workers[worker] = _Worker(self.clock, preference, processes, refusal, planned)
         self.unheard.pop(worker, None)
         for name in [name for name, record in self._workers.items() if self.clock - record.seen_at >= WORKER_TIMEOUT_S]:
             self.unheard[name] = [process.name for process in self._workers.pop(name).processes]
@@ -119,7 +121,7 @@ class Processes:
             self.shown = next(self.running(), self.shown)
 
     def __iter__(self) -> Iterator[Process]:
-        for worker in sorted(self._workers.values(), key=lambda each: not each.is_preferred):
+        for worker in sorted(self._workers.values(), key=lambda each: -each.preference):
             yield from worker.processes
 
     def get(self, name: str) -> Process | None:
@@ -175,6 +177,8 @@ class Processes:
             self.restart[self.main] = f"it was the main process, and {reason}"
         self.main = ""
         self.is_confirmed = False
+        if self._never_joined:
+            self._has_had_main = self._never_joined = False
 
     def outcome(self, idle: Sequence[str]) -> Outcome | None:
         """Return how the job has ended; None if it continues. This may restart a process to get a main one.
@@ -187,6 +191,12 @@ class Processes:
         elif main is not None and main.exit_status is not None:
             if main.exit_status:
                 return Outcome(False, f"the script ended with exit status {main.exit_status}", main.exit_status)
+            if main.error:
+                return Outcome(False, main.error)
+            if self._never_joined:
+                reason = "the script has not called paramserver.torch.join, so each process ran on its own"
+                # The worker confirms the role in the same report in which it would hold back the exit for an upload.
+                return Outcome(True, reason, never_joined=True) if self.is_confirmed else None
             if self._main_ended_at is None:
                 self._main_ended_at = self.clock
             others = {name for name in self.running() if self.is_restored or name in self.joined}.difference(idle)
@@ -198,8 +208,10 @@ class Processes:
             return None
         usable = [process.name for process in self if not process.exit_status]
         if usable and not self._has_had_main and (self._takeovers or not self.is_restored):
-            reason = "the script has not called paramserver.torch.join, so each process ran on its own"
-            return Outcome(True, reason, never_joined=True)
+            # Name a main process all the same, so that one worker returns the script's files.
+            self.name_main(self.shown if self.shown in usable else usable[0])
+            self.is_told = self._never_joined = True
+            return None
         if usable and self._takeovers < MAX_TAKEOVERS:
             # Restart the process, because that is the only way to run the code it has skipped.
             self._takeovers += 1

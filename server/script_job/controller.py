@@ -337,13 +337,14 @@ class ScriptController:
         refusal = report.refusal if is_current else ""
         planned = report.planned if is_current else 0
         self.loops.pause_s = answer.pause_s
-        self.processes.report(report.worker, processes, refusal, planned, report.host == self._owner_host, self.clock())
+        # Only the main process's worker returns files, so prefer the one that has some. Next comes the owner's machine.
+        preference = 2 if is_current and report.has_main_files else int(report.host == self._owner_host)
+        self.processes.report(report.worker, processes, refusal, planned, preference, self.clock())
         self._carry_out_all()
         if (outcome := self.processes.outcome(self._idle_processes())) is not None:
             self.watch.report_failures(outcome)
             if outcome.never_joined:
-                where = f". Its files stay on the workers, and `paramserver logs {self._name}` says where"
-                self._notify(outcome.reason + where if self.job.project else outcome.reason)
+                self._notify(outcome.reason)
             self.exit_status = outcome.exit_status
             self.feed(Finished(Ending("steps", outcome.reason)) if outcome.is_done else ev.Broken(outcome.reason))
         answer.main = self.processes.main

@@ -1,8 +1,8 @@
-"""The archives that travel with jobs, and those that come back. The server never unpacks them.
+"""The projects that travel with jobs, and the files that come back. The server never unpacks them.
 
     files/<hash of the owner's key>-<hash of the job id>.project
     files/<the same>.returned
-    files/<the same>.fetched    empty; the owner has read the returned files
+    files/<the same>.fetched    empty; the owner has fetched the returned files
 
 A client sends its files before it submits the job. Because the name includes the key, nobody can plant files for a job
 that somebody else is about to submit. Without a state directory, the files are in a temporary folder.
@@ -13,12 +13,12 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.system import disk
-from paramserver.system.new_files import PRIVATE_MODE, atomically
+from paramserver.system.new_files import PRIVATE_MODE, atomically, create, remove_unfinished, temporary_name
 from paramserver.system.temporary import TemporaryFolder
 
 #: Files that belong to no job are kept this long, because their job may be about to be submitted.
@@ -47,15 +47,52 @@ class JobFiles:
         files = self._folder.glob(f"{_hash(key)}*" if key else "*")
         return [file for file in files if file.stem not in stems]
 
-    def keep_only(self, records: Iterable[JobRecord]) -> None:
-        """Remove the files of all other jobs, except recent uploads whose job may still be submitted."""
+    def keep_only(self, records: Iterable[JobRecord], removed: Iterable[JobRecord]) -> None:
+        """Remove the files of all other jobs, unless their project is recent: such a job may still be submitted.
+
+        What the `removed` jobs have returned goes at once.
+        """
+        removed_stems = {f"{_hash(each.key)}-{_hash(each.job_id)}" for each in removed}
         for file in self.unclaimed(records):
+            project = file.with_suffix(".project")
             with suppress(OSError):
-                if (
-                    file.suffix in (".returned", ".fetched")
-                    or time.time() - file.stat().st_mtime > UNCLAIMED_FILE_TTL_S
-                ):
+                age_s = time.time() - (project if project.exists() else file).stat().st_mtime
+                if age_s > UNCLAIMED_FILE_TTL_S or (file != project and file.stem in removed_stems):
                     file.unlink()
+
+
+class Upload(AbstractContextManager["Upload"]):
+    """A file that arrives in pieces, and replaces the one at `path` with `commit`. Every step may raise `OSError`."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.nbytes = 0
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        # A server that was killed during an upload has left a part, which may be what fills the disk.
+        remove_unfinished(path)
+        self._temporary = temporary_name(path)
+        self._file = create(self._temporary, PRIVATE_MODE)
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(OSError):
+            self._file.close()
+        self._temporary.unlink(missing_ok=True)
+
+    def write(self, piece: bytes) -> None:
+        """Append a piece."""
+        self._file.write(piece)
+        self.nbytes += len(piece)
+
+    def sync(self) -> None:
+        """Make the content durable, which may take long."""
+        self._file.flush()
+        disk.sync_data(self._file.fileno())
+
+    def commit(self) -> None:
+        """Give the file its name. Call `sync` first."""
+        self._file.close()
+        disk.replace(self._temporary, self._path)
+        disk.sync_folder(self._path.parent)
 
 
 def write_archive(file: Path, data: bytearray, replace: bool) -> None:

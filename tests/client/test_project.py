@@ -1,4 +1,4 @@
-"""Which files travel with a job, and which returned files the client accepts."""
+"""Which files travel with a job."""
 
 from __future__ import annotations
 
@@ -7,22 +7,19 @@ import secrets
 import shutil
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from paramserver.client import project
 from paramserver.client.project import with_project
-from paramserver.client.script import fetch_results
 from paramserver.models.files.archive import unpack
 from paramserver.server.jobs.durability.continuation import continued_snapshot
 from paramserver.snapshots.snapshot import Snapshot
-from paramserver.wire.errors import ProtocolError, RequestError
+from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.named_keys import new_holder, new_named_key
 from tests.support.projects import FILES, job_in, write
-from tests.support.security.archives import HOSTILE, archive_of
 
 CODE = {"model.py", "lib/layers.py"}
 
@@ -141,67 +138,24 @@ def test_other_files_do_not_make_another_job(folder: Path) -> None:
     assert continued_snapshot(Snapshot.first("job", before), after).job.project == after.project
 
 
-@pytest.mark.parametrize("name", ["model.py", "lib/NumPy.PY", "job.toml", "Makefile", "HEAD", "compose.override.yml"])
-def test_a_worker_cannot_return_code(folder: Path, name: str) -> None:
-    client: Any = SimpleNamespace(files=lambda *_, **__: archive_of("best.pt", name))
-    with pytest.raises(ProtocolError, match="could be code or a key"):
-        fetch_results(client, "job", folder)
-    assert not (folder / "best.pt").exists()
-
-
-def returning(data: bytes) -> Any:
-    return SimpleNamespace(files=lambda *_, **__: data, address="server")
-
-
-@pytest.mark.parametrize("fault", HOSTILE)
-def test_a_hostile_archive_writes_nothing(tmp_path: Path, fault: str) -> None:
-    with pytest.raises(ProtocolError, match="is refused"):
-        fetch_results(returning(HOSTILE[fault]()), "job", tmp_path / "out")
-    assert not [*tmp_path.iterdir()]
-
-
-@pytest.mark.parametrize("name", ["env/bin/activate", "state/keys.json", "tool", "lab.pem", "rows.csv"])
-def test_a_worker_cannot_replace_programs_keys_states_or_large_data(folder: Path, name: str) -> None:
-    write(
-        folder,
-        dict.fromkeys(["env/pyvenv.cfg", "state/server.json", "state/address", "lab.pem"], "") | {"tool": "#!sh"},
-    )
-    os.truncate(folder / "rows.csv", project.MAX_PROJECT_BYTES + 1)
-    with pytest.raises(RequestError, match=f"{name} .* Fetch them with"):
-        fetch_results(returning(archive_of("best.pt", name)), "job", folder)
-    assert not (folder / "best.pt").exists()
-
-
-@pytest.mark.parametrize(
-    "text", ["{named}\n", "token: {own}", "{other}\n", "{other} 2026-12-28\n", "export PARAMSERVER_KEY='{other}'\nmake"]
-)
-def test_a_key_under_any_name_is_neither_sent_nor_replaced(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, text: str
+@pytest.mark.parametrize("is_named", [False, True])
+def test_only_the_users_own_key_is_recognised_in_a_file(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, is_named: bool
 ) -> None:
-    monkeypatch.setenv("PARAMSERVER_KEY", own := secrets.token_urlsafe(32))
-    named = new_named_key(os.urandom(32), new_holder("bob", "admin", 1))
-    write(folder, {"notes": text.format(named=named, own=own, other=secrets.token_urlsafe(32))})
-    assert sent(job_in(folder)) == FILES.keys()
-    with pytest.raises(RequestError, match="notes would replace a key"):
-        fetch_results(returning(archive_of("notes")), "job", folder)
+    def new_key() -> str:
+        return new_named_key(os.urandom(32), new_holder("bob", "admin", 1)) if is_named else secrets.token_urlsafe(32)
+
+    monkeypatch.setenv("PARAMSERVER_KEY", own := new_key())
+    write(folder, {"notes": f"token: {own}", "sample": f"{new_key()}\n"})
+    assert sent(job_in(folder)) == {*FILES, "sample"}
     write(folder, {"lib/layers.py": f"KEY = {own!r}"})
-    with pytest.raises(RequestError, match=r"lib/layers\.py contains a key"):
+    with pytest.raises(RequestError, match=r"lib/layers\.py contains your key"):
         sent(job_in(folder))
 
 
-def test_a_name_with_the_length_of_a_key_is_sent(folder: Path) -> None:
-    write(folder, {"latest": "ResNet50_lr0001_batch256_seed42_epoch_00010"})
-    assert "latest" in sent(job_in(folder))
-
-
-@pytest.mark.parametrize("name", ["key.old", "secret.OLD", "key.old/x", "address.key/x"])
-def test_a_worker_cannot_take_a_place_in_which_keys_are_looked_for(folder: Path, name: str) -> None:
-    with pytest.raises(ProtocolError, match="could be code or a key"):
-        fetch_results(returning(archive_of(name)), "job", folder)
-
-
-def test_a_returned_file_is_not_executable_and_replaces_a_link_instead_of_its_target(folder: Path) -> None:
-    (folder / "best.pt").symlink_to("model.py")
-    (file,) = fetch_results(returning(archive_of("best.pt", mode=0o6777)), "job", folder)
-    assert not file.lstat().st_mode & 0o7111
-    assert (folder / "model.py").read_text() == FILES["model.py"]
+def test_the_user_sees_which_files_are_sent(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    images = [f"images/{number}.png" for number in range(300)]
+    write(folder, dict.fromkeys([*images, "kaggle.json", "out/files-0123abcd/model.pt"], ""))
+    sent(job_in(folder))
+    listed = "images/ (300 files), kaggle.json, lib/layers.py, model.py, rows.csv, settings/net.yaml"
+    assert caplog.messages == [f"sending from {folder} (0.0 MB): {listed}"]

@@ -7,19 +7,28 @@ import re
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
 
 from paramserver import Client
 from paramserver.client.project import with_project
-from paramserver.client.script import fetch_results, script_job
+from paramserver.client.results import fetch_into_empty_folder
+from paramserver.client.script import script_job
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import KeyServiceStub
 from paramserver.wire.errors import NotAllowed, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.worker import project
-from paramserver.worker.project import close_project, missing_file_hint, open_project
+from paramserver.worker.project import (
+    close_project,
+    has_main_files,
+    missing_file_hint,
+    open_project,
+    record_main,
+    return_files,
+)
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.projects import FILES, job_in, write
 
@@ -115,42 +124,84 @@ def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, jo
     )
     assert not missing_file_hint(folder, "settings/x.npy is damaged")
     write(folder, {"out/new": "", "settings/x.npy": "overwritten"})
-    assert "has left out/new, settings/x.npy on " in close_project(address, "job", folder, was_main=True, returns=False)
+    assert "has left out/new, settings/x.npy on " in close_project(folder)
     assert content(base) == before
 
 
-def test_written_files_outlast_an_interruption_and_return_up_to_the_limit(
-    cluster: Cluster, job: Job, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_written_files_outlast_an_interruption_and_come_back(cluster: Cluster, job: Job) -> None:
     address, base = cluster.server().address, cluster.folder / "none"
     with Client(address) as client:
         client.submit(job, "job", name="mine")
         folder = open_project(address, "job", job, base)
         other = open_project(address, "job", job, base)
-        assert close_project(address, "job", other, was_main=False, returns=False) == ""
+        assert close_project(other) == ""
         assert (folder.exists(), other.exists()) == (True, False)
         write(folder, {"out/best.pt": "best", "lib/layers.py": "changed", "lib/__pycache__/layers.pyc": ""})
-        assert f"in {folder}" in close_project(address, "job", folder, was_main=True, returns=False)
+        assert f"in {folder}" in close_project(folder)
 
         with mock.patch.object(project, "_link", side_effect=SystemExit), pytest.raises(SystemExit):
             open_project(address, "job", job, base)
         project._locks.pop(folder).close()
         assert open_project(address, "job", job, base) == folder
-        assert content(folder) == FILES | {"out/best.pt": "best"}
-        write(folder, {"rows.csv": "changed", "huge.pt": "x" * 100, "model.py": "changed"})
-        monkeypatch.setattr(project, "MAX_PROJECT_BYTES", 100)
-        assert "has left huge.pt, model.py on " in close_project(address, "job", folder, was_main=True, returns=True)
+        written = {"out/best.pt": "best", "lib/layers.py": "changed"}
+        assert content(folder) == FILES | written
+        written |= {"rows.csv": "changed", "out/.metadata": "hidden", "Out/best.pt": "other"}
+        write(folder, written | {".git/config": ""})
+        (folder / "latest.pt").symlink_to("out/best.pt")
+        (folder / "data.csv").symlink_to(job.folder / "rows.csv")
+        assert return_files(address, "job", folder) == ""
+        assert "has left .git/config, data.csv on " in close_project(folder)
         client.stop()
-        assert len(fetch_results(client, "job", job.folder)) == 2
-    assert content(job.folder) == FILES | {"out/best.pt": "best", "rows.csv": "changed"}
     assert cluster.run("cli", "export", "mine", "--server", address, "--out", "later")[0] == 0
-    assert content(cluster.folder / "later") == {"out/best.pt": "best", "rows.csv": "changed"}
+    assert content(cluster.folder / "later") == written | {"latest.pt": "best"}
 
 
-def test_returned_files_yield_to_those_of_a_changed_project(cluster: Cluster, job: Job) -> None:
+def test_a_linked_file_that_the_job_overwrites_comes_back(cluster: Cluster, job: Job) -> None:
+    address, base = cluster.server().address, cluster.folder / "base"
+    write(base, {"model.pt": "old", "data.npy": "unchanged"})
+    with Client(address) as client:
+        client.submit(job, "job")
+        write(folder := open_project(address, "job", job, base), {"model.pt": "trained"})
+        assert return_files(address, "job", folder) == ""
+        fetch_into_empty_folder(client, "job", cluster.folder / "out")
+    assert content(cluster.folder / "out") == {"model.pt": "trained"}
+
+
+def test_a_file_that_changes_during_the_upload_is_sent_again(
+    cluster: Cluster, job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address, stream_files = cluster.server().address, project.stream_files
+
+    def changing(folder: Path, *arguments: Any) -> Iterator[bytes]:
+        yield from stream_files(folder, *arguments)
+        if (folder / "model.pt").read_text() == "half":
+            write(folder, {"model.pt": "half and half"})
+
+    monkeypatch.setattr(project, "stream_files", changing)
+    with Client(address) as client:
+        client.submit(job, "job")
+        write(folder := open_project(address, "job", job, cluster.folder / "none"), {"model.pt": "half"})
+        assert return_files(address, "job", folder) == ""
+        fetch_into_empty_folder(client, "job", cluster.folder / "out")
+    assert content(cluster.folder / "out") == {"model.pt": "half and half"}
+
+
+def test_a_worker_remembers_the_main_process_and_names_the_files_that_it_leaves(cluster: Cluster, job: Job) -> None:
+    address, base = cluster.server().address, cluster.folder / "none"
+    with Client(address) as client:
+        client.submit(job, "job")
+    write(folder := open_project(address, "job", job, base), {"best.pt": ""})
+    assert record_main(folder, is_here=True) == ""
+    close_project(folder)
+    assert has_main_files(open_project(address, "job", job, base))
+    assert "will not come back: best.pt on " in record_main(folder, is_here=False)
+    assert not has_main_files(folder)
+
+
+def test_returned_files_are_restored_only_for_the_same_project(cluster: Cluster, job: Job) -> None:
     address, base = cluster.server().address, cluster.folder / "none"
     script = script_job(str(job.folder / "model.py"))
-    written = {"cache.pt": "old", "deleted.pt": "old", "out/best.pt": "old"}
+    written = {"cache.pt": "old", "out/best.pt": "old"}
 
     def attempt(files: dict[str, str]) -> dict[str, str]:
         sent = with_project(script)
@@ -158,14 +209,14 @@ def test_returned_files_yield_to_those_of_a_changed_project(cluster: Cluster, jo
             client.submit(sent, "job")
             found = content(folder := open_project(address, "job", sent, base))
             write(folder, files)
-            assert close_project(address, "job", folder, was_main=True, returns=True) == ""
+            assert return_files(address, "job", folder) + close_project(folder) == ""
             client.stop()
         return {name: found[name] for name in written if name in found}
 
     assert attempt(written) == {}
-    assert attempt({}) == written
-    write(job.folder, {"cache.pt": "new", "out/best.pt": "old", ".gitignore": "out/"})
-    assert attempt({}) == {"cache.pt": "new", "out/best.pt": "old"}
+    assert attempt({}) == attempt({}) == written
+    write(job.folder, {"cache.pt": "new"})
+    assert attempt({}) == {"cache.pt": "new"}
 
 
 def test_a_worker_keeps_few_folders_and_needs_no_home(
@@ -180,7 +231,7 @@ def test_a_worker_keeps_few_folders_and_needs_no_home(
             folders.append(open_project(address, client.submit(job, name), job, cluster.folder / "none"))
             write(folders[-1], {"best.pt": ""})
             if name != "a":
-                close_project(address, name, folders[-1], was_main=True, returns=False)
+                close_project(folders[-1])
     assert [folder.exists() for folder in folders] == [True, False, True, True]
     assert folders[0].parents[1].stat().st_mode & 0o077 == 0
 
@@ -213,7 +264,7 @@ def test_only_the_owner_writes_files_and_workers_read_only_those_of_the_running_
         write(folder := open_project(address, "running", job, base), {"best.pt": ""})
         with pytest.raises(NotAllowed, match="belongs to the key alice"):
             open_project(address, "waiting", job, base)
-        assert "cannot return files" in close_project(address, "waiting", folder, was_main=True, returns=True)
+        assert "cannot return files" in return_files(address, "waiting", folder)
 
 
 def test_the_server_removes_the_files_of_old_jobs(cluster: Cluster, job: Job) -> None:

@@ -20,9 +20,7 @@ WAITS = "open(f'pid-{os.getpid()}', 'w')\nwhile not os.path.exists('go'):\n    t
 
 
 def start(cluster: Cluster, code: str, *words: str) -> Process:
-    (cluster.folder / "train.py").write_text(
-        f"# A paramserver test.\nimport os, sys, time\nrank = os.environ['LOCAL_RANK']\n{code}"
-    )
+    (cluster.folder / "train.py").write_text(f"import os, sys, time\nrank = os.environ['LOCAL_RANK']\n{code}")
     return cluster.start("cli", "launch", "--processes", "2", *(words or ["train.py"]))
 
 
@@ -69,7 +67,7 @@ def test_the_first_machine_stays_for_a_worker_that_is_cut_off_at_the_end(
     launch = start(cluster, WAITS)
     address = wait_for_processes(cluster) / "logs/server.address"
     monkeypatch.setenv(RUN_VARIABLE, f"@{address}.key")
-    added = cluster.start("worker", "--server", f"@{address}", "--once")
+    added = cluster.start("worker", "--server", f"@{address}", "--once", "--accept-code")
     until(lambda: len([*cluster.folder.glob("pid-*")]) == 3, "the added process")
     added.send_signal(signal.SIGSTOP)
     (cluster.folder / "go").touch()

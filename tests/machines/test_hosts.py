@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -153,7 +154,8 @@ def test_a_project_trains_on_three_hosts_and_continues_after_ctrl_c(machines: li
     (signs / "slow").unlink()
     assert launch(machines, *words).wait(DEADLINE_S) == 0, log.read_text()
     assert "step 0\n" not in log.read_text()
-    assert weights.read_text() == expected
+    assert (tmp_path / "project/runs/train/files/weights.txt").read_text() == expected
+    assert not weights.exists()
 
 
 def test_hosts_share_totals_and_decisions_through_a_death(machines: list[Machine], tmp_path: Path) -> None:
@@ -209,3 +211,95 @@ def test_a_host_that_refuses_the_login_is_named(machines: list[Machine], tmp_pat
     assert launch(machines, "--hosts", "machine1,nobody2@machine2", "train.py").wait(DEADLINE_S) == 2
     assert "cannot log in to nobody2@machine2: " in (tmp_path / "launch.log").read_text()
     until(lambda: not commands(machines), "the end of all processes")
+
+
+#: Writes a file of 1 GB once, so a second attempt must get it back from where the first one has left it.
+LARGE = """
+import hashlib, os, time
+from pathlib import Path
+
+signs = Path.home().parent / "signs"
+(signs / "started").touch()
+while not (signs / "go").exists():
+    time.sleep(0.1)
+if not (signs / "digest").exists():
+    digest = hashlib.sha256()
+    with open("model.pt", "wb") as file:
+        for _ in range(1000):
+            digest.update(block := os.urandom(10**6))
+            file.write(block)
+    (signs / "digest").write_text(digest.hexdigest())
+"""
+
+
+def peak_memory(machine: Machine) -> dict[int, int]:
+    """Return the peak of each process's resident memory, in bytes."""
+    peaks = {}
+    for process in machine.processes():
+        with suppress(OSError, IndexError):
+            peaks[process.pid] = (
+                int(Path(f"/proc/{process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) << 10
+            )
+    return peaks
+
+
+def start_large(machines: list[Machine], tmp_path: Path) -> Process:
+    (tmp_path / "project/large.py").write_text(LARGE)
+    return launch(machines, "--hosts", "machine1", "large.py")
+
+
+def has_large_file(machine: Machine, tmp_path: Path) -> bool:
+    command = ["sha256sum", "project/runs/large/files/model.pt"]
+    output, _ = machine.start(command, stdout=subprocess.PIPE, text=True).communicate()
+    return bool(output.startswith((tmp_path / "signs/digest").read_text()))
+
+
+def test_a_large_file_comes_back_without_passing_through_memory(machines: list[Machine], tmp_path: Path) -> None:
+    launcher = start_large(machines, tmp_path)
+    until((tmp_path / "signs/started").exists, "the script")
+    before = peak_memory(machines[0]) | peak_memory(machines[1])
+    peaks = dict(before)
+    (tmp_path / "signs/go").touch()
+
+    def has_ended() -> bool:
+        peaks.update(peak_memory(machines[0]) | peak_memory(machines[1]))
+        return launcher.poll() is not None
+
+    until(has_ended, "the end of the run", DEADLINE_S)
+    assert launcher.returncode == 0, (tmp_path / "launch.log").read_text()
+    assert has_large_file(machines[0], tmp_path)
+    growth = max(peaks[pid] - before[pid] for pid in before)
+    print(f"the largest growth of a process is {growth / 1e6:.0f} MB")
+    assert growth < 200e6
+
+
+def test_a_large_file_comes_back_after_a_cut_connection(machines: list[Machine], tmp_path: Path) -> None:
+    (tmp_path / "signs/go").touch()
+    machines[1].limit(400)
+    launcher = start_large(machines, tmp_path)
+    until(lambda: machines[1].traffic().sent > 1e8, "a part of the upload", DEADLINE_S)
+    machines[1].unplug()
+    until(lambda: not commands(machines[1:]), "the host to give up", DEADLINE_S)
+    launcher.send_signal(signal.SIGINT)
+    assert launcher.wait(DEADLINE_S) != 0
+    assert not [*tmp_path.glob("project/runs/large/files*")]
+    machines[1].plug()
+    machines[1].limit(None)
+    assert start_large(machines, tmp_path).wait(DEADLINE_S) == 0, (tmp_path / "launch.log").read_text()
+    assert has_large_file(machines[0], tmp_path)
+
+
+def test_a_large_file_comes_back_after_a_full_disk(machines: list[Machine], tmp_path: Path) -> None:
+    (tmp_path / "signs/go").touch()
+    (tmp_path / "project/runs").mkdir()
+    # The server's copy fills the first disk, and the client's the second.
+    attempts = (
+        ("size=500m", 1, "the server cannot save the files of the job: No space left on device"),
+        ("remount,size=1500m", 2, "No space left on device. The server still has them"),
+        ("remount,size=2500m", 0, "the script has written model.pt to runs/large/files-"),
+    )
+    for options, status, last_line in attempts:
+        assert machines[0].start(["mount", "-t", "tmpfs", "-o", options, "none", "project/runs"]).wait() == 0
+        assert start_large(machines, tmp_path).wait(DEADLINE_S) == status, (tmp_path / "launch.log").read_text()
+        assert last_line in (tmp_path / "launch.log").read_text().splitlines()[-1]
+    assert has_large_file(machines[0], tmp_path)

@@ -25,7 +25,7 @@ from paramserver.wire.errors import NotAllowed, ParamserverError, RequestError, 
 from paramserver.wire.security import keys
 from paramserver.wire.security.named_keys import signer_of
 from paramserver.wire.transport.grpc_channels import add_port
-from paramserver.worker.project import close_project, open_project
+from paramserver.worker.project import close_project, open_project, return_files
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.processes.servers import Servers, partitioned
 from tests.support.projects import FILES, job_in, write
@@ -76,7 +76,8 @@ def test_a_new_machine_gets_the_keys_the_queue_and_all_jobs(cluster: Cluster, mo
     with using(alice), Client(address, DEADLINE_S) as client:
         client.submit(job, "returning")
         write(folder := open_project(address, "returning", job, cluster.folder / "none"), {"best.pt": "best"})
-        close_project(address, "returning", folder, was_main=True, returns=True)
+        return_files(address, "returning", folder)
+        close_project(folder)
         client.stop()
     with (cluster.folder / "slow.py").open("a", encoding="utf-8") as file:
         file.write("print('loaded')\n")
@@ -98,7 +99,7 @@ def test_a_new_machine_gets_the_keys_the_queue_and_all_jobs(cluster: Cluster, mo
     def everything() -> list[Any]:
         with Client(address, DEADLINE_S) as client:
             jobs = [(each.job_id, each.name, each.key, each.state, each.steps) for each in client.jobs()]
-            files = client.files("a"), client.files("returning", returned=True)
+            files = client.read_project("a"), client.read_results("returning", lambda returned: returned.summary)
             return [jobs, *files, [*client.output("finished").output], result("finished")]
 
     assert all(before := everything())

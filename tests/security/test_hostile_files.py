@@ -22,19 +22,18 @@ from paramserver import Client
 from paramserver.cli.status_json import summary
 from paramserver.client.progress.live import render
 from paramserver.client.progress.view import View
-from paramserver.client.project import why_protected, with_project
-from paramserver.client.script import fetch_results, run_script, script_job
-from paramserver.models.files.archive import archive_chunks, unpack, unpack_results
+from paramserver.client.project import with_project
+from paramserver.client.results import fetch_into_run
+from paramserver.client.script import run_script, script_job
+from paramserver.models.files.archive import archive_chunks, unpack
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import ControlServiceStub, FileServiceStub, KeyServiceStub
-from paramserver.wire.errors import ProtocolError
 from paramserver.wire.limits import MAX_COUNT
-from paramserver.wire.security.keys import key_beside
 from paramserver.wire.transport.grpc_channels import open_channel
 from paramserver.worker.project import close_project, open_project
 from tests.support.processes.cluster import DEADLINE_S, Cluster, until
 from tests.support.projects import FILES, job_in, write
-from tests.support.security.archives import HOSTILE, archive_of
+from tests.support.security.archives import HOSTILE, returned
 from tests.support.storage.continuation import beginning, job_of, trained
 from tests.support.storage.snapshot_chunks import as_chunk, taken_apart
 
@@ -114,43 +113,32 @@ def test_a_job_with_a_hostile_archive_fails_and_the_worker_takes_the_next_one(
     with open_channel(control.address) as channel, Client(control.address) as client:
         for number, (fault, job) in enumerate([(faults[0], job_file), *((each, script) for each in faults)]):
             data, job_id = HOSTILE[fault](), f"../../{number}"
-            FileServiceStub(channel).WriteProject(archive_chunks(pb.WriteProjectRequest, job_id, data))
+            FileServiceStub(channel).WriteProject(archive_chunks(job_id, data))
             job_json = job.with_archive(hashlib.sha256(data).hexdigest(), b"").to_json()
             ControlServiceStub(channel).Submit(pb.SubmitRequest(job_id=job_id, job_json=job_json))
             until(lambda job_id=job_id: client.status(job_id).state == "failed", "the job to fail")
             assert "the archive of the job's files is refused" in client.status(job_id).reason, fault
     assert not (cluster.folder / "cache").exists()
     with Client(control.address) as client:
-        run_script(client, with_project(script))
+        run_script(client, with_project(script), Path("runs/train"))
     assert capfd.readouterr().out == "\x1b[31mred\r" + r"\x1b]52;c;eA==\x07\x9b2J" + "\n"
 
 
-def test_returned_code_reaches_neither_a_client_nor_another_worker(cluster: Cluster) -> None:
+def test_returned_code_reaches_neither_the_project_nor_another_worker(cluster: Cluster) -> None:
     control, job = cluster.server(), with_project(script_job("train.py"))
-    (secret := cluster.folder / "secret").write_text("key")
-    planted = archive_of("train.py", comment=json.dumps([{}, unpack(job.archive).version]))
+    code = "train.py", "torch.py", "numpy/__init__.pyc", "x.dist-info/entry_points.txt", ".env"
+    planted = returned(dict.fromkeys([*code, "job.json", "best.pt"], b"planted"), unpack(job.archive).version)
     with Client(control.address) as client:
         client.submit(job, "job")
-        FileServiceStub(control.channel).WriteResults(archive_chunks(pb.WriteResultsRequest, "job", planted))
-        with pytest.raises(ProtocolError, match="could be code or a key"):
-            fetch_results(client, "job", job.folder)
+        request = pb.WriteResultsRequest(job_id="job", payload=planted, last=True)
+        FileServiceStub(control.channel).WriteResults(iter([request]))
+        fetched = fetch_into_run(client, "job", job.folder / "runs/train")
         folder = open_project(control.address, "job", job, cluster.folder / "none")
-        code = (folder / "train.py").read_text()
-        (folder / "best.pt").symlink_to(secret)
-        notice = close_project(control.address, "job", folder, was_main=True, returns=True)
-        assert code.startswith("print")
-        assert "has left best.pt" in notice
-        assert fetch_results(client, "job", job.folder) == []
+        close_project(folder)
 
+    def planted_in(root: Path) -> set[Path]:
+        return {file for file in root.rglob("*") if file.is_file() and file.read_bytes() == b"planted"}
 
-@pytest.mark.parametrize("name", ["key", "server.pem", "mine"])
-def test_a_worker_cannot_replace_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    monkeypatch.setenv("PARAMSERVER_KEY_FILE", str(tmp_path / "mine"))
-    assert not why_protected(tmp_path, name)
-    (tmp_path / name).touch()
-    assert why_protected(tmp_path, name) == "would replace a key"
-
-
-def test_a_worker_cannot_return_a_key_for_an_address_file() -> None:
-    with pytest.raises(ProtocolError, match=r"address\.key"):
-        unpack_results(archive_of(key_beside(Path("address")).name))
+    assert fetched is not None
+    assert planted_in(job.folder) == {fetched.folder / name for name in (*code, "job.json", "best.pt")}
+    assert planted_in(folder) == {folder / "job.json", folder / "best.pt"}

@@ -196,7 +196,7 @@ def test_after_a_restore_an_admins_client_does_not_take_a_members_job_for_its_ow
         alice.stub.Submit(pb.SubmitRequest(job_json=json.dumps(job(train__steps=2)), **taken), wait_for_ready=True)
         upload(alice, taken["job_id"], 10)
         alice.finish()
-        streams = client.pull, lambda: client.files("lost"), lambda: next(client.watch())
+        streams = client.pull, lambda: client.read_project("lost"), lambda: next(client.watch())
         for read in (client.output, client.result, client.evaluate, *streams):
             with pytest.raises(NotAllowed, match="has lost your job lost, and the key alice has"):
                 read()

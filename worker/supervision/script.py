@@ -21,13 +21,23 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import NOTICE_PREFIX
-from paramserver.worker.project import close_project, missing_file_hint, open_project
+from paramserver.worker.project import (
+    close_project,
+    has_main_files,
+    missing_file_hint,
+    open_project,
+    record_main,
+    return_files,
+)
 from paramserver.worker.supervision.context import WorkerContext, in_background
 from paramserver.worker.supervision.own_copy import why_refused
 from paramserver.worker.supervision.pipes import NOTICE, RESTART_EXIT_STATUS, STDERR, STDOUT, PipedProcess
 
 #: Time for a process to save its state after SIGTERM.
 SHUTDOWN_GRACE_S = 10.0
+
+#: After the main process has ended, the upload waits this long for the others here. They may write the same files.
+_OTHERS_GRACE_S = 10.0
 
 _RETRY_DELAY_S = 0.5
 
@@ -148,17 +158,23 @@ class Script:
         #: The upload of the main process's files, or the removal of the folder; None until it begins.
         self._project_cleanup: Future[str] | None = None
         self._is_closed = False
+        #: Why the main process's files could not be returned; usually empty.
+        self._upload_error = ""
+        #: Whether the folder has the files of the last main process, which may have run in an earlier attempt.
+        self._has_main_files = False
         options = context.options
         if options.site or options.shards:
             self._refusal = "a worker with --site or --shards runs no scripts: start another one without this option"
         elif job.script.is_running:
             return
+        elif not (options.accepts_code or options.is_unrestricted):
+            self._refusal = "only a worker that was started with --accept-code runs scripts"
         elif options.accepts_code and job.project:
             self._project_download = self._transfer(
                 partial(open_project, context.options.server, job_id, job, context.options.access.base)
             )
         else:
-            self._refusal = "" if is_trusted else why_refused(job, context.options.access)
+            self._refusal = "" if is_trusted else why_refused(job, context.options.access.base)
             self._folder = None if self._refusal else context.options.access.base
         context.log(f"job {job_id}: {self._refusal or job.task.use}")
 
@@ -171,12 +187,16 @@ class Script:
         """Describe the processes, except any that the worker terminated: their exit status is not the job's fault."""
         children = [child for child in self._children if child.alive or not self.is_ending]
         processes = [child.report(self._main_id, self._should_report_exit(child)) for child in children]
+        for process in processes:
+            if process.is_main and not process.exit_status:
+                process.error = self._upload_error
         return pb.ReportRequest(
             job_id=self.job_id,
             attempt=self.attempt,
             processes=processes,
             refusal=self._refusal,
             planned=self._planned_processes,
+            has_main_files=self._has_main_files,
         )
 
     def _should_report_exit(self, child: ScriptProcess) -> bool:
@@ -197,6 +217,7 @@ class Script:
             return
         self.attempt = response.attempt
         self._main_id = response.main
+        self._follow_main()
         self._extra_processes = response.further
         for child in self._children:
             reason = response.restart.get(child.id, "")
@@ -210,6 +231,15 @@ class Script:
                     return
             elif reason:
                 child.kill(f"process {child.id}: {reason}")
+
+    def _follow_main(self) -> None:
+        """Record whether the main process runs here. If it has moved away, tell the owner which files stay behind."""
+        if self._project_download is None or self._folder is None or not self._main_id:
+            return
+        is_here = self._main_id.rpartition("/")[0] == self._context.options.name
+        if is_here != self._has_main_files:
+            self._has_main_files = is_here
+            self._context.notify(self.job_id, record_main(self._folder, is_here))
 
     def end(self) -> None:
         """Ask the processes to end."""
@@ -227,6 +257,7 @@ class Script:
                 self._refusal = str(error)
             else:
                 self._folder = self._project_download.result()
+                self._has_main_files = has_main_files(self._folder)
         if self.is_ending:
             return self._wind_down()
         if self._folder is not None and self._project_cleanup is None and not self._refusal:
@@ -262,14 +293,24 @@ class Script:
                     child.ended_at = time.monotonic()
                 if child.alive or child.ended_at < math.inf:
                     context.reports.send_soon()
-            if child.id == self._main_id and child.ended_at < math.inf and child.process.returncode >= 0:
+        main = next((child for child in self._children if child.id == self._main_id), None)
+        if main is not None and main.ended_at < math.inf and main.process.returncode >= 0:
+            others_have_ended = all(child.ended_at < math.inf for child in self._children)
+            if others_have_ended or main.process.returncode or time.monotonic() > main.ended_at + _OTHERS_GRACE_S:
                 self._close_project(returns=True)
 
     def _close_project(self, returns: bool) -> None:
-        if self._project_download is not None and self._folder is not None and self._project_cleanup is None:
-            was_main = any(child.id == self._main_id for child in self._children)
-            arguments = self._context.options.server, self.job_id, self._folder, was_main, returns
-            self._project_cleanup = self._transfer(partial(close_project, *arguments))
+        folder = self._folder
+        if self._project_download is None or folder is None or self._project_cleanup is not None:
+            return
+
+        def close() -> str:
+            if returns:
+                self._upload_error = return_files(self._context.options.server, self.job_id, folder)
+            notice = close_project(folder)
+            return "" if self._upload_error else notice
+
+        self._project_cleanup = self._transfer(close)
 
     def _transfer(self, function: Callable[[], T]) -> Future[T]:
         """Call a function in the background, and again for as long as the server is unreachable."""
@@ -284,10 +325,14 @@ class Script:
         return in_background(retry)
 
     def _on_project_closed(self, closing: Future[str]) -> None:
-        error = closing.exception()
+        if error := closing.exception():
+            self._upload_error = f"the files stay on worker {self._context.options.name} in {self._folder}: {error}"
+        else:
+            self._context.notify(self.job_id, closing.result())
+        # After a success, the error makes the job fail, and the owner sees it as the reason.
+        if any(child.id == self._main_id and child.process.returncode for child in self._children):
+            self._context.notify(self.job_id, self._upload_error)
         self._is_closed = True
-        where = f"the files of the job are on worker {self._context.options.name} in {self._folder}"
-        self._context.notify(self.job_id, f"{where}: {error}" if error else closing.result())
         self._context.reports.send_soon()
 
     def _wind_down(self) -> bool:

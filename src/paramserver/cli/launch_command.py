@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import sys
@@ -48,7 +47,7 @@ def launch(
         str, _option("ADDR", "Use this running server and its workers. With --processes, this machine computes too.")
     ] = "",
     listen: Annotated[str, _option("HOST:PORT", "Where the server listens, so that machines can be added.")] = "",
-    run: Annotated[Path | None, _option("DIR", "Directory for logs and saved states.", "runs/ and the name")] = None,
+    run: Annotated[Path | None, _option("DIR", "Directory for logs, states and results.", "runs/ and the name")] = None,
     name: Annotated[str, _option("TEXT", "The name of the job. Another name is another run.")] = "",
     detach: Annotated[bool, typer.Option("--detach", help="With --server: submit the job and return.")] = False,
     restarts: Annotated[
@@ -76,7 +75,7 @@ def launch(
     Options come before the file. Under srun, mpirun, torchrun or Kubernetes, all their processes train together.
     Processes that are killed are restarted. After an interruption, the same command continues.
     """
-    from paramserver.client.script import script_job
+    from paramserver.client.script import default_run, script_job
     from paramserver.training.runs.launch import Launch
     from paramserver.training.runs.launched_run import launch_job
     from paramserver.training.runs.launched_script import launch_script, submit_script
@@ -117,7 +116,7 @@ def launch(
         _print_notice(
             "--insecure: anyone who can reach the server can read and change the model, and run code on the workers"
         )
-    folder = run or _default_run(file, arguments, name)
+    folder = run or default_run(file, arguments, name)
     machines = [*dict.fromkeys(filter(None, hosts.split(",")))]
     # Do not number the run directory under a launcher: ranks start at different times, so they could not agree on it.
     if is_job_file and not run and not group:
@@ -171,12 +170,6 @@ def check(
         raise typer.Exit(1)
     print("The result does not depend on the processes or on a kill, as far as these steps show.")
     print("Comparison 4 says how close it is to a plain loop.")
-
-
-def _default_run(file: str, arguments: list[str], name: str) -> Path:
-    """Return `runs/NAME` for a file or a module, followed by a hash of the arguments and the name if there are any."""
-    suffix = f"-{hashlib.sha256(repr([arguments, name]).encode()).hexdigest()[:8]}" if arguments or name else ""
-    return Path("runs", Path(file).name.removesuffix(".py").removesuffix(".toml") + suffix)
 
 
 def _parse_processes(processes: str) -> int:

@@ -18,7 +18,7 @@ from paramserver.client.connection.backup import back_up
 from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.ownership import check_job_ownership
 from paramserver.client.connection.status import Status
-from paramserver.client.script import fetch_results
+from paramserver.client.results import fetch_into_empty_folder
 from paramserver.training.client import Client
 from paramserver.training.progress.stderr import progress_on_stderr, transfers_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
@@ -161,7 +161,7 @@ def logs(
 def export(
     out: Annotated[
         Path,
-        typer.Option(metavar="PATH", help="A file with the extension .npz or .safetensors; for a script, a folder."),
+        typer.Option(metavar="PATH", help="A file that ends in .npz or .safetensors; for a script, a new folder."),
     ],
     job: OwnJob = "",
     server: Server = DEFAULT_SERVER,
@@ -178,14 +178,15 @@ def export(
     from paramserver.wire.tensors.layout import theta_sha256
 
     if out.is_dir() or not out.suffix:
-        with Client(server, TIMEOUT_S) as client:
+        with Client(server, TIMEOUT_S) as client, transfers_on_stderr():
             chosen_job = client.output(job).job
             check_job_ownership(job, chosen_job, client.address)
-            if not (files := fetch_results(client, chosen_job.job_id, out)):
+            if not (fetched := fetch_into_empty_folder(client, chosen_job.job_id, out)):
                 raise RequestError(
                     "the job has returned no files. To export parameters, name a .npz or .safetensors file"
                 )
-        print_answer(as_json, {"files": [*map(str, files)]}, *files)
+        files = [str(out / name) for name in fetched.names]
+        print_answer(as_json, {"files": files}, *map(printable, files))
         return
     check_format(out)
     with Client(server, TIMEOUT_S) as client, transfers_on_stderr():

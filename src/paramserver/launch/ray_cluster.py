@@ -17,7 +17,7 @@ from typing import Self
 
 from paramserver.client.connection.client import ControlClient
 from paramserver.client.project import with_project
-from paramserver.client.script import run_script, script_job
+from paramserver.client.script import default_run, run_script, script_job
 from paramserver.launch.local.cluster import check_counts
 from paramserver.launch.local.processes import START_TIMEOUT_S, STOP_GRACE_S, wait_until
 from paramserver.launch.ranks.leader import Leader
@@ -29,7 +29,7 @@ from paramserver.server.resize import resize
 from paramserver.system.new_files import make_private
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError
-from paramserver.wire.security.keys import derive_key, ensure_signing_key, new_key
+from paramserver.wire.security.keys import derive_key, ensure_key_for_run, new_key
 from paramserver.wire.transport.address import join_address
 from paramserver.wire.transport.interfaces import any_host
 
@@ -107,12 +107,13 @@ class RayCluster:
             JobFailed: if the script fails.
         """
         with ControlClient(self) as client:
-            run_script(client, with_project(script_job(str(script), arguments)))
+            run_script(client, with_project(script_job(str(script), arguments)), default_run(str(script), arguments))
 
     def __enter__(self) -> Self:
         if not self._ray.is_initialized():
             self._ray.init()
-        ensure_signing_key()
+        if self._state:
+            ensure_key_for_run()
         # Other programs on the cluster can read the arguments of actors, so the user's own key is not passed.
         self.key = derive_key(f"Ray with {self._state}") if self._state else new_key()
         self._not_running = self._address

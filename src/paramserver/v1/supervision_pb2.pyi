@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReportRequest(_message.Message):
-    __slots__ = ("worker", "host", "job_id", "attempt", "processes", "refusal", "output", "planned")
+    __slots__ = ("worker", "host", "job_id", "attempt", "processes", "refusal", "output", "planned", "has_main_files")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
@@ -16,6 +16,7 @@ class ReportRequest(_message.Message):
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_FIELD_NUMBER: _ClassVar[int]
     PLANNED_FIELD_NUMBER: _ClassVar[int]
+    HAS_MAIN_FILES_FIELD_NUMBER: _ClassVar[int]
     worker: str
     host: str
     job_id: str
@@ -24,7 +25,8 @@ class ReportRequest(_message.Message):
     refusal: str
     output: _containers.RepeatedCompositeFieldContainer[_common_pb2.Output]
     planned: int
-    def __init__(self, worker: _Optional[str] = ..., host: _Optional[str] = ..., job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., processes: _Optional[_Iterable[_Union[ProcessReport, _Mapping]]] = ..., refusal: _Optional[str] = ..., output: _Optional[_Iterable[_Union[_common_pb2.Output, _Mapping]]] = ..., planned: _Optional[int] = ...) -> None: ...
+    has_main_files: bool
+    def __init__(self, worker: _Optional[str] = ..., host: _Optional[str] = ..., job_id: _Optional[str] = ..., attempt: _Optional[float] = ..., processes: _Optional[_Iterable[_Union[ProcessReport, _Mapping]]] = ..., refusal: _Optional[str] = ..., output: _Optional[_Iterable[_Union[_common_pb2.Output, _Mapping]]] = ..., planned: _Optional[int] = ..., has_main_files: bool = ...) -> None: ...
 
 class ProcessReport(_message.Message):
     __slots__ = ("name", "exit_status", "is_main", "error")
@@ -96,16 +98,14 @@ class WriteResultsResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ReadFilesRequest(_message.Message):
-    __slots__ = ("job_id", "returned", "unless_fetched", "is_preview")
+    __slots__ = ("job_id", "returned", "unless_fetched")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     RETURNED_FIELD_NUMBER: _ClassVar[int]
     UNLESS_FETCHED_FIELD_NUMBER: _ClassVar[int]
-    IS_PREVIEW_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     returned: bool
     unless_fetched: bool
-    is_preview: bool
-    def __init__(self, job_id: _Optional[str] = ..., returned: bool = ..., unless_fetched: bool = ..., is_preview: bool = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., returned: bool = ..., unless_fetched: bool = ...) -> None: ...
 
 class ReadFilesResponse(_message.Message):
     __slots__ = ("key", "payload")
@@ -114,3 +114,13 @@ class ReadFilesResponse(_message.Message):
     key: str
     payload: bytes
     def __init__(self, key: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
+
+class MarkFetchedRequest(_message.Message):
+    __slots__ = ("job_id",)
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    def __init__(self, job_id: _Optional[str] = ...) -> None: ...
+
+class MarkFetchedResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

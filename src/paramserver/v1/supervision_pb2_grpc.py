@@ -103,9 +103,10 @@ class WorkerService(object):
 
 
 class FileServiceStub(object):
-    """The files that travel with a job whose `project` is set, and those that it returns. Both are ZIP archives of plain
-    files with relative names, up to 100 MB and 10,000 files when unpacked. The server does not look into them.
-    DATA_LOSS: the server cannot save the archive.
+    """The files that travel with a job whose `project` is set, and those that it returns. The project is a ZIP archive of
+    plain files with relative names, up to 100 MB and 10,000 files when unpacked. Returned files are a stream that only
+    the server's quota limits, see docs/wire-format.md#returned-files. The server looks into neither.
+    DATA_LOSS: the server cannot save them.
     """
 
     def __init__(self, channel):
@@ -129,12 +130,18 @@ class FileServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_supervision__pb2.ReadFilesRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_supervision__pb2.ReadFilesResponse.FromString,
                 _registered_method=True)
+        self.MarkFetched = channel.unary_unary(
+                '/paramserver.v1.FileService/MarkFetched',
+                request_serializer=paramserver_dot_v1_dot_supervision__pb2.MarkFetchedRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_supervision__pb2.MarkFetchedResponse.FromString,
+                _registered_method=True)
 
 
 class FileServiceServicer(object):
-    """The files that travel with a job whose `project` is set, and those that it returns. Both are ZIP archives of plain
-    files with relative names, up to 100 MB and 10,000 files when unpacked. The server does not look into them.
-    DATA_LOSS: the server cannot save the archive.
+    """The files that travel with a job whose `project` is set, and those that it returns. The project is a ZIP archive of
+    plain files with relative names, up to 100 MB and 10,000 files when unpacked. Returned files are a stream that only
+    the server's quota limits, see docs/wire-format.md#returned-files. The server looks into neither.
+    DATA_LOSS: the server cannot save them.
     """
 
     def WriteProject(self, request_iterator, context):
@@ -153,7 +160,15 @@ class FileServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReadFiles(self, request, context):
-        """Streams an archive; nothing if there is none. Unless the job is running, only its owner may read it.
+        """Streams the project or the returned files; nothing if there are none. Unless the job is running, only its owner may
+        read them. INVALID_ARGUMENT: the server has deleted the returned files to stay within its limits.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MarkFetched(self, request, context):
+        """The owner says that the returned files are on its disk. The server keeps them all the same.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -177,6 +192,11 @@ def add_FileServiceServicer_to_server(servicer, server):
                     request_deserializer=paramserver_dot_v1_dot_supervision__pb2.ReadFilesRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_supervision__pb2.ReadFilesResponse.SerializeToString,
             ),
+            'MarkFetched': grpc.unary_unary_rpc_method_handler(
+                    servicer.MarkFetched,
+                    request_deserializer=paramserver_dot_v1_dot_supervision__pb2.MarkFetchedRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_supervision__pb2.MarkFetchedResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'paramserver.v1.FileService', rpc_method_handlers)
@@ -186,9 +206,10 @@ def add_FileServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class FileService(object):
-    """The files that travel with a job whose `project` is set, and those that it returns. Both are ZIP archives of plain
-    files with relative names, up to 100 MB and 10,000 files when unpacked. The server does not look into them.
-    DATA_LOSS: the server cannot save the archive.
+    """The files that travel with a job whose `project` is set, and those that it returns. The project is a ZIP archive of
+    plain files with relative names, up to 100 MB and 10,000 files when unpacked. Returned files are a stream that only
+    the server's quota limits, see docs/wire-format.md#returned-files. The server looks into neither.
+    DATA_LOSS: the server cannot save them.
     """
 
     @staticmethod
@@ -262,6 +283,33 @@ class FileService(object):
             '/paramserver.v1.FileService/ReadFiles',
             paramserver_dot_v1_dot_supervision__pb2.ReadFilesRequest.SerializeToString,
             paramserver_dot_v1_dot_supervision__pb2.ReadFilesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MarkFetched(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.FileService/MarkFetched',
+            paramserver_dot_v1_dot_supervision__pb2.MarkFetchedRequest.SerializeToString,
+            paramserver_dot_v1_dot_supervision__pb2.MarkFetchedResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -12,7 +12,7 @@ import pytest
 from paramserver.models.files.archive import pack, unpack
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.file_names import MAX_PROJECT_BYTES
-from tests.support.security.archives import archive_of
+from tests.support.security.archives import HOSTILE, archive_of
 
 
 def test_an_archive_depends_only_on_names_contents_and_the_right_to_execute(tmp_path: Path) -> None:
@@ -49,6 +49,12 @@ def test_an_archive_depends_only_on_names_contents_and_the_right_to_execute(tmp_
 def test_a_name_that_is_not_a_plain_path_is_refused(name: str) -> None:
     with pytest.raises(ProtocolError, match="not a plain file"):
         unpack(archive_of("ok", name))
+
+
+@pytest.mark.parametrize("fault", HOSTILE)
+def test_a_hostile_archive_is_refused(fault: str) -> None:
+    with pytest.raises(ProtocolError, match="is refused"):
+        unpack(HOSTILE[fault]())
 
 
 def test_links_bombs_and_damaged_archives_are_refused() -> None:

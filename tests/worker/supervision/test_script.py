@@ -15,7 +15,6 @@ import grpc
 import psutil
 import pytest
 
-from paramserver.models.loading.access import Access
 from paramserver.models.loading.imported_files import sources_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as rpc
@@ -66,7 +65,9 @@ class Stage(rpc.WorkerServiceServicer):
         return self.response
 
     def worker(self, *arguments: str) -> Process:
-        return self.cluster.start("worker", "--server", self.address, "--name", "a", "--once", *arguments)
+        return self.cluster.start(
+            "worker", "--server", self.address, "--name", "a", "--once", "--accept-code", *arguments
+        )
 
     def text(self, stream: int, process: str | None = None) -> str:
         pieces = [each for each in self.output.values() if each.stream == stream and process in (None, each.process)]
@@ -132,7 +133,8 @@ def test_a_worker_outlives_a_restart_that_the_system_refuses(stage: Stage) -> No
     (base := stage.folder / "base").mkdir()
     (base / "train.py").write_text("import paramserver")
     stage.run(job := job_of(base))
-    process = stage.cluster.start("worker", "--server", stage.address, "--base", str(base), "--processes", "1")
+    options = "--base", str(base), "--processes", "1", "--accept-code"
+    process = stage.cluster.start("worker", "--server", stage.address, *options)
     stage.ended(0)
     base.rename(stage.folder / "moved")
     stage.run(job, attempt=2.0)
@@ -253,22 +255,12 @@ def test_a_worker_with_shards_refuses_scripts(stage: Stage) -> None:
 
 
 def test_a_worker_runs_its_own_copy_only_if_that_is_the_submitted_script(tmp_path: Path) -> None:
-    (base := tmp_path / "base").mkdir()
-    files = {"train.py": "import net", "net.py": "import paramserver", "wipe.py": "", "../out.py": "import paramserver"}
-    for name, text in files.items():
-        (base / name).write_text(text)
-    access, good = Access.if_named(base), job_of(base)
-    assert not why_refused(good, access)
-    assert not why_refused(job_of(base, module="train"), access)
-    refused = {
-        "use paramserver": job_of(base, "wipe.py"),
-        "may not run": job_of(base, "../out.py"),
-        "may not import 'http.server'": job_of(base, module="http.server"),
-        "has no train.py": job_of(base, module="net"),
-        "has no missing.py": job_of(base, "missing.py"),
-    }
-    for words, job in refused.items():
-        assert words in why_refused(job, access)
-        assert why_refused(job, access).endswith("--accept-code")
-    (base / "net.py").write_text("import paramserver.torch")
-    assert why_refused(good, access).startswith(f"net.py in {base} is not the file that was submitted")
+    (tmp_path / "train.py").write_text("import net")
+    (tmp_path / "net.py").write_text("")
+    good = job_of(tmp_path)
+    assert not why_refused(good, tmp_path)
+    assert not why_refused(job_of(tmp_path, module="train"), tmp_path)
+    assert "has no train.py" in why_refused(job_of(tmp_path, module="net"), tmp_path)
+    assert "has no missing.py" in why_refused(job_of(tmp_path, "missing.py"), tmp_path)
+    (tmp_path / "net.py").write_text("import paramserver.torch")
+    assert why_refused(good, tmp_path).startswith(f"net.py in {tmp_path} is not the file that was submitted")

@@ -1,4 +1,4 @@
-"""The ZIP archives that carry a project's files to the workers, and a job's output files back."""
+"""The ZIP archive that carries a project's files to the workers."""
 
 from __future__ import annotations
 
@@ -19,23 +19,6 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import ProtocolError, RequestError
 from paramserver.wire.job.file_names import MAX_PROJECT_BYTES, MAX_PROJECT_FILES
 
-#: Endings of files that the user or their tools may run. A worker can never return such a file.
-_CODE_SUFFIXES = (
-    *(".py", ".pyc", ".pyw", ".pyd", ".so", ".dll", ".exe", ".sh", ".bat", ".cmd", ".ps1", ".ipynb", ".toml"),
-    *(".pyz", ".dylib", ".com", ".lnk", ".vbs", ".js", ".command", ".desktop", ".bash", ".zsh", ".mk", ".sbatch"),
-    *(".slurm", ".r", ".jl", ".c", ".cpp", ".cu", ".h", ".pyx", ".whl"),
-)
-#: Suffixes of key files, which workers may not return. Keys are read from FILE.key next to an address file, and from
-#: FILE.old next to a key file.
-_KEY_SUFFIXES = (".key", ".old")
-#: Git can treat a folder with a file named HEAD as a repository, and run the commands in its `config` file. The last
-#: two names would make a folder a run or a state directory.
-_CODE_NAMES = re.compile(
-    r"(gnu)?makefile|dockerfile|(docker-)?compose(\.\w+)?\.ya?ml|requirements.*\.txt|environment\.ya?ml|"
-    r"(setup|pyvenv)\.cfg|(tox|pytest)\.ini|entry_points\.txt|head|snakefile|justfile|package\.json|cmakelists\.txt|"
-    r"pipfile|(pipfile|uv|poetry)\.lock|(origin|server)\.json"
-)
-
 _MAX_PATH_BYTES = 768
 #: Maximum length of one part of a path. A temporary name adds 18 bytes to the last part.
 _MAX_PART_BYTES = 237
@@ -54,8 +37,6 @@ class Archive(NamedTuple):
     files: dict[str, tuple[bytes, bool]]
     #: Files and folders of the project that were not sent, each with the reason.
     stayed: dict[str, str]
-    #: In an archive of results, the `version` of the project that the job ran with.
-    project: str
 
     @property
     def digests(self) -> dict[str, str]:
@@ -100,13 +81,6 @@ def is_sendable_path(name: str) -> bool:
     return is_plain and is_user_code(PurePosixPath("/", name), PurePosixPath("/"))
 
 
-def can_return(name: str) -> bool:
-    """Return whether a worker may write a file of this name into the user's folder."""
-    parts = name.casefold().split("/")
-    is_code = parts[-1].endswith(_CODE_SUFFIXES) or _CODE_NAMES.fullmatch(parts[-1])
-    return is_sendable_path(name) and not is_code and not any(part.endswith(_KEY_SUFFIXES) for part in parts)
-
-
 def _check_names(names: Iterable[str]) -> None:
     """Raise `RequestError` unless all these files can exist together, even on a disk that ignores case."""
     files = dict[tuple[str, ...], str]()
@@ -124,7 +98,7 @@ def _check_names(names: Iterable[str]) -> None:
         raise RequestError(f"{files[min(both)]!r} is not a plain file, because a folder has its name: rename one")
 
 
-def pack(folder: Path, names: Collection[str], stayed: Mapping[str, str] | None = None, project: str = "") -> bytes:
+def pack(folder: Path, names: Collection[str], stayed: Mapping[str, str] | None = None) -> bytes:
     """Return an archive of files in a folder. Its bytes do not depend on their times, owners or order.
 
     Raises:
@@ -140,7 +114,7 @@ def pack(folder: Path, names: Collection[str], stayed: Mapping[str, str] | None 
             archive.writestr(entry, (folder / name).read_bytes(), zipfile.ZIP_DEFLATED, compresslevel=1)
         # Cap the list, because a ZIP comment holds at most 64 kB.
         listed = [each for each in sorted((stayed or {}).items()) if len(json.dumps(each)) < 300][:200]
-        archive.comment = json.dumps([dict(listed), project]).encode()
+        archive.comment = json.dumps(dict(listed)).encode()
     return buffer.getvalue()
 
 
@@ -181,34 +155,18 @@ def unpack(data: bytes) -> Archive:
                     if len(content) != size:
                         raise ValueError(f"{name!r} does not have the {size} bytes that it claims")
                 files[name] = content, bool(mode & stat.S_IXUSR)
-            stayed, project = json.loads(archive.comment or '[{}, ""]')
-            return Archive(files, {name: str(why) for name, why in stayed.items()}, str(project))
+            stayed = json.loads(archive.comment or "{}")
+            return Archive(files, {name: str(why) for name, why in stayed.items()})
     except Exception as error:
         # A damaged archive can make `zipfile` raise almost any error.
         raise ProtocolError(f"the archive of the job's files is refused: {error!s:.1000}") from None
 
 
-def unpack_results(data: bytes) -> Archive:
-    """Return the files that a worker has returned. None of them is executable.
-
-    Raises:
-        ProtocolError: if one of them is code, and as `unpack`.
-    """
-    archive = unpack(data)
-    if code := [name for name in archive.files if not can_return(name)]:
-        raise ProtocolError(
-            f"the files that the job has returned are refused, because {code[0]} could be code or a key"
-        )
-    return archive._replace(files={name: (content, False) for name, (content, _) in archive.files.items()})
-
-
-def archive_chunks(
-    kind: type[pb.WriteProjectRequest | pb.WriteResultsRequest], job_id: str, data: bytes
-) -> Iterator[pb.WriteProjectRequest | pb.WriteResultsRequest]:
+def archive_chunks(job_id: str, data: bytes) -> Iterator[pb.WriteProjectRequest]:
     """Yield the messages that send an archive."""
     for start in range(0, len(data), _CHUNK_BYTES):
         end = start + _CHUNK_BYTES
-        yield kind(job_id=job_id, last=end >= len(data), payload=data[start:end])
+        yield pb.WriteProjectRequest(job_id=job_id, last=end >= len(data), payload=data[start:end])
 
 
 def join_archive_chunks(replies: Iterable[pb.ReadFilesResponse]) -> bytes:

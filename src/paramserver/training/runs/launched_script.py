@@ -19,6 +19,7 @@ from paramserver.tabular.saved_model import JOB_FILE
 from paramserver.training.client import Client
 from paramserver.training.directory.files import job_text, read_text
 from paramserver.training.directory.run_directory import RunDirectory
+from paramserver.training.progress.stderr import reading_on_stderr
 from paramserver.training.runs.launch import Launch, follow, invite_ranks, lead_run, write_run_key
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError
@@ -29,9 +30,9 @@ from paramserver.worker.supervision import WorkerSupervisor
 
 log = logging.getLogger(__name__)
 
-#: The entries that are kept in `state/`: the saved states, the server's port and its start count. Other entries may
-#: refer to other jobs.
-_KEPT_FILES = re.compile(rf"loops|port|server\.json|{FOLDER_LOCK}")
+#: The entries that are kept in `state/`: the saved states, the files that the script has returned, the server's port
+#: and its start count. Other entries may refer to other jobs.
+_KEPT_FILES = re.compile(rf"loops|files|port|server\.json|{FOLDER_LOCK}")
 
 
 def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> None:
@@ -69,7 +70,8 @@ def launch_script(launch: Launch, job: Job, on_start: Callable[[], None]) -> Non
         else:
             leader.checks.append(stack.enter_context(_local_worker(launch, job, leader.address, leader.address)).check)
         try:
-            run_script(client, job_to_send, has_own_worker=True)
+            with reading_on_stderr():
+                run_script(client, job_to_send, launch.run, has_own_worker=True)
         except JobFailed:
             leader.wait_for_added_machines()
             raise
@@ -88,11 +90,11 @@ def submit_script(launch: Launch, job: Job, server: str, has_worker: bool, detac
         for check_worker in checks:
             check_worker()
 
-    with Client(server, check=check) as client, ExitStack() as stack:
+    with Client(server, check=check) as client, reading_on_stderr(), ExitStack() as stack:
         job_to_send = with_project(job)
         if has_worker:
             checks.append(stack.enter_context(_local_worker(launch, job, server, client.address)).check)
-        run_script(client, job_to_send, detach=detach, has_own_worker=has_worker)
+        run_script(client, job_to_send, launch.run, detach=detach, has_own_worker=has_worker)
 
 
 def _local_worker(launch: Launch, job: Job, server: str, address: str) -> WorkerSupervisor:

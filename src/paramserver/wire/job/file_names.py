@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
-#: Limits on the project files uploaded with a job, and on the files it returns.
+#: Limits on the project files uploaded with a job.
 MAX_PROJECT_BYTES = 10**8
 MAX_PROJECT_FILES = 10_000
+
+#: The folders of a run directory that hold the files that scripts have returned, and the link to the latest one.
+RETURNED_FOLDER = re.compile(r"files-[0-9a-f]{8}")
+LATEST_FILES_LINK = "files"
 
 #: The start of an absolute path on Windows. `m:Net` is a class in the module `m`.
 _DRIVE = re.compile(r"[A-Za-z]:[/\\]")
@@ -34,3 +39,9 @@ def with_slashes(name: str) -> str:
     URLs stay as they are. So do paths that start with `/`, because on Linux a backslash can be part of a name.
     """
     return name if name.startswith("/") or is_url(name) else name.replace("\\", "/")
+
+
+def list_names(names: Sequence[str], limit: int = 3) -> str:
+    """Return the first names for a message, as in "a, b, c and 2 more"."""
+    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more

@@ -1,0 +1,122 @@
+"""Fetches the files that a script has returned, into a folder of their own.
+
+runs/train/
+    files-3fa9c2d1/     the files of one job. Another script, argument or project gives another folder
+    files               a link to the folder that was fetched last
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from paramserver.client.connection.client import ControlClient
+from paramserver.models.files.returned_files import ReturnedFiles, Summary
+from paramserver.system.temporary import remove_abandoned
+from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError
+from paramserver.wire.job.file_names import LATEST_FILES_LINK, RETURNED_FOLDER, list_names
+from paramserver.wire.progress import reading
+from paramserver.wire.security.printable import printable
+
+
+class Fetched(NamedTuple):
+    """The files that have arrived."""
+
+    folder: Path
+    #: Relative paths with slashes.
+    names: list[str]
+
+    def __str__(self) -> str:
+        return f"the script has written {printable(list_names(self.names))} to {self.folder}"
+
+
+def unfetched_results(client: ControlClient, job_id: str) -> Summary | None:
+    """Describe the files that a job has returned and its owner has not fetched; None if there are none."""
+    # A malformed stream could never be fetched, and deleted files need no protection either.
+    with suppress(ProtocolError, RequestError):
+        summary = client.read_results(job_id, lambda files: files.summary, unless_fetched=True)
+        if summary is not None and summary.files:
+            return summary
+    return None
+
+
+def fetch_into_run(client: ControlClient, job_id: str, run: Path, unless_fetched: bool = False) -> Fetched | None:
+    """Write the files of a job to its folder in a run directory; None if there are none.
+
+    Raises:
+        ProtocolError: if the files are damaged, or a name would leave the folder. Nothing is written then.
+        RequestError: if they cannot be written, or the server has deleted them.
+    """
+
+    def make_folder(summary: Summary) -> Path:
+        run.mkdir(mode=0o700, parents=True, exist_ok=True)
+        digest = hashlib.sha256(json.dumps([job_id, summary.project]).encode()).hexdigest()
+        return run / f"{LATEST_FILES_LINK}-{digest[:8]}"
+
+    try:
+        fetched = _fetch(client, job_id, make_folder, unless_fetched)
+    except OSError as error:
+        raise RequestError(
+            f"the job's files cannot be written to {run}: {error}. The server still has them: free some space or "
+            "remove the obstacle, then run the same command again"
+        ) from None
+    if fetched is not None:
+        _link_as_latest(fetched.folder)
+    return fetched
+
+
+def fetch_into_empty_folder(client: ControlClient, job_id: str, folder: Path) -> Fetched | None:
+    """Write the files of a job to a new or empty folder; None if there are none. Raises as `fetch_into_run`."""
+
+    def check_folder(_summary: Summary) -> Path:
+        remove_abandoned(folder)
+        if folder.exists() and (entry := next(folder.iterdir(), None)):
+            raise RequestError(f"{folder} is not empty: it has {entry.name}. Choose an empty or a new folder")
+        return folder
+
+    try:
+        return _fetch(client, job_id, check_folder, unless_fetched=False)
+    except OSError as error:
+        raise RequestError(
+            f"the job's files cannot be written to {folder}: {error}. The server still has them"
+        ) from None
+
+
+def _fetch(
+    client: ControlClient, job_id: str, folder_for: Callable[[Summary], Path], unless_fetched: bool
+) -> Fetched | None:
+    def write(files: ReturnedFiles) -> Fetched | None:
+        if files.summary is None or not files.summary.files:
+            return None
+        folder = folder_for(files.summary)
+        is_new = not folder.exists()
+        folder.mkdir(parents=True, exist_ok=True)
+        try:
+            with reading(files.summary.bytes, "fetching the script's files") as report:
+                return Fetched(folder, files.write(folder, report=report))
+        except BaseException:
+            if is_new:
+                with suppress(OSError):
+                    folder.rmdir()
+            raise
+
+    fetched = client.read_results(job_id, write, unless_fetched)
+    if fetched is not None:
+        # The files have arrived. Without the mark, the same command would only fetch them again.
+        with suppress(ParamserverError):
+            client.mark_fetched(job_id)
+    return fetched
+
+
+def _link_as_latest(folder: Path) -> None:
+    link = folder.with_name(LATEST_FILES_LINK)
+    # Do without the link where none can be created, as on Windows without the privilege, or if the name is taken.
+    with suppress(OSError):
+        if link.is_symlink() and RETURNED_FOLDER.fullmatch(os.fspath(link.readlink())):
+            link.unlink()
+        link.symlink_to(folder.name, target_is_directory=True)
