@@ -178,7 +178,7 @@ def test_only_one_folder_has_platform_specific_code() -> None:
 def test_only_objects_of_the_users_own_program_are_unpickled() -> None:
     for path in MODULES.values():
         # `calls.py` reads only what its own parent or child has written to their socket pair.
-        if path.name not in ("session_objects.py", "custom_code.py", "calls.py"):
+        if path.name not in ("session_objects.py", "object_names.py", "calls.py"):
             modules = {module.split(".")[0] for module in imports(path)}
             assert not modules & {"pickle", "cloudpickle", "dill", "marshal", "shelve"}, path
             assert not re.search(r"allow_pickle\s*=\s*True", path.read_text(encoding="utf-8")), path

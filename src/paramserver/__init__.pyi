@@ -1,5 +1,6 @@
 # The public names. Editors and type checkers read this file, and so does `__init__.py`.
 
+from paramserver.api.load import load as load
 from paramserver.api.train import train as train
 from paramserver.client.connection.updates import Update as Update
 from paramserver.client.connection.updates import Validation as Validation
@@ -26,7 +27,6 @@ from paramserver.pull_push.read import read as read
 from paramserver.training.client import Client as Client
 from paramserver.training.results.result import Result as Result
 from paramserver.training.results.trained_model import TrainedModel as TrainedModel
-from paramserver.training.results.trained_model import load as load
 from paramserver.wire.errors import DataError as DataError
 from paramserver.wire.errors import JobError as JobError
 from paramserver.wire.errors import JobFailed as JobFailed

@@ -358,15 +358,10 @@ def test_a_named_key_cannot_act_as_a_server(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_a_user_with_only_a_named_key_can_sign_and_run_local_servers(cluster: Cluster) -> None:
+def test_a_user_with_only_a_named_key_can_run_local_servers(cluster: Cluster) -> None:
     (control,) = start_servers(cluster, 1)
-    alice, bob = add(control, "alice", "worker"), add(control, "bob", "worker")
-    with using(alice):
-        signature = keys.sign("model")
-        assert keys.is_signed("model", signature)
+    with using(add(control, "alice", "worker")):
         with LocalCluster(workers=1) as local, Client(local.address, DEADLINE_S) as client:
             assert client.status().state == "idle"
         (cluster.folder / "empty.py").touch()
         assert cluster.run("cli", "launch", "--processes", "1", "empty.py")[0] == 0, cluster.logs()
-    with using(bob):
-        assert not keys.is_signed("model", signature)

@@ -29,9 +29,13 @@ Base = Annotated[
     Path | None,
     typer.Option(
         metavar="DIR",
-        help="For a job of a server: directory that its relative paths start from. Required if it uses your own model.",
-        show_default="the working directory",
+        help="The folder of your project. Permits the code of your own model there, and a job's test data start there.",
+        show_default="run no code",
     ),
+]
+Trust = Annotated[
+    bool,
+    typer.Option("--trust", help="Run whatever code the model names or holds. Only if you trust its author."),
 ]
 
 
@@ -53,12 +57,13 @@ def predict(
         str | None, typer.Option(metavar="ADDR", help="Get the model from this server.", show_default=False)
     ] = None,
     base: Base = None,
+    trust: Trust = False,
 ) -> None:
     """Predict the label of new rows with a trained model."""
-    from paramserver.training.results.trained_model import load
+    from paramserver.api.load import load
 
     with transfers_on_stderr():
-        model = load(run, server=server, base=base)
+        model = load(run, server=server, base=base, trust=trust)
     blocks = model.predict_blocks(data, probabilities)
     # Most mistakes show in the first block, so predict it before anything is written.
     blocks = chain([next(blocks)], blocks)
@@ -103,18 +108,21 @@ def evaluate(
         ),
     ] = None,
     base: Base = None,
+    trust: Trust = False,
     as_json: AsJson = False,
 ) -> None:
     """Score a trained model on data with labels.
 
     Without DATA, score a job of a server on its test data; by default the current job.
     """
-    from paramserver.training.results.trained_model import load
+    from paramserver.api.load import load
 
     if data is not None and run is not None:
         with transfers_on_stderr():
-            model = load(run, server=server, base=base)
+            model = load(run, server=server, base=base, trust=trust)
         metrics = model.evaluate(data)
+    elif trust:
+        raise RequestError("--trust needs DATA, because a job's test data could be any file: name them, or use --base")
     elif run is None or server:
         with open_job_client(run or "", server or DEFAULT_SERVER) as client:
             metrics = client.evaluate(base)

@@ -99,6 +99,17 @@ class FrameworkModel(ABC):
         """Return what `evaluate` returns. For each table, `params` has only the rows of `prepared.keys`."""
         raise NotImplementedError
 
+    def description(self) -> dict[str, Any]:
+        """Return, as plain data, what a saved model needs besides the user's code and the parameters."""
+        return {}
+
+    def restore(self, theta: dict[str, NDArray[Any]]) -> None:  # noqa: B027
+        """Take over the saved values that are not trained.
+
+        Raises:
+            ModelError: if the saved parameters do not fit this model.
+        """
+
     def whole_theta(self, theta: dict[str, NDArray[Any]], steps: int) -> dict[str, NDArray[Any]]:  # noqa: ARG002
         """Return the parameters after these steps, together with those that were not trained."""
         return theta

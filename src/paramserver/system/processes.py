@@ -20,8 +20,7 @@ from paramserver.system import parent_death
 if sys.platform == "win32":
     from paramserver.system.windows import children
 
-#: Environment variable of the processes of a run: the run's key, or `@FILE`. They use it for all connections, and the
-#: user's key only for signatures.
+#: Environment variable of the processes of a run: the run's key, or `@FILE`. They use it for all connections.
 RUN_VARIABLE = "PARAMSERVER_RUN_KEY"
 
 #: How long a Python process may take to start. On Windows, a virus scanner reads each library when it is first loaded.

@@ -21,9 +21,10 @@ from paramserver.torch.model.arguments import (
 from paramserver.torch.model.embeddings.weights import has_meta_weights
 from paramserver.torch.model.examples import examples_of
 from paramserver.torch.model.module import TorchModule
+from paramserver.torch.model.saved import adapt_module
 from paramserver.torch.model.state import set_state
+from paramserver.training.results.loading import Permission, load_trained
 from paramserver.training.results.result import Result
-from paramserver.training.results.trained_model import load as load_trained
 from paramserver.training.settings.framework_names import with_canonical_names
 from paramserver.training.settings.given_shards import refuse_shards
 from paramserver.training.settings.private_calls import PrivateCall, check_separate, remember
@@ -114,12 +115,19 @@ def _is_of_torch_optim(value: Any) -> bool:
 
 
 def load(
-    run: str | Path | Result | None = None, *, server: Server | None = None, base: str | Path | None = None
+    run: str | Path | Result | None = None,
+    model: Any = None,
+    *,
+    server: Server | None = None,
+    base: str | Path | None = None,
+    trust: bool = False,
 ) -> torch.nn.Module:
     """Return a trained module in evaluation mode, with all its layers.
 
     An embedding that was created on the meta device reads its rows from the trained model as it needs them. Its weight
     is not among the module's parameters.
+
+    Unless `run` is a result, you must permit the module's code with `model`, `base` or `trust`.
 
     Example:
         >>> from tempfile import TemporaryDirectory
@@ -130,21 +138,24 @@ def load(
         >>> model = torch.nn.Linear(1, 1)
         >>> with TemporaryDirectory() as run:
         ...     result = ps.train(model, (X, 2 * X + 1), loss=torch.nn.MSELoss(), epochs=1, run=run)
-        ...     loaded = load(run)
+        ...     loaded = load(run, torch.nn.Linear(1, 1))
         >>> torch.equal(loaded.weight, model.weight)
         True
 
     Args:
         run: a result or a run directory. With `server`, the name or id of a job; by default the current job.
+        model: the module or its class. A copy gets the saved parameters.
         server: the address of a server whose job names a `Model`. The module gets the parameters
             with the best validation score so far, or the current ones if there was no validation yet.
-        base: with `server`, the folder with the file that the job names. No code runs unless you pass it.
+        base: the folder of the project, if the job names a file in it.
+        trust: run whatever code the run names or has pickled, see `paramserver.load`.
 
     Raises:
         RequestError: if there is no trained model, or it is not a PyTorch module.
         NotReady: if the server has no parameters yet.
     """
-    trained = run.model if isinstance(run, Result) else load_trained(run or "", server=server, base=base)
+    permission = Permission(model, base, trust)
+    trained = run.model if isinstance(run, Result) else load_trained(run or "", server, permission, adapt_module)
     if trained is None or not isinstance(trained.model, TorchModule):
         description = "no trained model" if trained is None else f"a {type(trained.model).__name__}"
         raise RequestError(f"the run has {description}, and not a module of PyTorch")

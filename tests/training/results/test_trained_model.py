@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -134,56 +132,6 @@ def test_training_starts_from_a_saved_model(result: ps.Result, table: pd.DataFra
         ps.train("mlp", "more.csv", start="saved", steps=1, **SETTINGS)
 
 
-CUSTOM_MODEL = """
-import sys
-import numpy as np
-import paramserver as ps
-from helper import half
-
-class Line:
-    def init(self, rng, batch):
-        return {"w": np.zeros(batch.x.shape[1], batch.x.dtype)}
-    def loss_and_grad(self, params, batch):
-        error = self.predict(params, batch) - batch.y
-        return half(np.mean(error**2)), {"w": batch.x.T @ error / batch.n}
-    def predict(self, params, batch):
-        return batch.x @ params["w"]
-
-if __name__ == "__main__":
-    x = np.random.default_rng(0).normal(size=(50, 2))
-    result = ps.train(Line(), (x, x @ [1.0, 2.0]), steps=300, workers=0, run="run")
-    result.save("line")
-    assert np.allclose(ps.load("line").predict(x), result.predict(x))
-"""
-
-
-@pytest.mark.long
-def test_a_custom_model_is_loaded_only_with_the_key_that_saved_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # A new machine has no key. The first saved model makes one.
-    monkeypatch.delenv(KEY_VARIABLE)
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    (tmp_path / "own.py").write_text(CUSTOM_MODEL)
-    (tmp_path / "helper.py").write_text("def half(value):\n    return value / 2\n")
-    subprocess.run([sys.executable, "own.py"], cwd=tmp_path, check=True)
-    # Neither the saved model nor the run needs the script or its modules.
-    (tmp_path / "own.py").rename(tmp_path / "helper.py")
-    monkeypatch.chdir(tmp_path)
-    for folder in ("line", "run"):
-        assert ps.load(folder).predict(np.eye(2)) == pytest.approx([1, 2], abs=0.01)
-    monkeypatch.setenv(KEY_VARIABLE, new_key())
-    with pytest.raises(ps.RequestError, match="not saved with your key"):
-        ps.load("line")
-
-    class Line:
-        def init(self, *_: Any) -> Any: ...
-        def predict(self, params: Any, batch: Any) -> Any:
-            return batch.x @ params["w"]
-
-    assert ps.load("line", model=Line).predict(np.eye(2)) == pytest.approx([1, 2], abs=0.01)
-
-
 class Constant:
     def init(self, *_: Any) -> Any:
         return {"w": np.zeros(1, np.float32)}
@@ -210,55 +158,7 @@ def test_a_class_that_is_given_to_load_gets_the_options_of_the_training(tmp_path
     result = ps.train(Scaled, "builtin:linear", options={"factor": 3.0}, steps=1, workers=0)
     result.save(tmp_path / "saved")
     x = np.zeros((1, 1))
-    found = [ps.load(tmp_path / "saved", model=model).predict(x)[0] for model in (None, Scaled, Scaled(2.0))]
-    assert found == [3, 3, 2]
-
-
-@pytest.mark.long
-def test_no_field_of_a_signed_model_can_be_changed(tmp_path: Path) -> None:
-    folder = tmp_path / "saved"
-    ps.train(Constant, "builtin:linear", steps=2, workers=0).save(folder)
-    ps.load(folder)
-    job, origin = ((folder / name).read_text() for name in ("job.json", "origin.json"))
-    fields = json.loads(origin)
-    # Moving a line break from the end of one field to the start of the next must change the signature.
-    changes = [(job + "\n", fields), *((job, fields | {name: "x"}) for name in ("job_id", "base"))]
-    for changed, others in (*changes, (job, fields | {"workers": 1}), (job.replace(".pickle:", ".pickle :"), fields)):
-        (folder / "job.json").write_text(changed)
-        (folder / "origin.json").write_text(json.dumps(others))
-        with pytest.raises(ps.RequestError, match="not saved with your key"):
-            ps.load(folder)
-
-
-@pytest.mark.long
-def test_the_job_that_was_checked_is_the_one_that_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = tmp_path / "saved"
-    ps.train(Constant, "builtin:linear", steps=2, workers=0).save(folder)
-    own = (folder / "job.json").read_text()
-    read = Path.read_text
-
-    def changing(path: Path, *arguments: Any, **options: Any) -> str:
-        text = read(path, *arguments, **options)
-        if path.name == "job.json":
-            # The next reader finds the signed job again.
-            path.write_text(own)
-        return text
-
-    false = json.loads(own) | {"task": {"use": "os:system", "options": {"command": f"touch {tmp_path}/ran"}}}
-    (folder / "job.json").write_text(json.dumps(false))
-    monkeypatch.setattr(Path, "read_text", changing)
-    assert type(ps.load(folder).model).__name__ == "Constant"
-    assert not (tmp_path / "ran").exists()
-
-
-def test_an_in_process_run_is_loaded_with_its_custom_model(tmp_path: Path) -> None:
-    (tmp_path / "own.py").write_text(CUSTOM_MODEL)
-    (tmp_path / "helper.py").write_text("def half(value):\n    return value / 2\n")
-    np.savez(tmp_path / "rows.npz", x=np.eye(2), y=np.array([1.0, 2.0]))
-    result = ps.train("own.py:Line", "rows.npz", workers=0, steps=20, shards=1, base=tmp_path, run=tmp_path / "run")
-    assert (ps.load(tmp_path / "run").predict(np.eye(2)) == result.predict(np.eye(2))).all()
-    again = ps.train("own.py:Line", "rows.npz", workers=0, steps=20, shards=1, base=tmp_path, run=tmp_path / "run")
-    assert again.theta_sha256 == result.theta_sha256
+    assert [ps.load(tmp_path / "saved", model=model).predict(x)[0] for model in (Scaled, Scaled(2.0))] == [3, 2]
 
 
 def test_rows_with_missing_values_are_dropped_from_scores_as_in_training(table: pd.DataFrame) -> None:
@@ -332,30 +232,29 @@ def test_unnamed_coefficients_are_numbered_by_column() -> None:
     ],
 )
 def test_a_saved_model_does_not_contain_the_password_of_a_url(tmp_path: Path, url: str, saved: str) -> None:
-    # A model with its own code loads only if the signature matches the saved job.
     model = ps.train(Constant(), "builtin:linear", steps=1, workers=0).model
     assert model is not None
     model.job = model.job.model_copy(update={"data": model.job.data.model_copy(update={"source": url, "test": url})})
     model.save(tmp_path / "model")
-    assert "cret" not in (tmp_path / "model/job.json").read_text()
-    assert ps.load(tmp_path / "model").job.data.source == saved
+    assert not [file for file in tmp_path.glob("model/*.json") if "cret" in file.read_text()]
+    assert ps.load(tmp_path / "model", Constant).job.data.source == saved
 
 
-@pytest.mark.parametrize("kind", ["environment", "key", "password", "token"])
-def test_a_saved_model_omits_the_environment_and_warns_of_other_secrets(
+@pytest.mark.parametrize("kind", ["environment", "key", "other"])
+def test_a_saved_model_omits_the_environment_and_warns_of_the_users_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     monkeypatch.setenv(KEY_VARIABLE, key := new_key())
     model = ps.train(Constant(), "builtin:linear", steps=1, workers=0).model
     assert model is not None
-    values = {"environment": os.environ, "key": key, "password": "s3://id:pw@b/a", "token": "abfs://b/a?sig=abcd"}
+    values = {"environment": os.environ, "key": key, "other": new_key()}
     vars(model.model)["setting"] = values[kind]
     model.save(tmp_path / "model")
     (file,) = tmp_path.glob("model/*.pickle")
     assert (key.encode() in file.read_bytes()) == (kind == "key")
-    assert ("do not pass on" in caplog.text) == (kind != "environment")
-    assert kind == "environment" or sys.platform == "win32" or not file.parent.stat().st_mode & 0o077
-    assert vars(ps.load(tmp_path / "model").model)["setting"] == values[kind]
+    assert ("do not pass on" in caplog.text) == (kind == "key")
+    assert kind != "key" or sys.platform == "win32" or not file.parent.stat().st_mode & 0o077
+    assert vars(ps.load(tmp_path / "model", trust=True).model)["setting"] == values[kind]
 
 
 def test_a_printed_prediction_with_a_comma_is_one_cell(

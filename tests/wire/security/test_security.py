@@ -67,8 +67,8 @@ def test_a_local_run_needs_no_saved_key(
     (home / "config").write_text("a file where the folder should be")
     monkeypatch.setenv(security.RUN_VARIABLE, security.new_key())
     security.ensure_server_key()
-    security.ensure_signing_key()
-    assert security.is_signed("mine", security.sign("mine"))
+    security.ensure_key_for_run()
+    assert security.derive_key("run") == security.derive_key("run") != ""
     assert "a new key cannot be saved" in caplog.text
     monkeypatch.delenv(security.KEY_VARIABLE)
 
@@ -133,9 +133,9 @@ def test_a_key_file_that_is_open_to_others_is_refused_but_not_a_mounted_secret(
             security.own_key()
 
 
-def test_an_old_key_is_kept_for_a_week_and_its_signatures_stay_valid(home: Path) -> None:
+def test_an_old_key_is_kept_for_a_week(home: Path) -> None:
     assert security.change_key() is None
-    first, signature = security.own_key(), security.sign("mine")
+    first = security.own_key()
     until = security.change_key()
     assert until is not None
     assert timedelta(days=6.9) < until - datetime.now(UTC) <= timedelta(days=7)
@@ -144,25 +144,21 @@ def test_an_old_key_is_kept_for_a_week_and_its_signatures_stay_valid(home: Path)
     old = home / "config/paramserver/key.old"
     assert stat.S_IMODE(old.stat().st_mode) == 0o600
     assert len(old.read_text().splitlines()) == 2
-    assert security.is_signed("mine", signature)
-    assert not security.is_signed("theirs", signature)
-    old.unlink()
-    assert not security.is_signed("mine", signature)
+    assert first in security.accepted_keys()
+    old.write_text(old.read_text().replace(f" {until.year}-", " 2001-"))
+    assert first not in security.accepted_keys()
 
 
 @pytest.mark.usefixtures("home")
-def test_the_processes_of_a_run_accept_only_its_key_and_sign_with_the_key_of_the_user(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_processes_of_a_run_accept_only_its_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     security.ensure_key()
-    users, signature = security.own_certificate(), security.sign("mine")
+    users = security.own_certificate()
     monkeypatch.setenv(security.RUN_VARIABLE, security.new_key())
     runs = security.own_certificate()
     assert users is not None
     assert runs is not None
     assert _meet(tmp_path, runs, runs)
     assert not _meet(tmp_path, users, runs)
-    assert security.is_signed("mine", signature)
 
 
 OLD, NEW, THIRD = (security._decode(security.new_key(), "") for _ in range(3))

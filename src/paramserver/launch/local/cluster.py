@@ -14,7 +14,7 @@ from paramserver.models.loading.user_code import check_may_start
 from paramserver.system.supervisor import MAX_RESTARTS, LocalProcess, Supervisor
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, RequestError, did_you_mean
-from paramserver.wire.security.keys import ensure_signing_key, key_beside, new_key, write_key
+from paramserver.wire.security.keys import key_beside, new_key, write_key
 from paramserver.wire.tensors.partitions import Place
 from paramserver.worker.options import TRANSPORTS, WorkerOptions
 
@@ -110,7 +110,6 @@ class LocalCluster:
         self.address = ""
 
     def __enter__(self) -> Self:
-        ensure_signing_key()
         try:
             self._start()
         except BaseException:

@@ -58,7 +58,7 @@ class Access:
     folders: tuple[Path, ...] = ()
     #: Objects of the calling program, by their names in the job.
     objects: Mapping[str, Any] = field(default_factory=dict)
-    #: What the messages call this process: a worker or a server.
+    #: What the messages call this process: a worker, a server or a command.
     process: str = "worker"
     #: Whether data may be read from every folder and drive.
     reads_any_file: bool = False
@@ -67,7 +67,7 @@ class Access:
 
     @classmethod
     def unrestricted(cls, base: Path = Path(), objects: Mapping[str, Any] | None = None) -> Self:
-        """Return the access for a job that the user has named, or that is signed with their key."""
+        """Return the access for a job that the user has named, or a model that they trust."""
         return cls(base, Trust.ALL, objects=objects or {})
 
     @classmethod

@@ -44,7 +44,7 @@ def with_versions(job: Job, access: Access) -> Job:
     names = [job.data.file_of(key) for key in _DATA_FILE_KEYS]
     versions: dict[str, str] = {}
     for name in (job.task.use, *custom_methods(job).values(), *names):
-        versions |= {key: source.digest for key, source in _sources(name, access).items()}
+        versions |= code_versions(name, access)
     # With `data.sites`, each site has different data, so the data gets no version.
     if not job.data.sites:
         for name in names:
@@ -53,6 +53,11 @@ def with_versions(job: Job, access: Access) -> Job:
             if version := data_version(name, access):
                 versions[name] = version
     return job.model_copy(update={"versions": versions})
+
+
+def code_versions(name: str, access: Access) -> dict[str, str]:
+    """Return the digests of the user's files behind `module:Name` or `file.py:Name`; none for other names."""
+    return {key: source.digest for key, source in _sources(name, access).items()}
 
 
 def check_code(job: Job, name: str, access: Access) -> None:

@@ -13,14 +13,14 @@ import io
 import mmap
 import os
 import pickle
+import re
 import sys
-from collections import namedtuple
 from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, BinaryIO
 from weakref import WeakSet
 
 import cloudpickle
@@ -28,7 +28,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.loading.import_path import (
-    add_folder,
     add_writer_path,
     added_folders,
     is_installed,
@@ -46,9 +45,12 @@ SUFFIX = ".pickle"
 #: The prefix of all names of objects.
 PREFIX = "session:"
 
+#: The first line of every file. Pickled bytecode can crash any other version of Python.
+_PYTHON_LINE = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}\n".encode()
+
 #: Arrays of at least this size are stored outside the pickle, so that processes can share their memory.
 _LARGE_ARRAY_BYTES = 1 << 16
-#: The first bytes of a file with separately stored arrays. The length of the pickle follows.
+#: The next bytes of a file with separately stored arrays. The length of the pickle follows.
 _ARRAYS_MAGIC = b"\x93ARRAYS\0"
 _HEADER_BYTES = len(_ARRAYS_MAGIC) + 8
 _ALIGNMENT = 64
@@ -82,6 +84,7 @@ def write(folder: Path, title: str, value: Any, with_user_modules: bool = False)
     code, arrays = pickled(value, with_user_modules)
     path = folder / f"{title}-{_digest(code)}{SUFFIX}"
     with path.open("wb") as file:
+        file.write(_PYTHON_LINE)
         if arrays:
             file.write(_ARRAYS_MAGIC + len(code).to_bytes(8, "little"))
         file.write(code)
@@ -202,14 +205,30 @@ def _user_modules() -> list[ModuleType]:
     ]
 
 
+def why_incompatible(source: Path) -> str:
+    """Return why this Python cannot read a file of `write`; empty if it can. May raise `OSError`."""
+    with source.open("rb") as opened:
+        return _python_mismatch(opened)
+
+
+def _python_mismatch(opened: BinaryIO) -> str:
+    line = opened.readline(32)
+    if line == _PYTHON_LINE:
+        return ""
+    writer = line.decode().strip() if re.fullmatch(rb"[a-z]+ \d+\.\d+\n", line) else "an unknown Python"
+    return f"its code was pickled by {writer}, and this is {_PYTHON_LINE.decode().strip()}"
+
+
 def read(source: Path) -> Any:
     """Return the object in a file, with the modules of the program that wrote it.
 
     Raises:
-        ValueError: if the content does not match the hash in the name.
+        ValueError: if another version of Python wrote it, or its content does not match the hash in the name.
     """
     # Read only once, because the file could be changed between the check and the use.
     with source.open("rb") as opened:
+        if reason := _python_mismatch(opened):
+            raise ValueError(reason)
         start = opened.read(_HEADER_BYTES)
         has_arrays = start.startswith(_ARRAYS_MAGIC)
         code = opened.read(int.from_bytes(start[-8:], "little")) if has_arrays else start + opened.read()
@@ -263,9 +282,6 @@ def _unpickle(file: io.BytesIO, arrays: list[memoryview], folders: list[Path]) -
 
     class Unpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
-            if (module, name) == (add_folder.__module__, "ImportPath"):
-                # Models that earlier versions have saved contain this tuple. Nothing reads it.
-                return namedtuple("ImportPath", "before after")
             claim(module)
             loaded = super().find_class(module, name)
             if module.startswith("cloudpickle") and name == "_make_function":

@@ -26,10 +26,11 @@ from paramserver.torch.model.embeddings.stand_in import check_not_loaded
 from paramserver.torch.model.embeddings.weights import check_meta_tensors, copy_without_rows, sparse_weights
 from paramserver.torch.model.examples import TorchExamples, examples_of, inputs_of
 from paramserver.torch.model.layers import default_device, evaluation_note, parts_in_evaluation, without_compiler
+from paramserver.torch.model.loss_names import describe_loss
 from paramserver.torch.model.objective import Objective, as_numpy, output_tensor
 from paramserver.torch.model.placement import OnDevice, is_like, running_statistics, theta_tensors
 from paramserver.torch.model.random_numbers import seeded
-from paramserver.torch.model.state import state_of, trained_copy
+from paramserver.torch.model.state import restore_untrained, state_of, trained_copy
 from paramserver.torch.model.vmap import stacked_gradients
 from paramserver.wire.errors import ModelError, NotFinite
 from paramserver.wire.tensors.embeddings import Keys, Table
@@ -375,6 +376,15 @@ class TorchModule(FrameworkModel):
                     )
                 outputs.append(output)
         return torch.cat(outputs)
+
+    def description(self) -> dict[str, Any]:
+        """Return the name and the arguments of the loss."""
+        return {"loss": describe_loss(self._objective.loss)}
+
+    def restore(self, theta: Params) -> None:
+        """Give the module its saved frozen parameters and buffers; see `restore_untrained`."""
+        self.release()
+        restore_untrained(without_compiler(self._module), theta)
 
     def whole_theta(self, theta: Params, steps: int) -> Params:
         """Return the `state_dict` of the module after these steps, as arrays; see `state_of`."""

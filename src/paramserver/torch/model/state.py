@@ -83,6 +83,37 @@ def trained_copy(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]], see
     return trained
 
 
+def saved_tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the parameters and buffers of the `state_dict`. Tied weights have only their first name."""
+    names = module.state_dict().keys()
+    return {name: tensor for name, tensor in (*module.named_parameters(), *module.named_buffers()) if name in names}
+
+
+def restore_untrained(module: torch.nn.Module, theta: Mapping[str, NDArray[Any]]) -> None:
+    """Check that θ fits a module, and copy its frozen parameters and buffers into the module.
+
+    Raises:
+        ModelError: if a tensor has another shape, or only one side has it.
+    """
+    tables = sparse_weights(module)
+    table_tensors = {each for name in tables for each in (*tensor_names(name), versions_name(name))}
+    tensors = {name: tensor for name, tensor in saved_tensors(module).items() if name not in tables}
+    faults = [f"it has no {name}" for name in sorted(theta.keys() - module.state_dict().keys() - table_tensors)]
+    for name, tensor in tensors.items():
+        if name not in theta:
+            faults += [f"its {name} was not saved"] if tensor.requires_grad else []
+        elif theta[name].shape != tensor.shape:
+            faults.append(f"its {name} has the shape {tuple(tensor.shape)} instead of {theta[name].shape}")
+    if faults:
+        raise ModelError(
+            f"{type(module).__name__} does not fit the saved parameters, because {faults[0]}. Create it as for the "
+            "training"
+        )
+    for name, tensor in tensors.items():
+        if name in theta and not tensor.requires_grad:
+            assign(tensor, np.asarray(theta[name]))
+
+
 def _device(module: torch.nn.Module) -> torch.device:
     return next((each.device for each in module.parameters() if not each.is_meta), torch.device("cpu"))
 

@@ -17,7 +17,9 @@ from numpy.typing import NDArray
 
 from paramserver.client.connection.client import new_job_id
 from paramserver.launch.ranks.rank import SERVERS_FOLDER
+from paramserver.models.built_in import BUILT_IN
 from paramserver.models.loading.session_objects import SUFFIX
+from paramserver.models.model import Model
 from paramserver.server.storage.run_state import repair_state
 from paramserver.snapshots.files import stored_jobs
 from paramserver.system import disk
@@ -40,9 +42,11 @@ from paramserver.training.directory.files import (
     wrap_disk_errors,
 )
 from paramserver.training.directory.history import HistoryFile
+from paramserver.training.directory.model_code import CODE_FILE, code_text
 from paramserver.training.directory.run_origin import ORIGIN_FILE, RunOrigin, read_origin, write_origin
 from paramserver.training.results.timeline import chrome_trace
 from paramserver.wire.errors import RequestError, RunInUse
+from paramserver.wire.job.file_names import LATEST_FILES_LINK, RETURNED_FOLDER
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.tensors.embeddings import without_tables
@@ -54,7 +58,10 @@ LOCK_TIMEOUT_S = 8.0
 
 #: The files that a run writes. Everything else in its directory belongs to the user.
 _RUN_FILES = frozenset(
-    (JOB_FILE, ORIGIN_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, "theta.npz", HISTORY_FILE, TRACE_FILE, RESULT_FILE)
+    (
+        *(JOB_FILE, CODE_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, "theta.npz"),
+        *(ORIGIN_FILE, HISTORY_FILE, TRACE_FILE, RESULT_FILE),
+    )
 )
 _CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
 _LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|failure\.txt")
@@ -71,7 +78,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     The other files are `job.json`, `data.json` (columns and classes), `history.jsonl` (a point or a validation per
     line), `theta.safetensors`, `theta.npz` (without tables), `result.json` and `logs/`. Runs with worker processes
-    add `trace.json`, and jobs with `data.standardize` add `scaling.safetensors`.
+    add `trace.json`, jobs with `data.standardize` add `scaling.safetensors`, and a user's own model adds `code.json`.
 
     Args:
         path: a run, an empty directory, or one that does not exist.
@@ -105,8 +112,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         #: Whether this is the first attempt.
         self.is_new = self.origin is None
         self.job_id = new_job_id() if self.origin is None else self.origin.job_id
-        #: The content of `job.json` as this attempt wrote it; empty before `begin`.
-        self._job_text = ""
+        self._has_begun = False
         #: The job of this attempt; see `same_job`.
         self.identity = (self.origin or RunOrigin()).identity
         self._was_discarded = False
@@ -186,13 +192,20 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         """Record the start of an attempt; for `base` and `workers` see `RunOrigin`."""
         self.claim(base, workers)
         self.origin = RunOrigin(self.job_id, base.as_posix(), workers, self.identity)
-        text = self._job_text = job_text(job)
+        self._has_begun = True
+        text = job_text(job)
         with wrap_disk_errors(self.path):
             # Do this first, so that the result of a shorter job is never mistaken for this job's.
             (self.path / RESULT_FILE).unlink(missing_ok=True)
             write_text(self.path / JOB_FILE, text)
-            write_origin(self.path, self.origin, text)
+            write_origin(self.path, self.origin)
             self._remove_files(_CODE_FILES, but_named_in=text)
+
+    def write_code(self, job: Job, model: Model) -> None:
+        """Record where the code of a user's own model is."""
+        if job.task.use not in BUILT_IN:
+            with wrap_disk_errors(self.path):
+                write_text(self.path / CODE_FILE, code_text(job, model, self.path))
 
     def restore(self, job: Job) -> None:
         """Create the directory again after its files were deleted during an attempt."""
@@ -209,10 +222,10 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         """Record the digests of the objects after training, so that the same objects can continue the run."""
         known = self.identity.objects
         changed = {key: [*known[key][:1], digest] for key, digest in digests.items() if digest not in known[key]}
-        if changed and self._job_text and self.origin is not None and (self.path / ORIGIN_FILE).exists():
+        if changed and self._has_begun and self.origin is not None and (self.path / ORIGIN_FILE).exists():
             identity = self.origin.identity._replace(objects={**known, **changed})
             with suppress(OSError):
-                write_origin(self.path, self.origin._replace(identity=identity), self._job_text)
+                write_origin(self.path, self.origin._replace(identity=identity))
 
     def delete_state(self) -> None:
         """Delete the snapshots."""
@@ -298,9 +311,11 @@ def check_usable(path: Path) -> None:
         OSError: if it cannot be read.
     """
     names = {entry.name for entry in path.iterdir()} if path.exists() else set()
-    others = sorted(
-        name for name in names - {LOGS_FOLDER, LOCK_FILE, SERVERS_FOLDER} if not _PARTIAL_FILES.fullmatch(name)
-    )
+    names -= {LOGS_FOLDER, LOCK_FILE, SERVERS_FOLDER}
+    # A script on a running server leaves only the files that it has returned.
+    if any(map(RETURNED_FOLDER.fullmatch, names)):
+        names.discard(LATEST_FILES_LINK)
+    others = sorted(name for name in names if not (_PARTIAL_FILES.fullmatch(name) or RETURNED_FOLDER.fullmatch(name)))
     if others and _origin(path) is None:
         raise RequestError(
             f"run directory {path} is not empty: it has {others[0]!r}, and no run. Choose an empty or a new one"
@@ -329,7 +344,7 @@ def _origin(path: Path) -> RunOrigin | None:
             f"{path / ORIGIN_FILE} is damaged, so the job of the run is not known: {error}. paramserver.load still "
             "reads its model"
         ) from None
-    return origin if origin.job_id else None
+    return origin
 
 
 def _lock(path: Path, wait_s: float) -> BinaryIO:

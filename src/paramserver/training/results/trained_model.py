@@ -20,15 +20,12 @@ from google.protobuf.json_format import MessageToDict
 from numpy.typing import NDArray
 
 from paramserver.client.privacy import Privacy, privacy_of
-from paramserver.client.progress.view import View
 from paramserver.models.batches import Batch
 from paramserver.models.built_in import BUILT_IN
 from paramserver.models.embeddings import with_rows
 from paramserver.models.framework_model import reads_examples
 from paramserver.models.loading import session_objects
 from paramserver.models.loading.access import Access
-from paramserver.models.loading.file_versions import check_code
-from paramserver.models.loading.model_names import load_model
 from paramserver.models.model import Model, call
 from paramserver.system.new_files import write_text
 from paramserver.tabular.columns.column_roles import ALL_FEATURES
@@ -49,19 +46,15 @@ from paramserver.tabular.saved_model import (
 from paramserver.tabular.shards.block_size import row_blocks
 from paramserver.tabular.shards.scoring import ScoringReader, batch_without_labels, sources_to_score
 from paramserver.tabular.source import EmptyCell, Source
-from paramserver.tabular.training_data import encoding_of, predicts_classes
-from paramserver.training.client import Client
+from paramserver.tabular.training_data import predicts_classes
 from paramserver.training.directory.files import job_text
-from paramserver.training.directory.run_origin import ORIGIN_FILE, RunOrigin, signed_record, write_origin
-from paramserver.training.directory.saved_run import latest_model
+from paramserver.training.directory.model_code import CODE_FILE, code_text
 from paramserver.training.results.evaluate import score
 from paramserver.wire.errors import DataError, ModelError, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.key_search import key_search
-from paramserver.wire.security.keys import KEY_VARIABLE
 from paramserver.wire.statistics.labels import labels_of
 from paramserver.wire.tensors.layout import Array
-from paramserver.wire.transport.address import Server
 from paramserver.worker.data.examples import are_read_by_model, batch_of
 
 log = logging.getLogger(__name__)
@@ -70,11 +63,11 @@ log = logging.getLogger(__name__)
 PRIOR_RATING_COUNT = 20
 #: Records a private model's privacy guarantee in a form that can be read without paramserver.
 PRIVACY_FILE = "privacy.json"
-#: The files of a saved model. A custom model's code is in `model-HASH.pickle`.
+#: The files of a saved model. A model that was trained as a Python object also has `model-HASH.pickle`.
 _MODEL_FILE_PATTERN = re.compile(
     "|".join(
         [
-            *map(re.escape, (JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, ORIGIN_FILE, PRIVACY_FILE)),
+            *map(re.escape, (JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, CODE_FILE, PRIVACY_FILE)),
             r"model-[0-9a-f]{32}\.pickle",
         ]
     )
@@ -86,13 +79,8 @@ _URL_CREDENTIALS = re.compile(
     r'(?<=://)(?!(?<=hdfs://)[\w.-]+:\d+/)[^"/:]*:[^"?\s]*@|(?:(?<=\+http://)|(?<=\+https://))[^"/?]*@'
 )
 _URL_QUERY = re.compile(r'("(?:s3|gs|gcs|abfss?|az|hdfs|hf|fsspec\+\w+)://[^"]*?)\?[\w&.-]+=[^"]*')
-#: These patterns match, in any file, a URL's password (but not a port) and query parameters that look like tokens.
-_SECRET_PATTERNS = (
-    re.compile(rb"://[\w.%@-]*:(?!\d{2,5}/)[!-9;-~]+@"),
-    re.compile(rb"[?&]([\w-]{1,30}[_-])?(?i:sig|signature|token|key|password)=[\w%]{4}"),
-)
-#: Number of bytes of a model's file that are searched for secrets. Its large arrays come last.
-_SECRET_SCAN_BYTES = 1 << 26
+#: Number of bytes of a model's file that are searched for the user's key. Its large arrays come last.
+_KEY_SEARCH_BYTES = 1 << 26
 
 
 class TrainedModel:
@@ -113,7 +101,8 @@ class TrainedModel:
 
     def __init__(self, model: Model, job: Job, encoding: Encoding, theta: dict[str, Array]) -> None:
         if job.privacy is not None:
-            job, encoding, theta = redact_private_model(SavedModel(job, encoding, theta))
+            redacted, encoding, theta = redact_private_model(SavedModel(job, encoding, theta))
+            job = redacted.in_folder(job.folder)
         self.model = model
         self.job = job
         #: The parameters by name. A built-in linear model's weights apply to the original, unscaled features.
@@ -311,7 +300,8 @@ class TrainedModel:
     def save(self, folder: str | Path) -> None:
         """Write the model to a directory, from which `load` reads it. An earlier saved model there is replaced.
 
-        Your own model is saved with its code. Other users must pass its class to `load`.
+        The directory names the code of your own model, relative to your project. If you have trained a Python object,
+        it also gets a pickle of that object. `load` runs neither without your permission.
 
         Raises:
             RequestError: if the directory has other files or cannot be written.
@@ -325,7 +315,7 @@ class TrainedModel:
         try:
             folder.mkdir(parents=True)
             self._write(folder)
-            _warn_of_secrets(folder)
+            _warn_of_key(folder)
             if target.exists():
                 # Move the old model aside instead of deleting it, so that a complete model exists at all times.
                 target.rename(old)
@@ -341,15 +331,22 @@ class TrainedModel:
     def _write(self, folder: Path) -> None:
         saved = self.saved
         if self.job.task.use not in BUILT_IN:
-            file = session_objects.write(folder, "model", self.model, with_user_modules=True)
-            # The file holds the object. The options are needed only if the model is loaded by passing its class.
-            task = {"use": f"{file.name}:{type(self.model).__name__}", "options": self.job.task.options}
+            write_text(folder / CODE_FILE, _without_credentials(code_text(self.job, self.model, folder)))
+        if session_objects.names_object(self.job.task.use):
+            task = {"use": self._write_object(folder)}
             saved = saved._replace(job=Job.from_dict(json.loads(self.job.to_json()) | {"task": task}))
         write_saved(folder, saved)
         if self.privacy is not None:
             write_text(folder / PRIVACY_FILE, json.dumps(asdict(self.privacy), indent=2) + "\n")
-        if self.job.task.use not in BUILT_IN:
-            write_origin(folder, RunOrigin(), _redacted_job_text(saved.job))
+
+    def _write_object(self, folder: Path) -> str:
+        """Pickle the model if that is possible, and return its name for the job."""
+        name = type(self.model).__name__
+        try:
+            return f"{session_objects.write_with_modules(folder, 'model', self.model).name}:{name}"
+        except ModelError:
+            log.warning("%s cannot be pickled, so only its parameters are saved: load it with model=", name)
+            return f"{session_objects.PREFIX}{name}"
 
     def _call(self, method: str, x: Any) -> Iterator[NDArray[Any]]:
         """Yield what a method of the model returns for the rows, block by block."""
@@ -423,124 +420,29 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
         OSError, RequestError: if it cannot be written.
     """
     # Redact the credentials in URLs, because saved models are shared with other people.
-    write_text(folder / JOB_FILE, _redacted_job_text(saved.job))
+    write_text(folder / JOB_FILE, _without_credentials(job_text(saved.job)))
     write_text(folder / DATA_FILE, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
     if arrays := saved.encoding.scaling_tensors:
         write_theta(folder / SCALING_FILE, arrays)
     write_theta(folder / THETA_FILE, saved.theta)
 
 
-def _warn_of_secrets(folder: Path) -> None:
-    """Warn and restrict the permissions if a saved model contains a secret. Refusing to save could lose a long run."""
-    content = b""
-    for file in (folder / JOB_FILE, *folder.glob(f"*{session_objects.SUFFIX}")):
+def _warn_of_key(folder: Path) -> None:
+    """Warn and restrict the permissions if a saved model contains the user's key. A refusal could lose a long run."""
+    has_key = key_search()
+    for file in (*folder.glob("*.json"), *folder.glob(f"*{session_objects.SUFFIX}")):
         with file.open("rb") as opened:
-            content += opened.read(_SECRET_SCAN_BYTES)
-    if key_search()(content) or any(pattern.search(content) for pattern in _SECRET_PATTERNS):
-        with suppress(OSError):
-            folder.chmod(0o700)
-        log.warning(
-            "do not pass on this saved model: it seems to contain a key, or a URL with a password or token. Remove "
-            "that from the model's options and attributes and from the modules that it uses, and save it again"
-        )
-
-
-def _redacted_job_text(job: Job) -> str:
-    return _URL_QUERY.sub(r"\1", _URL_CREDENTIALS.sub("", job_text(job)))
-
-
-def load(
-    run: str | Path = "", model: Any = None, *, server: Server | None = None, base: str | Path | None = None
-) -> TrainedModel:
-    """Load a trained model from a directory that `Result.save` has written, from a run directory, or from a server.
-
-    If the run is not finished, the model has its newest parameters, and a warning names the step.
-
-    Example:
-        >>> from tempfile import TemporaryDirectory
-        >>> import numpy as np
-        >>> import paramserver as ps
-        >>> X = np.linspace(-1, 1, 40).reshape(40, 1)
-        >>> y = 2 * X[:, 0] + 1
-        >>> with TemporaryDirectory() as folder:
-        ...     ps.train("linear_regression", (X, y)).save(folder)
-        ...     model = ps.load(folder)
-        >>> print(model.predict([[3.0]]).round(2))
-        [7.]
-
-    Args:
-        run: the directory. With `server`, the name or id of a job; by default the current job, if it is yours.
-        model: the class of your own model, or an instance. Required if another user saved the model, because code
-            of other users is not loaded.
-        server: the address of a running server.
-        base: with `server`, the folder containing the model's source. No code runs unless you pass it or `model`.
-
-    Raises:
-        RequestError: if there is no trained model, or its code is not trusted.
-        NotReady: if the job has no parameters yet.
-        JobFailed: if the server does not know the job, or no longer has its parameters.
-    """
-    if server is not None:
-        return _from_server(server, str(run), model, Access.if_named(base))
-    folder = Path(run)
-    saved, steps = latest_model(folder)
-    task = saved.job.task
-    if model is not None:
-        instance = model(**task.options) if isinstance(model, type) else model
-    elif task.use in BUILT_IN:
-        instance = load_model(task.use, task.options)
-    else:
-        record = signed_record(folder)
-        if record is None:
-            raise RequestError(
-                f"the model in {folder} has its own code ({task.use}) and was not saved with your key, so the code is "
-                f"not loaded. If you trust it, set {KEY_VARIABLE} to the key of the machine that saved it, or in "
-                "Python, pass the class: load(…, model=MyModel)"
+            content = opened.read(_KEY_SEARCH_BYTES)
+        if has_key(content):
+            with suppress(OSError):
+                folder.chmod(0o700)
+            log.warning(
+                "do not pass on this saved model, because %s contains your key. Remove it from the model's options and "
+                "attributes and from the modules that it uses, and save it again",
+                file.name,
             )
-        # Use only the signed job from here on: the file may have changed since it was first read.
-        task = record.job.task
-        if record.origin.base:
-            access = Access.unrestricted(Path(record.origin.base))
-            instance = load_model(task.use, task.options, access)
-            try:
-                check_code(record.job, task.use, access)
-            except ModelError:
-                log.warning(
-                    "the code of %s was edited since the run in %s, so its predictions may differ: result.save keeps a "
-                    "model together with its code",
-                    task.use,
-                    folder,
-                )
-        else:
-            # A saved model can be moved, so it has no base. A file in its folder holds the object, with its options.
-            instance = load_model(task.use, {}, Access.unrestricted(folder))
-    theta = instance.whole_theta(saved.theta, steps) if steps is not None and reads_examples(instance) else saved.theta
-    return TrainedModel(instance, saved.job, saved.encoding, theta)
+            return
 
 
-def _from_server(server: Server, name: str, model: Any, access: Access) -> TrainedModel:
-    with Client(server) as client:
-        view = View(client.status(name))
-        if view.is_program:
-            raise RequestError(
-                f"job {view.status.name} has no model, because a program computes its gradients: get its parameters "
-                "with ps.read or `paramserver export`"
-            )
-        if view.is_script:
-            raise RequestError(
-                f"the server at {client.address} has no model, because it runs a training loop: run the same script, "
-                "which gets the current state when it joins"
-            )
-        status, theta, _ = client.result(name)
-    job = Job.from_json(status.job_json)
-    steps = min(status.clock)
-    if status.state != "done":
-        which = "best parameters up to" if job.returns_best else "parameters at"
-        log.warning("job %s is not done: these are its %s step %d of %d", status.name, which, steps, status.total_steps)
-    if model is None:
-        check_code(job, job.task.use, access)
-        model = load_model(job.task.use, job.task.options, access)
-    elif isinstance(model, type):
-        model = model(**job.task.options)
-    theta = model.whole_theta(theta, steps) if reads_examples(model) else theta
-    return TrainedModel(model, job, encoding_of(job, status), theta)
+def _without_credentials(json_text: str) -> str:
+    return _URL_QUERY.sub(r"\1", _URL_CREDENTIALS.sub("", json_text))

@@ -138,6 +138,10 @@ class TrainingAttempt:
         check_code(self._job, self._job.task.use, self._access)
         self._model = load_model(self._job.task.use, self._job.task.options, self._access)
 
+    def _record_code(self) -> None:
+        if self._directory:
+            self._directory.write_code(self._job, self._model)
+
     def earlier_result(self) -> Result:
         """Return the result of a run that finished in an earlier attempt."""
         assert self._directory is not None
@@ -231,6 +235,7 @@ class TrainingAttempt:
     def run(self, client: Client | InProcessClient, progress: Progress | None) -> Result:
         """Submit the job, follow it to its end, evaluate the parameters and write the results."""
         self.check_before_start()
+        self._record_code()
         self._submit(client)
         ctrl_c = CtrlC(lambda: self.begun and self._returns_on_ctrl_c)
         with ctrl_c, closing(self._updates(client)) as updates:

@@ -28,7 +28,7 @@ from paramserver.training.directory.run_directory import check_usable
 from paramserver.wire.errors import JobFailed, RequestError, RunInUse, Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.logs import warn_once
-from paramserver.wire.security.keys import RUN_VARIABLE, derive_key, ensure_signing_key, own_key, write_key
+from paramserver.wire.security.keys import RUN_VARIABLE, derive_key, ensure_key_for_run, own_key, write_key
 from paramserver.wire.transport.address import address_fault, is_loopback, join_address, port_of
 from paramserver.wire.transport.handshake import check_key
 from paramserver.wire.transport.interfaces import any_host
@@ -86,7 +86,7 @@ class Launch(NamedTuple):
 
     def key(self, job: Job) -> str:
         """Return the key of the run. The same command gets the same one, because other machines may wait for it."""
-        ensure_signing_key()
+        ensure_key_for_run()
         if configured := os.environ.get(RUN_VARIABLE, "").strip():
             own_key()
             return read_text(Path(configured[1:])).strip() if configured.startswith("@") else configured

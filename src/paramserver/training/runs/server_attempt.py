@@ -68,6 +68,7 @@ class ServerAttempt(TrainingAttempt):
         """Submit the job and return its status. A later `train` with the same directory fetches its result."""
         self._connect(client)
         self.check_before_start()
+        self._record_code()
         self._submit(client)
         if not client.keeps_results() or self._job.server.durability == "none":
             log.warning(

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import inspect
 import logging
-import sys
 from pathlib import Path
 from typing import Any
 
+from paramserver.models.loading.object_names import name_in_project, options_that_create
 from paramserver.training.settings.digests import codes_in
 from paramserver.wire.errors import ModelError
 from paramserver.wire.job.schema_errors import NAME_A_CLASS
@@ -23,22 +23,23 @@ def name_for_remote_workers(model: Any, base: Path) -> tuple[str, dict[str, Any]
             options alone.
     """
     factory = model if inspect.isclass(model) or inspect.isroutine(model) else type(model)
-    name = getattr(factory, "__qualname__", "")
-    try:
-        file = Path(inspect.getfile(factory)).resolve()
-    except (TypeError, OSError):
-        file = Path()
-    is_found = getattr(sys.modules.get(factory.__module__), name, None) is factory
-    if not is_found or not file.is_file() or not file.is_relative_to(base):
+    if not (name := name_in_project(factory, base)):
         raise ModelError(
-            f"the workers of a server cannot load {name or 'this model'}, because it is not defined at the top level "
-            f"of a file in {base}: {NAME_A_CLASS}"
+            f"the workers of a server cannot load {getattr(factory, '__qualname__', 'this model')}, because it is not "
+            f"defined at the top level of a file in {base}: {NAME_A_CLASS}"
         )
-    if not _matches_source_file(factory, file):
+    file, _, attribute = name.rpartition(":")
+    if not _matches_source_file(factory, base / file):
         log.warning(
-            "%s was edited after this program imported %s: the workers use the version in the file", file.name, name
+            "%s was edited after this program imported %s: the workers use the version in the file", file, attribute
         )
-    return f"{file.relative_to(base).as_posix()}:{name}", {} if factory is model else _options(model)
+    options = {} if factory is model else options_that_create(model)
+    if options is None:
+        raise ModelError(
+            f"the workers of a server create their own {attribute}, and this one cannot be created from its "
+            f"attributes: give the class and its options instead, as in train({attribute}, …, options={{…}})"
+        )
+    return name, options
 
 
 def _matches_source_file(factory: Any, file: Path) -> bool:
@@ -49,22 +50,3 @@ def _matches_source_file(factory: Any, file: Path) -> bool:
     codes = [each.__code__ for each in functions if inspect.isfunction(each)]
     # Skip functions that are not from this file, such as the generated methods of a dataclass.
     return all(written.get(code.co_qualname) == code for code in codes if Path(code.co_filename).resolve() == file)
-
-
-def _options(model: Any) -> dict[str, Any]:
-    """Return the options that create an equal object. They are read from the attributes of the model."""
-    import cloudpickle
-
-    kind = type(model)
-    state = vars(model)
-    options = {name: state[name] for name in inspect.signature(kind).parameters if name in state}
-    try:
-        is_equal = cloudpickle.dumps(vars(kind(**options))) == cloudpickle.dumps(state)
-    except Exception:
-        is_equal = False
-    if not is_equal:
-        raise ModelError(
-            f"the workers of a server create their own {kind.__name__}, and this one cannot be created from its "
-            f"attributes: give the class and its options instead, as in train({kind.__name__}, …, options={{…}})"
-        )
-    return options

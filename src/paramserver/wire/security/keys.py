@@ -182,7 +182,7 @@ def accepted_keys() -> tuple[bytes, ...]:
 
 
 def _valid_old_keys(user_key: bytes) -> tuple[Key, ...]:
-    return tuple(old for old in _old_keys() if old.until > datetime.now(UTC) and old.secret != user_key)
+    return tuple(old for old in _old_keys() if old.secret != user_key)
 
 
 def ensure_key() -> None:
@@ -211,8 +211,8 @@ def ensure_server_key() -> None:
         )
 
 
-def ensure_signing_key() -> None:
-    """Create a key to sign a local run with. If it cannot be saved, warn, and keep it until this process ends.
+def ensure_key_for_run() -> None:
+    """Create a key to derive a run's key from. If it cannot be saved, warn, and keep it until this process ends.
 
     Raises:
         RequestError: if the user's key is malformed.
@@ -220,8 +220,8 @@ def ensure_signing_key() -> None:
     if fault := _create_key():
         os.environ[KEY_VARIABLE] = new_key()
         log.warning(
-            "%s. Training works, but other processes will not trust the code that this one saves with a run or a "
-            "model. To change that, set %s to a file that can be written",
+            "%s. Training works, but after an interruption the run has another key, so its other machines must be "
+            "started again. To change that, set %s to a file that can be written",
             fault,
             FILE_VARIABLE,
         )
@@ -306,32 +306,14 @@ def old_key_file() -> Path:
     return path.with_name(f"{path.name}.old")
 
 
-def sign(text: str) -> str:
-    """Return a signature of the text with the user's key (HMAC-SHA256); empty without a key."""
-    key = _user_key()
-    return "" if key is None else _signature(key, text)
-
-
 def derive_key(purpose: str) -> str:
     """Return a key that depends only on the user's key and the purpose, and reveals neither; empty without a key."""
-    return _encode(bytes.fromhex(sign(f"key for {purpose}")))
-
-
-def is_signed(text: str, signature: str) -> bool:
-    """Say whether a text was signed with the user's key, or with one of their earlier keys."""
     key = _user_key()
-    if key is None or not signature:
-        return False
-    keys = [key, *(old.secret for old in _old_keys())]
-    return any(hmac.compare_digest(_signature(each, text), signature) for each in keys)
-
-
-def _signature(key: bytes, text: str) -> str:
-    return hmac.new(key, text.encode(), "sha256").hexdigest()
+    return "" if key is None else _encode(hmac.digest(key, f"key for {purpose}".encode(), "sha256"))
 
 
 def _old_keys() -> list[Key]:
-    """Return the user's earlier keys, including those that can no longer be used to connect."""
+    """Return the user's earlier keys that have not expired."""
     if os.environ.get(KEY_VARIABLE):
         return []
     path = old_key_file()
@@ -340,8 +322,9 @@ def _old_keys() -> list[Key]:
     except FileNotFoundError:
         return []
     try:
-        return [Key(_decode(key, str(path)), datetime.fromisoformat(until)) for key, until in map(str.split, lines)]
-    except ValueError:
+        keys = [Key(_decode(key, str(path)), datetime.fromisoformat(until)) for key, until in map(str.split, lines)]
+        return [key for key in keys if key.until > datetime.now(UTC)]
+    except (ValueError, TypeError):
         raise RequestError(f"{path} is damaged: delete it. The old keys are then no longer accepted") from None
 
 
