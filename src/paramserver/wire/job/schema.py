@@ -648,6 +648,8 @@ class Job(Section):
     def from_toml(cls, path: str | Path) -> Job:
         """Read a job file. Relative paths in it start in its folder."""
         path = Path(path)
+        if path.suffix == ".py":
+            raise JobError(f"{path} is a script, not a job file: run it with `paramserver launch {path}`")
         try:
             sections = tomllib.loads(_decode_text(path.read_bytes()))
         except FileNotFoundError:
