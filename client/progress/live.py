@@ -16,7 +16,7 @@ from paramserver.client.connection.updates import Update
 from paramserver.client.progress.advice import idle_workers, missing_workers
 from paramserver.client.progress.bar import PassBar
 from paramserver.client.progress.view import MIN_SHOWN_DURATION_S, Row, View
-from paramserver.client.progress.words import format_seconds, ranges, size, time_span
+from paramserver.client.progress.words import format_seconds, owner_text, ranges, size, time_span
 
 #: Number of workers that are shown on any terminal, however small.
 _MIN_WORKERS = 4
@@ -80,17 +80,18 @@ def render(view: View, max_workers: int | None = None, is_wide: bool = True) -> 
     With `is_wide`, a column shows where each worker's time goes.
     """
     status = view.status
+    # Show the owner only on a server that several people can share.
+    owner = owner_text(status.key, status.submitted_by) if view.server else ""
+    owner_lines = [Text(f"submitted by {owner}")] if owner else []
     if status.state == "waiting":
-        return Text(f"job {status.name} waits for its turn: {status.reason}")
+        return Group(Text(f"job {status.name} waits for its turn: {status.reason}"), *owner_lines)
     parts: list[RenderableType] = [_headline(view)]
     if status.reason and status.state in FINAL_STATES:
         # On a line of its own, so that a narrow terminal does not cut it off.
         parts.append(Text(status.reason))
     if status.job_id:
         parts += [_bar(view), _numbers(view)]
-    # Show the submitter only on a server that several people can share.
-    if view.server and status.submitted_by:
-        parts.append(Text(f"submitted by {status.submitted_by}"))
+    parts += owner_lines
     if status.waiting_jobs:
         parts.append(Text(f"waiting jobs: {status.waiting_jobs}; `paramserver jobs` lists them"))
     if scores := view.validation:

@@ -65,6 +65,13 @@ def scores_text(scores: Mapping[str, float], digits: int = 6) -> str:
     return ", ".join(f"{name} {value:.{digits}g}" for name, value in scores.items())
 
 
+def owner_text(key: str, submitted_by: str) -> str:
+    """Return the owner of a job, such as "key alice (ana@laptop)". The key comes first, because only it is verified."""
+    if not key:
+        return submitted_by
+    return f"key {key} ({submitted_by})" if submitted_by else f"key {key}"
+
+
 def platform_text(platform: pb.Platform) -> str:
     """Return the system and the versions of a platform."""
     return f"{platform.system}; {platform.versions}"

@@ -85,7 +85,7 @@ def with_job(view: Overview, job_id: str, opened: OpenedJob) -> Overview:
     status = pb.StatusResponse()
     if (job := opened.summary) is not None:
         status = pb.StatusResponse(
-            **{name: getattr(job, name) for name in ("job_id", "name", "submitted_by", "reason", "total_steps")},
+            **{name: getattr(job, name) for name in ("job_id", "name", "key", "submitted_by", "reason", "total_steps")},
             state=to_enum(pb.JobState, job.state),
             clock=[job.steps],
             loss=job.loss if job.HasField("loss") else None,

@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 from paramserver.client.connection.client import FINAL_STATES
 from paramserver.client.connection.status import JobSummary
 from paramserver.client.progress.view import phase
-from paramserver.client.progress.words import format_number, time_span
+from paramserver.client.progress.words import format_number, owner_text, time_span
 from paramserver.dashboard.diagnosis import Finding
 from paramserver.dashboard.overview import OpenedJob, Overview
 from paramserver.wire.security.printable import printable
@@ -32,7 +32,7 @@ _SIGNS = {"fault": "✕", "warning": "!", "note": "i", "good": "✓"}
 def heading(view: Overview) -> str:
     """Return the name of the job and its most important numbers."""
     status = view.status
-    facts = [status.submitted_by, view.mode, f"server {view.server}"]
+    facts = [owner_text(status.key, status.submitted_by), view.mode, f"server {view.server}"]
     numbers = {}
     if status.job_id:
         total = f"<small> / {status.total_steps:,}</small>" if status.total_steps else ""
@@ -108,7 +108,7 @@ def _job(job: JobSummary, view: Overview) -> str:
     kind = f"{state} opened" if is_shown and view.opened is not None else state
     return (
         f'<a class="job {kind}" href="?{urlencode({"job": job.job_id})}"><span class="state">{state}</span>'
-        f"<p><b>{escape(job.name)}</b> {escape(job.submitted_by or job.key)}</p><span>{result}</span></a>"
+        f"<p><b>{escape(job.name)}</b> {escape(job.key)}</p><span>{result}</span></a>"
     )
 
 
