@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, settings
 from paramserver.models.loading import import_path, stale_modules
 from paramserver.wire.logs import quiet_grpc
 from paramserver.wire.security.keys import KEY_VARIABLE, _keys_by_server, new_key, use_key_for
+from paramserver.wire.transport.address import SERVER_VARIABLE
 
 if TYPE_CHECKING:
     from tests.support.processes.cluster import Cluster
@@ -39,6 +40,9 @@ settings.load_profile("steady")
 
 # Tests neither use nor make the key of the user who runs them.
 os.environ[KEY_VARIABLE] = new_key()
+
+# Tests never use that user's server.
+os.environ.pop(SERVER_VARIABLE, None)
 
 # gRPC's threads may log a refused handshake between two tests, when pytest captures no output.
 quiet_grpc()

@@ -13,12 +13,11 @@ import typer
 from paramserver.system.cores import automatic_processes
 from paramserver.system.signals import TERMINATION_SIGNALS, exit_now, handle
 from paramserver.system.supervisor import MAX_RESTARTS
-from paramserver.wire.command_line import LogFormat, LogFormatOption
+from paramserver.wire.command_line import LogFormat, LogFormatOption, server_option, server_origin
 from paramserver.wire.errors import ParamserverError, exit_status
 from paramserver.wire.job.file_names import is_url
 from paramserver.wire.logs import report_error
 from paramserver.wire.security.keys import use_no_key
-from paramserver.wire.transport.address import DEFAULT_SERVER
 from paramserver.worker.options import TRANSPORTS, TransportChoice, WorkerOptions, new_name, set_up_process
 from paramserver.worker.supervision import WorkerSupervisor
 
@@ -34,13 +33,12 @@ def work(
     context: typer.Context,
     server: Annotated[
         str,
-        typer.Option(
-            metavar="ADDR",
-            help="Address of the server: host:port, unix:PATH, or @FILE with a file that contains the address and is "
+        server_option(
+            "Address of the server: host:port, unix:PATH, or @FILE with a file that contains the address and is "
             "read again for each connection. If several servers share the parameters, list all of them, the "
-            "coordinator first, with commas.",
+            "coordinator first, with commas."
         ),
-    ] = DEFAULT_SERVER,
+    ] = "",
     name: Annotated[
         str | None,
         typer.Option(
@@ -164,12 +162,14 @@ def work(
         transport=transport.value,
         log_format=log_format.value,
     )
-    exit_now(_run_worker(options, insecure))
+    exit_now(_run_worker(options, insecure, server_origin(context)))
 
 
-def _run_worker(options: WorkerOptions, is_insecure: bool) -> int:
+def _run_worker(options: WorkerOptions, is_insecure: bool, address_note: str) -> int:
     """Run a worker until a signal stops it; return the exit status."""
     set_up_process(options)
+    if address_note:
+        log.info("%s", address_note)
     if not options.is_unrestricted:
         options.access.warn_of_wide_base()
     if is_insecure:

@@ -31,8 +31,8 @@ from paramserver.launch.local.server import make_loader
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.server.command import serve
 from paramserver.system.signals import TERMINATION_SIGNALS, interrupt_on, signal_of
-from paramserver.wire.command_line import HELP_SETTINGS, new_app
-from paramserver.wire.errors import ParamserverError, exit_status
+from paramserver.wire.command_line import HELP_SETTINGS, new_app, server_origin
+from paramserver.wire.errors import ParamserverError, Unreachable, exit_status
 from paramserver.wire.security.keys import use_no_key
 from paramserver.worker.command import work
 
@@ -61,6 +61,10 @@ class _Commands(TyperGroup):
         except KeyboardInterrupt as error:
             print("; ".join(["interrupted", *getattr(error, "__notes__", [])]), file=sys.stderr)
             sys.exit(128 + signal_of(error))
+        except Unreachable as error:
+            if origin := server_origin(ctx):
+                raise Unreachable(f"{error} ({origin})") from None
+            raise
 
 
 app = new_app(

@@ -30,7 +30,7 @@ from paramserver.wire.security.keys import (
 )
 from paramserver.wire.security.named_keys import ROLES, read_named_key
 from paramserver.wire.security.printable import make_printable
-from paramserver.wire.transport.address import DEFAULT_SERVER, addresses_of
+from paramserver.wire.transport.address import addresses_of
 
 #: File names of the three parts of a certificate, as gRPC and OpenSSL call them.
 _PEM_NAMES = ("client.key", "client.crt", "ca.crt")
@@ -97,7 +97,7 @@ def add(
         Path | None,
         typer.Option(metavar="PATH", help="Write the key to this file, unless it has this name's valid key already."),
     ] = None,
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
 ) -> None:
     """Make a named key and print it. The server cannot show it again."""
     if file is not None and _has_valid_key(file, name, role, server):
@@ -116,7 +116,7 @@ def add(
 
 
 @key_app.command("list")
-def list_keys(server: Server = DEFAULT_SERVER, as_json: AsJson = False) -> None:
+def list_keys(server: Server = "", as_json: AsJson = False) -> None:
     """Show the named keys of a server."""
     reply = _call(server, "ListKeys", pb.ListKeysRequest())
     rows = [
@@ -139,7 +139,7 @@ def list_keys(server: Server = DEFAULT_SERVER, as_json: AsJson = False) -> None:
 
 
 @key_app.command()
-def revoke(name: Name, server: Server = DEFAULT_SERVER) -> None:
+def revoke(name: Name, server: Server = "") -> None:
     """Refuse a named key from now on, and disconnect everybody who uses it. Its jobs continue."""
     _call(server, "RevokeKey", pb.RevokeKeyRequest(name=name))
     print(f"the key {name} is revoked")

@@ -19,7 +19,7 @@ from paramserver.training.results.result import Result
 from paramserver.wire.errors import JobFailed, RequestError, Unreachable
 from paramserver.wire.job.schema import Job
 from paramserver.wire.security.keys import own_certificate
-from paramserver.wire.transport.address import DEFAULT_SERVER, address_for_clients, addresses_of, is_loopback
+from paramserver.wire.transport.address import address_for_clients, addresses_of, is_loopback
 
 Transport = Annotated[
     str,
@@ -198,7 +198,7 @@ def plan(
 
 
 def dashboard(
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the page.")] = "127.0.0.1:8050",
     allow_host: Annotated[
         list[str] | None,

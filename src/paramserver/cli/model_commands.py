@@ -17,8 +17,9 @@ from paramserver.cli.server_commands import AsJson, open_job_client
 from paramserver.system.new_files import atomically
 from paramserver.system.streams import print_data_as_utf8
 from paramserver.training.progress.stderr import transfers_on_stderr
+from paramserver.wire.command_line import choose_server
 from paramserver.wire.errors import RequestError
-from paramserver.wire.transport.address import DEFAULT_SERVER
+from paramserver.wire.transport.address import DEFAULT_SERVER, SERVER_VARIABLE
 
 _MODEL = typer.Argument(
     metavar="RUN_DIR|JOB",
@@ -90,6 +91,7 @@ def _write_csv(file: TextIO, header: list[Any] | None, blocks: Iterable[Any], li
 
 
 def evaluate(
+    context: typer.Context,
     run: Annotated[str | None, _MODEL] = None,
     data: Annotated[
         str | None, typer.Argument(metavar="DATA", help="Rows with labels, such as test.csv.", show_default=False)
@@ -99,7 +101,7 @@ def evaluate(
         typer.Option(
             metavar="ADDR",
             help="Get the model from this server.",
-            show_default=f"{DEFAULT_SERVER}, if no model is named",
+            show_default=f"if no model is named, {SERVER_VARIABLE} or else {DEFAULT_SERVER}",
         ),
     ] = None,
     base: Base = None,
@@ -116,7 +118,7 @@ def evaluate(
             model = load(run, server=server, base=base)
         metrics = model.evaluate(data)
     elif run is None or server:
-        with open_job_client(run or "", server or DEFAULT_SERVER) as client:
+        with open_job_client(run or "", choose_server(context, server)) as client:
             metrics = client.evaluate(base)
     else:
         raise RequestError(f"give the data to score the model on, as in: paramserver evaluate {run} test.csv")

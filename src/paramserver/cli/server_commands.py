@@ -22,12 +22,12 @@ from paramserver.client.script import fetch_results
 from paramserver.training.client import Client
 from paramserver.training.progress.stderr import progress_on_stderr, transfers_on_stderr
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.command_line import server_option
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
 from paramserver.wire.logs import NOTICE_PREFIX
 from paramserver.wire.security.printable import printable
-from paramserver.wire.transport.address import DEFAULT_SERVER
 
-Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server: host:port, unix:PATH or @FILE.")]
+Server = Annotated[str, server_option("Address of the server: host:port, unix:PATH or @FILE.")]
 Timeout = Annotated[float, typer.Option(metavar="S", help="Seconds to wait if the server does not answer.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 JobName = Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job.", show_default="the current job")]
@@ -53,7 +53,7 @@ def open_job_client(job: str, server: str) -> Iterator[Client]:
 
 
 def jobs(
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     show_all: Annotated[
         bool, typer.Option("--all", help=f"List all finished jobs, not only the last {RECENT_JOBS}.")
     ] = False,
@@ -73,9 +73,7 @@ def jobs(
         print_jobs(summaries[hidden:])
 
 
-def status(
-    job: JobName = "", server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False
-) -> None:
+def status(job: JobName = "", server: Server = "", timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
     """Show a job and the workers of a server."""
     with Client(server, timeout) as client:
         reply = client.status(job)
@@ -87,7 +85,7 @@ def status(
 
 def watch(
     job: JobName = "",
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     timeout: Annotated[
         float | None,
         typer.Option(
@@ -132,7 +130,7 @@ def watch(
 
 def logs(
     job: JobName = "",
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     show_all: Annotated[bool, typer.Option("--all", help="Show all processes of a script, with their names.")] = False,
 ) -> None:
     """Show the output and the tracebacks of a job."""
@@ -164,7 +162,7 @@ def export(
         typer.Option(metavar="PATH", help="A file with the extension .npz or .safetensors; for a script, a folder."),
     ],
     job: OwnJob = "",
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     as_json: AsJson = False,
 ) -> None:
     """Write a job's parameters, or a script's files, to disk.
@@ -218,7 +216,7 @@ def export(
 
 def set_policy(
     job: OwnJob = "",
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     mode: Annotated[str | None, typer.Option(metavar="MODE", help="sync, async or ssp.")] = None,
     backup_workers: Annotated[
         int | None,
@@ -241,7 +239,7 @@ def set_policy(
 
 def backup(
     folder: Annotated[Path, typer.Argument(metavar="DIR", help="A new folder for the backup.")],
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
 ) -> None:
     """Copy the keys, jobs and results of a running server.
 
@@ -252,14 +250,14 @@ def backup(
     print(f"the backup is in {folder}" + ("; it holds the server's key, so keep it secret" if has_key else ""))
 
 
-def checkpoint(server: Server = DEFAULT_SERVER) -> None:
+def checkpoint(server: Server = "") -> None:
     """Make the server write a snapshot of the job now."""
     with Client(server, TIMEOUT_S) as client:
         saved = client.checkpoint()
     print(f"{saved.file}: version {saved.version}", f"θ sha256 {saved.theta_sha256 or '–'}", sep="\n")
 
 
-def stop(job: OwnJob = "", server: Server = DEFAULT_SERVER) -> None:
+def stop(job: OwnJob = "", server: Server = "") -> None:
     """Stop a running or waiting job. Its parameters can still be exported, and `resume` continues it."""
     with open_job_client(job, server) as client:
         version = client.stop()
@@ -268,7 +266,7 @@ def stop(job: OwnJob = "", server: Server = DEFAULT_SERVER) -> None:
 
 def resume(
     job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job.")],
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
 ) -> None:
     """Continue a stopped or failed job. It waits behind the jobs that are already in the queue."""
     with open_job_client(job, server) as client:
@@ -280,7 +278,7 @@ def resume(
 
 def prioritize(
     job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a waiting job.")],
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
 ) -> None:
     """Move a waiting job to the front of the queue. This needs an admin's key."""
     with open_job_client(job, server) as client:

@@ -18,8 +18,7 @@ from typing import Any, NoReturn
 from paramserver.system.processes import kill, replace_process
 from paramserver.wire.logs import NOTICE_PREFIX
 
-#: The variables with which a worker starts a script.
-SERVER_VARIABLE = "PARAMSERVER_SERVER"
+#: The variables with which a worker starts a script, besides `address.SERVER_VARIABLE`.
 JOB_VARIABLE = "PARAMSERVER_JOB"
 NAME_VARIABLE = "PARAMSERVER_PROCESS"
 

@@ -25,7 +25,8 @@ from paramserver.v1.paramserver_pb2_grpc import ScriptServiceStub
 from paramserver.wire.errors import JobFailed, NotReady, ParamserverError, RequestError, Unreachable, from_rpc_error
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.states import enum_name
-from paramserver.wire.transport.address import Server, addresses_of
+from paramserver.wire.logs import warn_once
+from paramserver.wire.transport.address import SERVER_VARIABLE, Server, addresses_of
 from paramserver.wire.transport.data_channel import MAX_ATTACHED_BYTES
 from paramserver.worker.all_reduce.participant import RoundAssigned, RoundClosed
 from paramserver.worker.all_reduce.vectors import LocalSum, VectorEncoding
@@ -52,9 +53,16 @@ replicas: list[Replica] = []
 
 def find_server(argument: Server | None) -> Server:
     """Return the server of this process; empty if it trains alone. A rank of torchrun or srun becomes `launch` here."""
-    from_environment = os.environ.get(process.SERVER_VARIABLE)
+    from_environment = os.environ.get(SERVER_VARIABLE)
     if process.JOB_ID and from_environment:
         return from_environment
+    if from_environment and not argument:
+        # The user may have set the variable only for commands such as `paramserver status`.
+        warn_once(
+            log,
+            f"this program trains on the server at {from_environment}, because {SERVER_VARIABLE} is set. To train "
+            "without a server, unset the variable",
+        )
     if (
         not argument
         and process.script_file() is not None
