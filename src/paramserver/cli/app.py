@@ -12,13 +12,13 @@ from typer.core import TyperGroup
 from paramserver.cli.key_command import key_app
 from paramserver.cli.launch_command import check, launch
 from paramserver.cli.local_commands import dashboard, demo, plan, train
+from paramserver.cli.logs_command import logs
 from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.server_commands import (
     backup,
     checkpoint,
     export,
     jobs,
-    logs,
     prioritize,
     resume,
     set_policy,

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import shlex
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import groupby
 from pathlib import Path
 from typing import Annotated
 
@@ -21,11 +19,8 @@ from paramserver.client.connection.status import Status
 from paramserver.client.script import fetch_results
 from paramserver.training.client import Client
 from paramserver.training.progress.stderr import progress_on_stderr, transfers_on_stderr
-from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.command_line import server_option
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
-from paramserver.wire.logs import NOTICE_PREFIX
-from paramserver.wire.security.printable import printable
 
 Server = Annotated[str, server_option("Address of the server: host:port, unix:PATH or @FILE.")]
 Timeout = Annotated[float, typer.Option(metavar="S", help="Seconds to wait if the server does not answer.")]
@@ -126,34 +121,6 @@ def watch(
             if last_status.state == "stopped"
             else last_status.reason
         )
-
-
-def logs(
-    job: JobName = "",
-    server: Server = "",
-    show_all: Annotated[bool, typer.Option("--all", help="Show all processes of a script, with their names.")] = False,
-) -> None:
-    """Show the output and the tracebacks of a job."""
-    with open_job_client(job, server) as client:
-        reply = client.output(all=show_all)
-        pieces = list(reply.output)
-        newest = reply.newest
-        while reply.output and pieces[-1].number < newest:
-            reply = client.output(reply.job.job_id, pieces[-1].number, show_all)
-            pieces += reply.output
-    if not pieces:
-        print(f"the server has no output of job {reply.job.name}", file=sys.stderr)
-    for (process, stream), group in groupby(pieces, lambda each: (each.process, each.stream)):
-        is_notice = stream == pb.Output.STREAM_NOTICE
-        text = (b"\n" if is_notice else b"").join(each.data for each in group).decode(errors="replace")
-        if is_notice:
-            prefix = NOTICE_PREFIX
-        elif show_all:
-            prefix = f"[{process}] "
-        else:
-            prefix = ""
-        for line in text.splitlines():
-            print(prefix + printable(line.expandtabs()))
 
 
 def export(
