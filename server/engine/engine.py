@@ -469,7 +469,7 @@ class Engine:
     def state(self, now: float) -> EngineState | None:
         """Return what a restart needs at the current version; None if the job may as well start from the beginning.
 
-        None is returned before the first θ, and after a failure, because its cause may be gone after a restart.
+        None is returned before the first θ, and after a failure, so that the job can be resumed from an earlier state.
         """
         if self.phase not in ("train", "done", "stopped"):
             return None

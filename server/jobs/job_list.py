@@ -7,7 +7,8 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from paramserver.server.controller.running_job import RunningJob
@@ -71,6 +72,9 @@ class JobList:
 
     def __init__(self, directory: StateDirectory | None = None, current: Snapshot | None = None) -> None:
         self._files = JobRecords(directory)
+        #: Whether a thread is writing a change, and whether `note_failure` has to save the list after it.
+        self._is_changing = False
+        self._has_unsaved_failure = False
         self.current_id = "" if current is None else current.job_id
         #: The records by job id, in the order in which the jobs began or will begin.
         self._records = {record.job_id: record for record in self._files.read()}
@@ -171,7 +175,7 @@ class JobList:
             name = name or unique_name(default_name(job), used_names)
             record = JobRecord(job_id=job_id, name=name, key=caller.key.name, submitted_by=caller.user)
         return _with_fields(
-            record, model=job.task.use[-MAX_NAME_CHARS:], job_json=job.to_json(), submitted_at=time.time()
+            record, model=job.task.use[-MAX_NAME_CHARS:], job_json=job.to_json(), submitted_at=time.time(), failure=None
         )
 
     def _check_reusable(self, name: str, caller: Caller, running_job_id: str) -> None:
@@ -192,10 +196,11 @@ class JobList:
         """
         # Write from a thread, so that the running job is not blocked.
         loop = asyncio.get_running_loop()
-        checksums = await loop.run_in_executor(None, self._files.write_snapshots, snapshots)
-        await self._save_change(
-            _with_fields(record, waiting=checksums, started_at=0.0), not self.is_waiting(record.job_id)
-        )
+        with self._changing():
+            checksums = await loop.run_in_executor(None, self._files.write_snapshots, snapshots)
+            await self._save_change(
+                _with_fields(record, waiting=checksums, started_at=0.0), not self.is_waiting(record.job_id)
+            )
 
     async def end_waiting(self, job_id: str, end: JobOutcome) -> None:
         """End a job before its turn, durably.
@@ -204,7 +209,8 @@ class JobList:
             StateError: if that cannot be written. Nothing changes then.
         """
         record = _with_fields(self._records[job_id], waiting=(), end=end, ended_at=time.time())
-        await self._save_change(record, is_last=False)
+        with self._changing():
+            await self._save_change(record, is_last=False)
         self._forget_oldest()
 
     async def move_to_front(self, job_id: str) -> None:
@@ -217,8 +223,20 @@ class JobList:
         def ordered() -> list[JobRecord]:
             return sorted(self.records, key=lambda record: (bool(record.waiting), record.job_id != job_id))
 
-        await asyncio.get_running_loop().run_in_executor(None, self._files.write, ordered())
-        self._records = {record.job_id: record for record in ordered()}
+        with self._changing():
+            await asyncio.get_running_loop().run_in_executor(None, self._files.write, ordered())
+            self._records = {record.job_id: record for record in ordered()}
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        """Postpone the write of `note_failure` during the block, because only one thread may write at a time."""
+        self._is_changing = True
+        try:
+            yield
+        finally:
+            self._is_changing = False
+            if self._has_unsaved_failure:
+                self._save_failure()
 
     async def _save_change(self, record: JobRecord, is_last: bool) -> None:
         records = [*_with_record(self._records, record, is_last).values()]
@@ -240,6 +258,25 @@ class JobList:
         engine = controller.engine
         self._put(record)
         log_end(record, JobOutcome(engine.phase, engine.reason))
+
+    def note_failure(self, controller: RunningJob) -> None:
+        """Save that the current job has failed, so that a restarted server does not run it again."""
+        record = self._records[controller.job_id]
+        if record.failure is not None:
+            return
+        engine = controller.engine
+        self._put(_with_fields(record, failure=JobOutcome("failed", engine.reason, engine.failure)))
+        self._has_unsaved_failure = True
+        if not self._is_changing:
+            self._save_failure()
+
+    def _save_failure(self) -> None:
+        try:
+            self._files.write(self.records)
+        except StateError as error:
+            log.warning("the failure of the job is not saved, so a restart would run the job again: %s", error)
+        else:
+            self._has_unsaved_failure = False
 
     def prepare_start(self, record: JobRecord, previous: RunningJob | None) -> None:
         """Write the owner of the next job and the end of the last one, before the next job's first snapshot.

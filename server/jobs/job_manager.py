@@ -140,7 +140,7 @@ class JobManager(WorkerHost):
         if directory is None or snapshot is None:
             self.queue.advance()
         elif self.followers.all_connected:
-            controller = self.kinds.new_controller(replay_log(directory, snapshot, load))
+            controller = self._restored_controller(replay_log(directory, snapshot, load))
             self._activate(controller)
             log.info(
                 "job %s is in its %s phase at version %d",
@@ -150,8 +150,22 @@ class JobManager(WorkerHost):
             )
         else:
             # This is only for the status. The job continues once all servers connect, perhaps from an earlier version.
-            self.controller = self.kinds.new_controller(snapshot)
+            self.controller = self._restored_controller(snapshot)
             self.controller.inbox.close(Unreachable(self.followers.why_not_connected))
+
+    def _restored_controller(self, snapshot: Snapshot) -> RunningJob:
+        """Return the controller of the current job after a restart of any server. A job that has failed stays so."""
+        controller = self.kinds.new_controller(snapshot)
+        record = self.job_list.get(snapshot.job_id)
+        if record is None or record.failure is None:
+            return controller
+        failure = ev.Broken(record.failure.reason, record.failure.failure)
+        if isinstance(controller, Controller):
+            # Bypass the controller, which would announce the end to followers that have not begun the job yet.
+            controller.engine.handle(failure, controller.clock())
+        else:
+            controller.feed(failure)
+        return controller
 
     def _last_term(self) -> int:
         if self.controller is not None:
@@ -381,7 +395,7 @@ class JobManager(WorkerHost):
             if point.version is not None:
                 # Free the old θ first. Clients that watch the job may keep its controller alive for a while.
                 as_training(controller).partition.store = None
-            restored = as_training(self.kinds.new_controller(point.start))
+            restored = as_training(self._restored_controller(point.start))
             if directory is not None:
                 # Later versions are removed, because their numbers will be used again.
                 directory.continue_from(point.beginning, point.version)
@@ -537,6 +551,8 @@ class JobManager(WorkerHost):
             self._is_end_logged = True
             self.job_list.note_end(controller)
             self.outputs.keep_curve(controller.job_id, controller.history.curve(MAX_CURVE_POINTS))
+        if controller is not None and controller.engine.phase == "failed":
+            self.job_list.note_failure(controller)
         self.persistence.save_if_due()
         self.changed.set()
         self.changed = asyncio.Event()

@@ -133,7 +133,7 @@ def summarise(jobs: JobManager, record: JobRecord) -> pb.JobSummary:
         reason = controller.engine.reason or jobs.wait_reason
     else:
         state, reason, *_ = record.end or ("failed", "the server has no snapshot of it")
-    fields = {name: value for name, value in record if name not in ("waiting", "end", "job_json")}
+    fields = {name: value for name, value in record if name not in ("waiting", "failure", "end", "job_json")}
     return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
 
 

@@ -234,7 +234,7 @@ class ScriptEngine:
         ]
 
     def state(self, now: float) -> EngineState | None:
-        """Return what a snapshot records of the job; None after a failure, whose cause may be gone after a restart."""
+        """Return what a snapshot records of the job; None after a failure, which the list of jobs records."""
         if self.phase not in ("train", "done", "stopped"):
             return None
         return EngineState(

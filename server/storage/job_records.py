@@ -56,6 +56,8 @@ class JobRecord(BaseModel, frozen=True):
     ended_at: float = 0.0
     #: The checksums of the snapshots that the job will begin from; empty unless it is waiting.
     waiting: tuple[str, ...] = ()
+    #: Set as soon as the running job fails, because no snapshot records a failure. Cleared when it is resumed.
+    failure: JobOutcome | None = None
     #: This and the following fields are set when the next job begins. Until then, the job's controller has them.
     end: JobOutcome | None = None
     steps: int = 0
