@@ -553,6 +553,15 @@ class ControlClient:
         """
         self._call("Prioritize", pb.PrioritizeRequest(job_id=job, user=user_and_host()))
 
+    def delete(self, job: str) -> None:
+        """Remove the job with this name or id from the server, with its settings, files, output and parameters.
+
+        Raises:
+            RequestError: if the job is waiting or running, or belongs to another key.
+            JobLost: if the server does not know it.
+        """
+        self._call("Delete", pb.DeleteRequest(job_id=job, user=user_and_host()))
+
     def _call(self, method: str, request: Any) -> Any:
         """Call a method without a deadline, because it may wait minutes for the server's disk if the model is large."""
         return self._retry().call(lambda _: getattr(self._control, method)(request))

@@ -110,7 +110,7 @@ class Follower(WorkerHost):
         self.end_streams()
 
     async def begin(self, begin: pb.Begin) -> None:
-        """Begin a job. This is the only command that takes time, so later commands wait for it."""
+        """Begin a job. This takes time, and later commands wait for it."""
         # Reply to the coordinator that asked, even if another takes over meanwhile.
         send = self._send
         try:
@@ -119,8 +119,22 @@ class Follower(WorkerHost):
             begun = pb.Begun(error=str(error), is_invalid=isinstance(error, JobError))
         send(pb.FollowResponse(begun=begun))
 
+    async def discard(self, job_id: str) -> None:
+        """Remove a job that has ended from the memory and the disk. Later commands wait for this."""
+        send = self._send
+        discarded = pb.Discarded()
+        if self.runner is not None and self.runner.job_id == job_id:
+            self._set_runner(None)
+            await self._close_wal()
+        if self._directory is not None:
+            try:
+                await asyncio.get_running_loop().run_in_executor(self._thread, self._directory.remove_job, job_id)
+            except StateError as error:
+                discarded.error = str(error)
+        send(pb.FollowResponse(discarded=discarded))
+
     def carry_out(self, command: pb.FollowRequest) -> None:
-        """Carry out any command except `begin`, in order of arrival.
+        """Carry out any command except `begin` and `discard`, in order of arrival.
 
         Raises:
             ProtocolError: if there is no job, or no such command.

@@ -326,6 +326,18 @@ class JobList:
             return _with_record(records, _with_fields(record, started_at=time.time()))
         return _with_record(records, _with_fields(record, started_at=time.time()), is_last=True)
 
+    def remove(self, job_id: str) -> None:
+        """Remove the record of a job durably.
+
+        Raises:
+            StateError: if the list cannot be written. Nothing changes then.
+        """
+        records = {other: record for other, record in self._records.items() if other != job_id}
+        self._files.write([*records.values()])
+        self._records = records
+        if self.current_id == job_id:
+            self.current_id = ""
+
     def forget_end(self, job_id: str) -> None:
         """Forget how a job has ended, because it is about to start again from the beginning."""
         if (record := self.get(job_id)) is not None:

@@ -100,6 +100,8 @@ class JobManager(WorkerHost):
         self.directory = directory
         self._load = load
         self.readers = Readers()
+        #: The last lease term that was issued, while there is no current job.
+        self._term_without_job = 0 if directory is None else directory.first_term
         self.programs = ProgramWorkers(self)
         self.persistence = Persistence(directory, load, lambda: self.controller)
         self._timer = DeadlineTimer(lambda: self.controller, self.programs.stop_if_abandoned)
@@ -168,9 +170,7 @@ class JobManager(WorkerHost):
         return controller
 
     def _last_term(self) -> int:
-        if self.controller is not None:
-            return self.controller.engine.term
-        return 0 if self.directory is None else self.directory.first_term
+        return self._term_without_job if self.controller is None else self.controller.engine.term
 
     async def restart(
         self, initial_snapshot: Snapshot, uploaded_snapshots: Sequence[Snapshot], record: JobRecord
@@ -353,7 +353,8 @@ class JobManager(WorkerHost):
         self.on_job_changed()
 
     def forget_job(self) -> None:
-        """Drop the current job, whose state a server has lost, so that a client's snapshot can replace it."""
+        """Drop the current job, because it is deleted or a client's snapshot replaces its lost state."""
+        self._term_without_job = self._last_term()
         self.controller = None
         self.bind_streams(None)
         self.lacks_state = False

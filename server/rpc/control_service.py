@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.server.controller.running_job import RunningJob
+from paramserver.server.jobs.deletion import delete_job
 from paramserver.server.jobs.job_list import Caller, log_event
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.kinds import exit_status_of
@@ -286,6 +287,12 @@ class ControlService(rpc.ControlServiceServicer):
                 self._jobs.current_job(job_id)
             await run_to_completion(self._jobs.queue.prioritize(job_id, _caller(context, request.user)))
         return pb.PrioritizeResponse()
+
+    async def Delete(self, request: pb.DeleteRequest, context: Context) -> pb.DeleteResponse:
+        """Remove a job that has ended, with all its files."""
+        async with AbortOnError(context):
+            await run_to_completion(delete_job(self._jobs, self._id_of(request.job_id), _caller(context, request.user)))
+        return pb.DeleteResponse()
 
     async def Snapshot(self, request: pb.SnapshotRequest, context: Context) -> pb.SnapshotResponse:
         """Take a snapshot now."""

@@ -80,6 +80,8 @@ class PartitionService(rpc.PartitionServiceServicer):
                     self._keys.replace(command.keys.keys)
                 elif command.HasField("begin"):
                     await self._follower.begin(command.begin)
+                elif command.HasField("discard"):
+                    await self._follower.discard(command.discard.job_id)
                 else:
                     self._follower.carry_out(command)
         finally:
@@ -179,7 +181,7 @@ class FollowerControl(rpc.ControlServiceServicer):
         await self._refuse(request, context)
         yield
 
-    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = ReadOutput = Prioritize = _refuse
+    Submit = Resume = Stop = SetPolicy = Snapshot = Timeline = ListJobs = ReadOutput = Prioritize = Delete = _refuse
     Watch = Pull = ReadSnapshot = ReadFiles = ReadProgram = _refuse_stream
     OpenProgram = PollProgram = StopProgram = _refuse
     AddKey = ListKeys = RevokeKey = WriteProject = WriteResults = _refuse

@@ -66,7 +66,7 @@ def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool
         workers = [_idle_worker(session) for session in jobs.sessions.values()]
         return pb.StatusResponse(
             state=pb.JOB_STATE_IDLE,
-            reason=jobs.wait_reason or "no job was submitted",
+            reason=jobs.wait_reason or ("no job is running" if jobs.job_list.records else "no job was submitted"),
             workers=workers,
             partitions=jobs.partitions(),
             refusals=jobs.refusals.values(),

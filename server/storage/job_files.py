@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.server.storage.job_records import JobRecord
+from paramserver.server.storage.state_directory import remove_durably
 from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE_MODE, atomically
 from paramserver.system.temporary import TemporaryFolder
@@ -46,6 +47,11 @@ class JobFiles:
             return []
         files = self._folder.glob(f"{_hash(key)}*" if key else "*")
         return [file for file in files if file.stem not in stems]
+
+    def remove(self, key: str, job_id: str) -> None:
+        """Remove all files of a job durably, including unfinished ones; raise `StateError` if that fails."""
+        if self._folder is not None:
+            remove_durably([*self._folder.glob(f"*{_hash(key)}-{_hash(job_id)}*")])
 
     def keep_only(self, records: Iterable[JobRecord]) -> None:
         """Remove the files of all other jobs, except recent uploads whose job may still be submitted."""

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from paramserver.server.storage.state_directory import remove_durably
 from paramserver.v1 import paramserver_pb2 as pb
 
 #: Size limit for a job's shown output. Its hidden output has a separate limit of the same size.
@@ -199,6 +200,11 @@ class Outputs:
             with suppress(OSError, DecodeError):
                 return pb.TimelineResponse.FromString(file.read_bytes())
         return self._curves.get(job_id, pb.TimelineResponse())
+
+    def remove(self, job_id: str) -> None:
+        """Remove the output of a job durably; raise `StateError` if that fails."""
+        remove_durably(filter(None, (self.file(job_id), self.file(job_id, "curve"))))
+        self.keep_only(self._job_ids - {job_id})
 
     def keep_only(self, job_ids: set[str]) -> None:
         """Remove the output of all other jobs."""

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.server.script.saved_state import RunIdentity, SavedState, StateChoice, choose
-from paramserver.server.storage.state_directory import KEPT_SNAPSHOTS
+from paramserver.server.storage.state_directory import KEPT_SNAPSHOTS, remove_durably
 from paramserver.system.disk import sync_folder
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.system.new_files import PRIVATE_MODE, atomically
@@ -123,6 +123,18 @@ class LoopStates:
             self._unwritten.pop(serial, None)
             self._thread.submit(_remove_files, [self._file(serial)])
 
+    async def remove_job(self, job_id: str) -> None:
+        """Remove the states of a job that has ended, and wait until that is durable.
+
+        Raises:
+            StateError: if a file cannot be removed.
+        """
+        self.remove(lambda state: state.run.job_id == job_id)
+        if self._folder is not None:
+            await asyncio.get_running_loop().run_in_executor(
+                self._thread, _remove_others, self._folder, set(self._states)
+            )
+
     def add(self, state: SavedState, chunks: Sequence[bytes]) -> asyncio.Task[str]:
         """Keep a state, which can be read at once. The task writes it, and returns why that has failed, if it has."""
         self._serial += 1
@@ -207,6 +219,13 @@ def _write_files(file: Path, state: SavedState, chunks: Sequence[bytes]) -> None
     with atomically(file.with_name(f"{file.stem}-{checksum_of([text])}.json"), PRIVATE_MODE) as opened:
         opened.write(text)
     sync_folder(file.parent)
+
+
+def _remove_others(folder: Path, serials: set[int]) -> None:
+    """Remove all states but these, including the incomplete ones that a crash has left."""
+    digits = "[0-9]" * 10
+    files = [*folder.glob(f"{digits}[.-]*"), *folder.glob(f".{digits}[.-]*")]
+    remove_durably(file for file in files if int(file.name.lstrip(".")[:10]) not in serials)
 
 
 def _remove_files(files: Sequence[Path]) -> None:

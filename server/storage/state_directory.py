@@ -26,6 +26,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -275,6 +276,26 @@ class StateDirectory:
                     file.unlink()
                 disk.sync_folder(self.path / FINISHED_FOLDER)
 
+    def remove_job(self, job_id: str) -> None:
+        """Remove all snapshots and the log of a job durably. If it is the last job, nothing may be saving it.
+
+        Raises:
+            StateError: if that fails.
+        """
+        with self._writing, as_state_error(self.path):
+            self.remove_finished(job_id)
+            if job_id == self._job_id:
+                self._intact = []
+            # Remove every file that the last job does not own, because a crash may have left some of this job.
+            kept_tag = self.tag if self._intact else ""
+            # The newest snapshot goes last. After a crash, an older one would make the job train again.
+            for file in snapshot_files(self.path):
+                if tag_of(file) != kept_tag:
+                    file.unlink()
+            remove_segments(self.path, except_tag=kept_tag)
+            (self.path / PARTIAL_FILE).unlink(missing_ok=True)
+            self.sync()
+
     def read_finished(self, job_id: str) -> Snapshot | None:
         """Return the last snapshot of an earlier job; None if there is none, or it is damaged.
 
@@ -448,7 +469,9 @@ class StateDirectory:
                 "directory; name one that is empty or does not exist"
             )
         starts = read_marker(marker) if names else 0
-        self._serial = max((int(file.name[:10]) for file in snapshot_files(self.path)), default=0)
+        # Count the results too: their order depends on their serials, and the last job may have been deleted.
+        files = chain(snapshot_files(self.path), *self.results().values())
+        self._serial = max((int(file.name[:10]) for file in files), default=0)
         self._newest = self._load()
         if not names:
             # Ignore errors, because some file systems have no permissions.
@@ -528,6 +551,14 @@ def as_state_error(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         raise StateError(f"state directory {path}: {error.strerror}") from None
+
+
+def remove_durably(files: Iterable[Path]) -> None:
+    """Remove those of the files that exist, in order; raise `StateError` if that fails."""
+    for file in files:
+        with as_state_error(file.parent), suppress(FileNotFoundError):
+            file.unlink()
+            disk.sync_folder(file.parent)
 
 
 def lock_folder(folder: int, path: Path) -> None:

@@ -178,6 +178,17 @@ class RemotePartition:
                 if error := (await unanswered.popleft()).received.error:
                     raise StateError(f"{self.name}: {error}")
 
+    async def discard(self, job_id: str) -> None:
+        """Make the follower remove everything that it has of a job that has ended.
+
+        Raises:
+            StateError: if it cannot remove a file.
+            Unreachable: if the follower is lost.
+        """
+        answer = await self.ask("discarded", pb.FollowRequest(discard=pb.Discard(job_id=job_id)))
+        if answer.discarded.error:
+            raise StateError(f"{self.name}: {answer.discarded.error}")
+
     def send(self, command: pb.FollowRequest) -> None:
         """Send a command that has no answer."""
         if not self.broken.done():

@@ -17,6 +17,7 @@ from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.server_commands import (
     backup,
     checkpoint,
+    delete,
     export,
     jobs,
     prioritize,
@@ -42,7 +43,7 @@ GROUPS = {
     "Scripts and clusters": ("launch", "check", "plan"),
     "Use a trained model": ("predict", "evaluate", "export"),
     "Watch a server": ("jobs", "status", "watch", "logs", "dashboard"),
-    "Control a server": ("stop", "resume", "set", "prioritize", "checkpoint", "backup", "key"),
+    "Control a server": ("stop", "resume", "delete", "set", "prioritize", "checkpoint", "backup", "key"),
 }
 
 
@@ -104,7 +105,7 @@ for _with_script in (launch, check):
     app.command(context_settings={"allow_interspersed_args": False})(_with_script)
 for _local in (demo, work, train, plan, predict, evaluate, dashboard):
     app.command()(_local)
-for _remote in (export, jobs, status, watch, logs, stop, resume, prioritize, checkpoint, backup):
+for _remote in (export, jobs, status, watch, logs, stop, resume, delete, prioritize, checkpoint, backup):
     app.command()(_remote)
 app.command("set")(set_policy)
 app.add_typer(key_app, name="key")

@@ -243,6 +243,19 @@ def resume(
     print(f"job {reply.name} {describe_state(reply)}")
 
 
+def delete(
+    job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job that has ended.")],
+    server: Server = "",
+) -> None:
+    """Remove a finished job and all its files from the server.
+
+    This cannot be undone. Backups, run directories and the workers' copies of the job's files stay.
+    """
+    with Client(server, TIMEOUT_S) as client:
+        client.delete(job)
+    print(f"job {job} is deleted")
+
+
 def prioritize(
     job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a waiting job.")],
     server: Server = "",

@@ -509,6 +509,18 @@ class PrioritizeResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class DeleteRequest(_message.Message):
+    __slots__ = ("job_id", "user")
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    user: str
+    def __init__(self, job_id: _Optional[str] = ..., user: _Optional[str] = ...) -> None: ...
+
+class DeleteResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class SetPolicyRequest(_message.Message):
     __slots__ = ("mode", "backup_workers", "staleness", "max_delay", "job_id", "user")
     MODE_FIELD_NUMBER: _ClassVar[int]

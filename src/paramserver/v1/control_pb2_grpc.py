@@ -84,6 +84,11 @@ class ControlServiceStub(object):
                 request_serializer=paramserver_dot_v1_dot_control__pb2.PrioritizeRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_control__pb2.PrioritizeResponse.FromString,
                 _registered_method=True)
+        self.Delete = channel.unary_unary(
+                '/paramserver.v1.ControlService/Delete',
+                request_serializer=paramserver_dot_v1_dot_control__pb2.DeleteRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_control__pb2.DeleteResponse.FromString,
+                _registered_method=True)
         self.SetPolicy = channel.unary_unary(
                 '/paramserver.v1.ControlService/SetPolicy',
                 request_serializer=paramserver_dot_v1_dot_control__pb2.SetPolicyRequest.SerializeToString,
@@ -188,6 +193,15 @@ class ControlServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Delete(self, request, context):
+        """Removes a job that has ended, with all its files, from every server, and returns when that is durable. After an
+        error, repeat the request to remove the rest. INVALID_ARGUMENT: the job is waiting or running. ALREADY_EXISTS: a
+        client is still reading its result.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SetPolicy(self, request, context):
         """Changes the consistency policy of the running job. θ stays as it is; the current steps are computed again.
         Returns when the policy is on disk. INVALID_ARGUMENT: a value is out of bounds, and nothing has changed.
@@ -268,6 +282,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.Prioritize,
                     request_deserializer=paramserver_dot_v1_dot_control__pb2.PrioritizeRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_control__pb2.PrioritizeResponse.SerializeToString,
+            ),
+            'Delete': grpc.unary_unary_rpc_method_handler(
+                    servicer.Delete,
+                    request_deserializer=paramserver_dot_v1_dot_control__pb2.DeleteRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_control__pb2.DeleteResponse.SerializeToString,
             ),
             'SetPolicy': grpc.unary_unary_rpc_method_handler(
                     servicer.SetPolicy,
@@ -538,6 +557,33 @@ class ControlService(object):
             '/paramserver.v1.ControlService/Prioritize',
             paramserver_dot_v1_dot_control__pb2.PrioritizeRequest.SerializeToString,
             paramserver_dot_v1_dot_control__pb2.PrioritizeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Delete(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paramserver.v1.ControlService/Delete',
+            paramserver_dot_v1_dot_control__pb2.DeleteRequest.SerializeToString,
+            paramserver_dot_v1_dot_control__pb2.DeleteResponse.FromString,
             options,
             channel_credentials,
             insecure,

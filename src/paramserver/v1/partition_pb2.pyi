@@ -10,7 +10,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class FollowRequest(_message.Message):
-    __slots__ = ("lead", "begin", "prepare", "apply", "restage", "save", "capture", "over", "sum_up", "move", "keep", "check", "chunk", "keys")
+    __slots__ = ("lead", "begin", "prepare", "apply", "restage", "save", "capture", "over", "sum_up", "move", "keep", "check", "chunk", "keys", "discard")
     LEAD_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -25,6 +25,7 @@ class FollowRequest(_message.Message):
     CHECK_FIELD_NUMBER: _ClassVar[int]
     CHUNK_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_FIELD_NUMBER: _ClassVar[int]
     lead: Lead
     begin: Begin
     prepare: Prepare
@@ -39,10 +40,11 @@ class FollowRequest(_message.Message):
     check: Check
     chunk: _common_pb2.SnapshotChunk
     keys: _admin_pb2.KeyEntries
-    def __init__(self, lead: _Optional[_Union[Lead, _Mapping]] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., apply: _Optional[_Union[Apply, _Mapping]] = ..., restage: _Optional[_Union[Restage, _Mapping]] = ..., save: _Optional[_Union[Save, _Mapping]] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., sum_up: _Optional[_Union[SumUp, _Mapping]] = ..., move: _Optional[_Union[_training_pb2.Move, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., check: _Optional[_Union[Check, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.SnapshotChunk, _Mapping]] = ..., keys: _Optional[_Union[_admin_pb2.KeyEntries, _Mapping]] = ...) -> None: ...
+    discard: Discard
+    def __init__(self, lead: _Optional[_Union[Lead, _Mapping]] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., apply: _Optional[_Union[Apply, _Mapping]] = ..., restage: _Optional[_Union[Restage, _Mapping]] = ..., save: _Optional[_Union[Save, _Mapping]] = ..., capture: _Optional[_Union[Capture, _Mapping]] = ..., over: _Optional[_Union[Over, _Mapping]] = ..., sum_up: _Optional[_Union[SumUp, _Mapping]] = ..., move: _Optional[_Union[_training_pb2.Move, _Mapping]] = ..., keep: _Optional[_Union[Keep, _Mapping]] = ..., check: _Optional[_Union[Check, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.SnapshotChunk, _Mapping]] = ..., keys: _Optional[_Union[_admin_pb2.KeyEntries, _Mapping]] = ..., discard: _Optional[_Union[Discard, _Mapping]] = ...) -> None: ...
 
 class FollowResponse(_message.Message):
-    __slots__ = ("following", "begun", "prepared", "initialised", "held", "bad", "saved", "beat", "sums", "broken", "moved", "logged", "checked", "received", "out_of_memory")
+    __slots__ = ("following", "begun", "prepared", "initialised", "held", "bad", "saved", "beat", "sums", "broken", "moved", "logged", "checked", "received", "out_of_memory", "discarded")
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     PREPARED_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +60,7 @@ class FollowResponse(_message.Message):
     CHECKED_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_FIELD_NUMBER: _ClassVar[int]
     OUT_OF_MEMORY_FIELD_NUMBER: _ClassVar[int]
+    DISCARDED_FIELD_NUMBER: _ClassVar[int]
     following: Following
     begun: Begun
     prepared: Prepared
@@ -73,7 +76,8 @@ class FollowResponse(_message.Message):
     checked: Checked
     received: Received
     out_of_memory: _training_pb2.Failure
-    def __init__(self, following: _Optional[_Union[Following, _Mapping]] = ..., begun: _Optional[_Union[Begun, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ..., initialised: _Optional[_Union[Initialised, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., bad: _Optional[_Union[Bad, _Mapping]] = ..., saved: _Optional[_Union[Saved, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., sums: _Optional[_Union[Sums, _Mapping]] = ..., broken: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ..., moved: _Optional[_Union[_training_pb2.Moved, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ..., checked: _Optional[_Union[Checked, _Mapping]] = ..., received: _Optional[_Union[Received, _Mapping]] = ..., out_of_memory: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ...) -> None: ...
+    discarded: Discarded
+    def __init__(self, following: _Optional[_Union[Following, _Mapping]] = ..., begun: _Optional[_Union[Begun, _Mapping]] = ..., prepared: _Optional[_Union[Prepared, _Mapping]] = ..., initialised: _Optional[_Union[Initialised, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., bad: _Optional[_Union[Bad, _Mapping]] = ..., saved: _Optional[_Union[Saved, _Mapping]] = ..., beat: _Optional[_Union[Beat, _Mapping]] = ..., sums: _Optional[_Union[Sums, _Mapping]] = ..., broken: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ..., moved: _Optional[_Union[_training_pb2.Moved, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ..., checked: _Optional[_Union[Checked, _Mapping]] = ..., received: _Optional[_Union[Received, _Mapping]] = ..., out_of_memory: _Optional[_Union[_training_pb2.Failure, _Mapping]] = ..., discarded: _Optional[_Union[Discarded, _Mapping]] = ...) -> None: ...
 
 class Lead(_message.Message):
     __slots__ = ("protocol", "partition", "partitions", "cluster")
@@ -157,6 +161,18 @@ class Begun(_message.Message):
     best: int
     is_invalid: bool
     def __init__(self, error: _Optional[str] = ..., best: _Optional[int] = ..., is_invalid: bool = ...) -> None: ...
+
+class Discard(_message.Message):
+    __slots__ = ("job_id",)
+    JOB_ID_FIELD_NUMBER: _ClassVar[int]
+    job_id: str
+    def __init__(self, job_id: _Optional[str] = ...) -> None: ...
+
+class Discarded(_message.Message):
+    __slots__ = ("error",)
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    error: str
+    def __init__(self, error: _Optional[str] = ...) -> None: ...
 
 class Prepare(_message.Message):
     __slots__ = ("total_steps",)
