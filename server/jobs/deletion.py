@@ -5,12 +5,17 @@ from __future__ import annotations
 import asyncio
 import gc
 import shlex
+import time
 
 from paramserver.server.jobs.job_list import Caller, log_event
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.storage.job_records import JobRecord
 from paramserver.system.linux.malloc import release_free_memory
 from paramserver.wire.errors import JobLost, NotReady, RequestError, StateError
+
+#: How long a job stays after its end, so that its workers and its client hear of that end. Otherwise they would take it
+#: for a job that the server has lost: the workers would keep running it, and the client would submit it again.
+_END_GRACE_S = 2.5
 
 
 async def delete_job(jobs: JobManager, job_id: str, caller: Caller) -> None:
@@ -23,6 +28,8 @@ async def delete_job(jobs: JobManager, job_id: str, caller: Caller) -> None:
         StateError: if a file cannot be removed.
         Unreachable: while a follower is missing.
     """
+    ended_s_ago = max(0.0, time.time() - _check_deletable(jobs, job_id, caller).ended_at)
+    await asyncio.sleep(max(0.0, _END_GRACE_S - ended_s_ago))
     async with jobs.queue.held():
         record = _check_deletable(jobs, job_id, caller)
         jobs.followers.check()
