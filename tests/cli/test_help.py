@@ -8,6 +8,7 @@ import pytest
 import typer
 
 from paramserver.cli.app import app
+from tests.support.command_line import run_cli
 
 COMMANDS = sorted(typer.main.get_command(app).commands)
 
@@ -35,3 +36,9 @@ def test_every_option_is_described_in_sentences(capsys: pytest.CaptureFixture[st
 def test_the_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     app(["--version"], standalone_mode=False)
     assert re.fullmatch(r"paramserver \d\S+ \((commit \w{10}, )?code \w{10}\)\n", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("command", ["train", "plan"])
+def test_a_script_in_place_of_a_job_file_names_launch(capsys: pytest.CaptureFixture[str], command: str) -> None:
+    assert run_cli(command, __file__) == 2
+    assert f"run it with `paramserver launch {__file__}`" in capsys.readouterr().err

@@ -11,7 +11,7 @@ import pytest
 from paramserver.dashboard import panels
 from paramserver.dashboard.curve import curve
 from paramserver.dashboard.diagnosis import diagnose
-from paramserver.dashboard.overview import OpenedJob
+from paramserver.dashboard.overview import OpenedJob, with_job
 from paramserver.dashboard.workers_panel import BusySpan, busy_spans, workers
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.support.dashboard.scenes import seen, status, worker
@@ -83,3 +83,12 @@ def test_the_curve_has_finite_losses_on_a_suitable_axis(
 ) -> None:
     found = curve(pb.TimelineResponse(steps=range(len(losses)), losses=losses))
     assert (found.training["step"], found.is_logarithmic) == (steps, is_logarithmic)
+
+
+def test_the_key_of_a_job_is_shown_whatever_user_its_client_claims() -> None:
+    owner: dict[str, Any] = {"key": "mallory", "submitted_by": "alice@laptop"}
+    earlier = pb.JobSummary(job_id="earlier", state=pb.JOB_STATE_DONE, **owner)
+    view = seen(status(worker("a"), **owner), jobs=[earlier])
+    for page in (view, with_job(view, "earlier", OpenedJob(view.jobs[0]))):
+        assert "key mallory (alice@laptop)" in panels.heading(page)
+    assert "mallory" in panels.jobs(view)

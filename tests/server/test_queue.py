@@ -255,3 +255,14 @@ def test_detaching_from_a_server_without_a_state_directory_warns_that_the_result
     assert "the result will be lost when the next job starts" in team.run(
         "alice", "train", str(team.job_file(0.01)), "--detach"
     )
+
+
+def test_status_and_jobs_name_the_key_whatever_user_its_client_claims(team: Team) -> None:
+    server = team.serve()
+    with using(add(server, "mallory", "member")):
+        for name, rate in (("running", 0.01), ("waiting", 0.02)):
+            team.run("alice", "train", str(team.job_file(rate)), "--name", name, "--detach")
+    for name in ("running", "waiting"):
+        assert "submitted by key mallory (alice@" in team.run("bob", "status", name)
+        assert json.loads(team.run("bob", "status", name, "--json"))["key"] == "mallory"
+    assert team.run("bob", "jobs").count("mallory") == 2

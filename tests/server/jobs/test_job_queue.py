@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 
+from paramserver.server.engine import events as ev
 from paramserver.server.jobs import job_list, job_queue
 from paramserver.server.jobs.followers import Followers
 from paramserver.server.jobs.job_list import Caller
 from paramserver.server.jobs.job_manager import JobManager
 from paramserver.server.jobs.kinds import JobKinds
 from paramserver.server.rpc.status import describe, describe_job, describe_waiting, list_jobs
-from paramserver.server.storage.job_records import RECORDS_FILE
+from paramserver.server.storage.job_records import RECORDS_FILE, JobRecords
 from paramserver.server.storage.state_directory import StateDirectory
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import limits
@@ -355,5 +356,34 @@ def test_a_temporary_error_delays_the_next_job_and_does_not_end_it(
                 await jobs.queue.stop("")
                 await until(lambda: bool(jobs.queue.obstacle))
             await until(lambda: states(jobs)["b"] == "done")
+
+    asyncio.run(scenario())
+
+
+def test_a_failure_during_a_submission_is_saved_and_the_submitted_job_is_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_snapshots = JobRecords.write_snapshots
+
+    async def scenario() -> None:
+        async with serving(tmp_path) as jobs:
+            loop = asyncio.get_running_loop()
+
+            async def fail() -> None:
+                assert jobs.controller is not None
+                jobs.controller.feed(ev.Broken("told to"))
+
+            def write_and_fail(*arguments: Any) -> tuple[str, ...]:
+                checksums = write_snapshots(*arguments)
+                asyncio.run_coroutine_threadsafe(fail(), loop).result()
+                return checksums
+
+            await jobs.queue.submit("a", ENDLESS)
+            monkeypatch.setattr(JobRecords, "write_snapshots", write_and_fail)
+            await jobs.queue.submit("b", job())
+            failure = JobRecords(jobs.directory).read()[0].failure
+            assert failure is not None
+            assert failure.reason == "told to"
+            await until(lambda: states(jobs) == {"a": "failed", "b": "done"})
 
     asyncio.run(scenario())
