@@ -66,7 +66,7 @@ def describe(jobs: JobManager, controller: AnyJob | None = None, with_data: bool
         workers = [_idle_worker(session) for session in jobs.sessions.values()]
         return pb.StatusResponse(
             state=pb.JOB_STATE_IDLE,
-            reason=jobs.wait_reason or "no job was submitted",
+            reason=jobs.wait_reason or ("no job is running" if jobs.job_list.records else "no job was submitted"),
             workers=workers,
             partitions=jobs.partitions(),
             refusals=jobs.refusals.values(),
@@ -133,7 +133,7 @@ def summarise(jobs: JobManager, record: JobRecord) -> pb.JobSummary:
         reason = controller.engine.reason or jobs.wait_reason
     else:
         state, reason, *_ = record.end or ("failed", "the server has no snapshot of it")
-    fields = {name: value for name, value in record if name not in ("waiting", "end", "job_json")}
+    fields = {name: value for name, value in record if name not in ("waiting", "failure", "end", "job_json")}
     return pb.JobSummary(state=to_enum(pb.JobState, state), reason=reason, **fields)
 
 

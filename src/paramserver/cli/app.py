@@ -12,13 +12,14 @@ from typer.core import TyperGroup
 from paramserver.cli.key_command import key_app
 from paramserver.cli.launch_command import check, launch
 from paramserver.cli.local_commands import dashboard, demo, plan, train
+from paramserver.cli.logs_command import logs
 from paramserver.cli.model_commands import evaluate, predict
 from paramserver.cli.server_commands import (
     backup,
     checkpoint,
+    delete,
     export,
     jobs,
-    logs,
     prioritize,
     resume,
     set_policy,
@@ -31,8 +32,8 @@ from paramserver.launch.local.server import make_loader
 from paramserver.models.loading.user_code import check_may_start, only_the_main_thread_starts
 from paramserver.server.command import serve
 from paramserver.system.signals import TERMINATION_SIGNALS, interrupt_on, signal_of
-from paramserver.wire.command_line import HELP_SETTINGS, new_app
-from paramserver.wire.errors import ParamserverError, exit_status
+from paramserver.wire.command_line import HELP_SETTINGS, new_app, server_origin
+from paramserver.wire.errors import ParamserverError, Unreachable, exit_status
 from paramserver.wire.security.keys import use_no_key
 from paramserver.worker.command import work
 
@@ -42,7 +43,7 @@ GROUPS = {
     "Scripts and clusters": ("launch", "check", "plan"),
     "Use a trained model": ("predict", "evaluate", "export"),
     "Watch a server": ("jobs", "status", "watch", "logs", "dashboard"),
-    "Control a server": ("stop", "resume", "set", "prioritize", "checkpoint", "backup", "key"),
+    "Control a server": ("stop", "resume", "delete", "set", "prioritize", "checkpoint", "backup", "key"),
 }
 
 
@@ -61,6 +62,10 @@ class _Commands(TyperGroup):
         except KeyboardInterrupt as error:
             print("; ".join(["interrupted", *getattr(error, "__notes__", [])]), file=sys.stderr)
             sys.exit(128 + signal_of(error))
+        except Unreachable as error:
+            if origin := server_origin(ctx):
+                raise Unreachable(f"{error} ({origin})") from None
+            raise
 
 
 app = new_app(
@@ -100,7 +105,7 @@ for _with_script in (launch, check):
     app.command(context_settings={"allow_interspersed_args": False})(_with_script)
 for _local in (demo, work, train, plan, predict, evaluate, dashboard):
     app.command()(_local)
-for _remote in (export, jobs, status, watch, logs, stop, resume, prioritize, checkpoint, backup):
+for _remote in (export, jobs, status, watch, logs, stop, resume, delete, prioritize, checkpoint, backup):
     app.command()(_remote)
 app.command("set")(set_policy)
 app.add_typer(key_app, name="key")

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import shlex
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import groupby
 from pathlib import Path
 from typing import Annotated
 
@@ -21,13 +19,11 @@ from paramserver.client.connection.status import Status
 from paramserver.client.results import fetch_into_empty_folder
 from paramserver.training.client import Client
 from paramserver.training.progress.stderr import progress_on_stderr, transfers_on_stderr
-from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.command_line import server_option
 from paramserver.wire.errors import JobFailed, NotReady, RequestError
-from paramserver.wire.logs import NOTICE_PREFIX
 from paramserver.wire.security.printable import printable
-from paramserver.wire.transport.address import DEFAULT_SERVER
 
-Server = Annotated[str, typer.Option(metavar="ADDR", help="Address of the server: host:port, unix:PATH or @FILE.")]
+Server = Annotated[str, server_option("Address of the server: host:port, unix:PATH or @FILE.")]
 Timeout = Annotated[float, typer.Option(metavar="S", help="Seconds to wait if the server does not answer.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 JobName = Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job.", show_default="the current job")]
@@ -53,7 +49,7 @@ def open_job_client(job: str, server: str) -> Iterator[Client]:
 
 
 def jobs(
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     show_all: Annotated[
         bool, typer.Option("--all", help=f"List all finished jobs, not only the last {RECENT_JOBS}.")
     ] = False,
@@ -73,9 +69,7 @@ def jobs(
         print_jobs(summaries[hidden:])
 
 
-def status(
-    job: JobName = "", server: Server = DEFAULT_SERVER, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False
-) -> None:
+def status(job: JobName = "", server: Server = "", timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
     """Show a job and the workers of a server."""
     with Client(server, timeout) as client:
         reply = client.status(job)
@@ -87,7 +81,7 @@ def status(
 
 def watch(
     job: JobName = "",
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     timeout: Annotated[
         float | None,
         typer.Option(
@@ -130,41 +124,13 @@ def watch(
         )
 
 
-def logs(
-    job: JobName = "",
-    server: Server = DEFAULT_SERVER,
-    show_all: Annotated[bool, typer.Option("--all", help="Show all processes of a script, with their names.")] = False,
-) -> None:
-    """Show the output and the tracebacks of a job."""
-    with open_job_client(job, server) as client:
-        reply = client.output(all=show_all)
-        pieces = list(reply.output)
-        newest = reply.newest
-        while reply.output and pieces[-1].number < newest:
-            reply = client.output(reply.job.job_id, pieces[-1].number, show_all)
-            pieces += reply.output
-    if not pieces:
-        print(f"the server has no output of job {reply.job.name}", file=sys.stderr)
-    for (process, stream), group in groupby(pieces, lambda each: (each.process, each.stream)):
-        is_notice = stream == pb.Output.STREAM_NOTICE
-        text = (b"\n" if is_notice else b"").join(each.data for each in group).decode(errors="replace")
-        if is_notice:
-            prefix = NOTICE_PREFIX
-        elif show_all:
-            prefix = f"[{process}] "
-        else:
-            prefix = ""
-        for line in text.splitlines():
-            print(prefix + printable(line.expandtabs()))
-
-
 def export(
     out: Annotated[
         Path,
         typer.Option(metavar="PATH", help="A file that ends in .npz or .safetensors; for a script, a new folder."),
     ],
     job: OwnJob = "",
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     as_json: AsJson = False,
 ) -> None:
     """Write a job's parameters, or a script's files, to disk.
@@ -219,7 +185,7 @@ def export(
 
 def set_policy(
     job: OwnJob = "",
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
     mode: Annotated[str | None, typer.Option(metavar="MODE", help="sync, async or ssp.")] = None,
     backup_workers: Annotated[
         int | None,
@@ -242,7 +208,7 @@ def set_policy(
 
 def backup(
     folder: Annotated[Path, typer.Argument(metavar="DIR", help="A new folder for the backup.")],
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
 ) -> None:
     """Copy the keys, jobs and results of a running server.
 
@@ -253,14 +219,14 @@ def backup(
     print(f"the backup is in {folder}" + ("; it holds the server's key, so keep it secret" if has_key else ""))
 
 
-def checkpoint(server: Server = DEFAULT_SERVER) -> None:
+def checkpoint(server: Server = "") -> None:
     """Make the server write a snapshot of the job now."""
     with Client(server, TIMEOUT_S) as client:
         saved = client.checkpoint()
     print(f"{saved.file}: version {saved.version}", f"θ sha256 {saved.theta_sha256 or '–'}", sep="\n")
 
 
-def stop(job: OwnJob = "", server: Server = DEFAULT_SERVER) -> None:
+def stop(job: OwnJob = "", server: Server = "") -> None:
     """Stop a running or waiting job. Its parameters can still be exported, and `resume` continues it."""
     with open_job_client(job, server) as client:
         version = client.stop()
@@ -269,7 +235,7 @@ def stop(job: OwnJob = "", server: Server = DEFAULT_SERVER) -> None:
 
 def resume(
     job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job.")],
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
 ) -> None:
     """Continue a stopped or failed job. It waits behind the jobs that are already in the queue."""
     with open_job_client(job, server) as client:
@@ -279,9 +245,22 @@ def resume(
     print(f"job {reply.name} {describe_state(reply)}")
 
 
+def delete(
+    job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a job that has ended.")],
+    server: Server = "",
+) -> None:
+    """Remove a finished job and all its files from the server.
+
+    This cannot be undone. Backups, run directories and the workers' copies of the job's files stay.
+    """
+    with Client(server, TIMEOUT_S) as client:
+        client.delete(job)
+    print(f"job {job} is deleted")
+
+
 def prioritize(
     job: Annotated[str, typer.Argument(metavar="JOB", help="The name or id of a waiting job.")],
-    server: Server = DEFAULT_SERVER,
+    server: Server = "",
 ) -> None:
     """Move a waiting job to the front of the queue. This needs an admin's key."""
     with open_job_client(job, server) as client:
