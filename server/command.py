@@ -26,6 +26,7 @@ from paramserver.wire.security.backup_key import restore_key
 from paramserver.wire.security.keys import ensure_server_key, use_no_key
 from paramserver.wire.tensors.partitions import ALONE, Place
 from paramserver.wire.transport.address import DEFAULT_SERVER
+from paramserver.wire.versions import check_state_directory
 
 log = logging.getLogger(__name__)
 
@@ -157,6 +158,9 @@ def serve(
     log_to_stderr(log_format)
     keep_freed_memory()
     try:
+        if state is not None:
+            # Check this first, because setting up the key moves it out of a backup.
+            check_state_directory(state)
         _set_up_key(state, insecure)
         # The server runs its own threads. Extra threads in numerical libraries would only slow it down.
         with threadpool_limits(limits=1):

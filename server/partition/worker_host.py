@@ -15,7 +15,7 @@ from paramserver.wire.errors import Busy, ProtocolError, Unreachable
 from paramserver.wire.security.named_keys import ROOT
 from paramserver.wire.security.ownership import KeyIdentity
 from paramserver.wire.tensors.partitions import Place
-from paramserver.wire.transport.features import PROTOCOL
+from paramserver.wire.versions import check_protocol
 
 log = logging.getLogger(__name__)
 
@@ -56,17 +56,14 @@ class WorkerHost(ABC):
         """
         name = join.worker
         last_reason = self.refusals.pop(name, "")
-        if join.protocol == PROTOCOL:
-            return
-        older = "worker" if join.protocol < PROTOCOL else "server"
-        reason = (
-            f"worker {name!r} is refused: it speaks protocol {join.protocol}, this server speaks {PROTOCOL}, so they "
-            f"would not compute the same. Upgrade the {older}"
-        )
-        self.refusals = dict([*self.refusals.items(), (name, reason)][-_MAX_REFUSALS:])
-        if reason != last_reason:
-            log.warning("%s", reason)
-        raise ProtocolError(reason)
+        try:
+            check_protocol(f"worker {name!r}", join.protocol)
+        except ProtocolError as error:
+            reason = str(error)
+            self.refusals = dict([*self.refusals.items(), (name, reason)][-_MAX_REFUSALS:])
+            if reason != last_reason:
+                log.warning("%s", reason)
+            raise
 
     def check(self, join: pb.Join, key: KeyIdentity) -> None:
         """Raise an error if the worker cannot join, for example because it expects another server."""

@@ -132,17 +132,19 @@ class AbortOnError(AbstractAsyncContextManager["AbortOnError"]):
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, NotAllowed):
-            self._log_refusal(error)
+            log_refusal(self._context, self._kind, error)
         if isinstance(error, ParamserverError):
             await abort(self._context, error)
 
-    def _log_refusal(self, error: NotAllowed) -> None:
-        key = ""
-        now = time.monotonic()
-        address = caller_address(self._context)
-        with suppress(NotAllowed):
-            key = identity_of(self._context).name
-        if now - _logged_at.get((key, self._kind), -math.inf) >= REFUSAL_LOG_INTERVAL_S:
-            _logged_at[key, self._kind] = now
-            fields = event("call_refused", key=key, address=address, reason=str(error))
-            log.warning("a call from %s was refused: %s", address, error, extra=fields)
+
+def log_refusal(context: Context, kind: str, error: ParamserverError) -> None:
+    """Log why a call is refused, unless a refusal of the same key and kind was logged recently."""
+    key = ""
+    now = time.monotonic()
+    address = caller_address(context)
+    with suppress(NotAllowed):
+        key = identity_of(context).name
+    if now - _logged_at.get((key, kind), -math.inf) >= REFUSAL_LOG_INTERVAL_S:
+        _logged_at[key, kind] = now
+        fields = event("call_refused", key=key, address=address, reason=str(error))
+        log.warning("a call from %s was refused: %s", address, error, extra=fields)

@@ -1,4 +1,4 @@
-"""Guards every RPC: checks the caller's key and concurrency limit before reading a request, then validates its fields.
+"""Guards every RPC: checks the caller's key, protocol and limit of calls before reading a request, then its fields.
 
 It also ends the open calls of a key that is no longer valid. `TrainingService` decodes and checks its own messages.
 """
@@ -17,23 +17,44 @@ from typing import Any, NamedTuple
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from paramserver.server.rpc.caller import AbortOnError, Context, meter_of, named_key_of, next_message, peer_endpoint
+from paramserver.server.rpc.caller import (
+    AbortOnError,
+    Context,
+    log_refusal,
+    meter_of,
+    named_key_of,
+    next_message,
+    peer_endpoint,
+)
 from paramserver.server.rpc.permissions import check_role
 from paramserver.server.rpc.time_slices import slice_of
 from paramserver.server.storage.key_list import KeyList
 from paramserver.system.linux.progress import Endpoint, connections, disconnect
-from paramserver.wire.errors import ParamserverError, RequestError, Unreachable, status_code
+from paramserver.wire.errors import ParamserverError, ProtocolError, RequestError, Unreachable, status_code
 from paramserver.wire.limits import LARGE_CALLS, MAX_OPEN_CALLS, MAX_OPEN_LARGE_CALLS
 from paramserver.wire.logs import warn_once
 from paramserver.wire.security.certificates import signing_key
 from paramserver.wire.security.keys import accepted_keys
 from paramserver.wire.security.named_keys import ROOT, Holder
 from paramserver.wire.transport.bounds import check_encoding, check_fields
+from paramserver.wire.transport.grpc_channels import protocol_of
+from paramserver.wire.versions import PROTOCOL, check_protocol
 
 log = logging.getLogger(__name__)
 
 #: Seconds between checks of the server's key files. They are also checked at the start of every call.
 _KEY_CHECK_INTERVAL_S = 0.5
+
+#: Plain stubs and tools such as grpcurl may make these calls without naming a version of the protocol.
+_OPEN_TO_PLAIN_STUBS = (
+    "/paramserver.pullpush.",
+    "/paramserver.v1.TrainingService/",
+    "/paramserver.v1.ControlService/",
+    "/grpc.",
+)
+
+#: What a refusal calls the callers of these services. All others are clients.
+_CALLERS = {"/paramserver.v1.WorkerService": "the worker", "/paramserver.v1.PartitionService": "the coordinator"}
 
 
 class _Call(NamedTuple):
@@ -97,7 +118,10 @@ class Guard(grpc.aio.ServerInterceptor):
     ) -> Any:
         """Return the handler of an RPC, with the checks around it."""
         if (handler := await continuation(details)) is None:
-            return None
+            if protocol_of(details.invocation_metadata) in (None, PROTOCOL):
+                return None
+            # The call may exist in the caller's version, so name the versions instead of answering UNIMPLEMENTED.
+            return grpc.stream_stream_rpc_method_handler(partial(_refuse_unknown_call, details.method))
         # Treat every request as a stream, or gRPC would wait for the request before calling the guard.
         kind = "stream_stream" if handler.response_streaming else "stream_unary"
         decode = handler.request_deserializer
@@ -117,6 +141,7 @@ class Guard(grpc.aio.ServerInterceptor):
             self._read_server_keys()
             call = _Call(method, context.peer(), named_key_of(context), certificates)
             self._check(call)
+            _check_protocol(method, context)
             with self._count_open_call(call.holder, method):
                 self._calls[task] = call
                 try:
@@ -181,6 +206,25 @@ class Guard(grpc.aio.ServerInterceptor):
             except ParamserverError as error:
                 self._cancelled_calls[task] = error
                 task.cancel(f"its key {ROOT if call.holder is None else call.holder.name} is no longer valid")
+
+
+def _check_protocol(method: str, context: Context) -> None:
+    protocol = protocol_of(context.invocation_metadata())
+    # A worker's stream is checked when it joins, so that the status can name the worker that was refused.
+    if method == "/paramserver.v1.TrainingService/Train":
+        return
+    if protocol is None and method.startswith(_OPEN_TO_PLAIN_STUBS):
+        return
+    try:
+        check_protocol(_CALLERS.get(method.rpartition("/")[0], "the client"), protocol)
+    except ProtocolError as error:
+        log_refusal(context, "protocol", error)
+        raise
+
+
+async def _refuse_unknown_call(method: str, _requests: Any, context: Context) -> None:
+    async with AbortOnError(context):
+        _check_protocol(method, context)
 
 
 def _decode(kind: type[Message], data: bytes) -> Message:

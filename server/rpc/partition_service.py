@@ -23,8 +23,8 @@ from paramserver.v1 import paramserver_pb2_grpc as rpc
 from paramserver.wire.errors import NotReady, ParamserverError, ProtocolError, RequestError, status_code
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.data_port import DataPort
-from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data
+from paramserver.wire.versions import check_protocol
 
 #: Seconds between two progress reports to the coordinator.
 HEARTBEAT_INTERVAL_S = 0.3
@@ -46,8 +46,9 @@ class PartitionService(rpc.PartitionServiceServicer):
             first = await context.read()
             if first is grpc.aio.EOF:
                 return
-            if first.WhichOneof("kind") != "lead" or first.lead.protocol != PROTOCOL:
-                raise ProtocolError(f"the first command must be lead, with protocol {PROTOCOL}")
+            if first.WhichOneof("kind") != "lead":
+                raise ProtocolError("the first command must be lead")
+            check_protocol("the coordinator", first.lead.protocol)
             await self._follow(first.lead, context)
         except ParamserverError as error:
             await context.abort(status_code(error), str(error))

@@ -23,9 +23,10 @@ from paramserver.wire.transport.bounds import check_fields
 from paramserver.wire.transport.connection import Connection
 from paramserver.wire.transport.data_channel import DataChannel
 from paramserver.wire.transport.data_port import DataPort
-from paramserver.wire.transport.features import PROTOCOL
 from paramserver.wire.transport.framing import Data, decode_worker_message, encode, whole
+from paramserver.wire.transport.grpc_channels import protocol_of
 from paramserver.wire.transport.tcp import connection_id
+from paramserver.wire.versions import PROTOCOL, check_protocol
 
 #: How long a new stream has to send its first message.
 FIRST_MESSAGE_TIMEOUT_S = 10.0
@@ -81,9 +82,14 @@ class TrainingService:
             raise Unreachable(f"no message came within {FIRST_MESSAGE_TIMEOUT_S:g} s") from None
         if data is grpc.aio.EOF:
             return None
-        message, _ = _decode(data)
-        if message.WhichOneof("kind") != "join":
-            raise ProtocolError(f"the first message must be join, not {message.WhichOneof('kind') or 'empty'}")
+        try:
+            message, _ = _decode(data)
+            if message.WhichOneof("kind") != "join":
+                raise ProtocolError(f"the first message must be join, not {message.WhichOneof('kind') or 'empty'}")
+        except ParamserverError:
+            # The message may be valid in the worker's version.
+            check_protocol("the worker", protocol_of(context.invocation_metadata()) or PROTOCOL)
+            raise
         # Copy the message, because protobuf holds on to the memory of removed fields.
         join = pb.Join.FromString(message.join.SerializeToString())
         key = identity_of(context)

@@ -1,6 +1,6 @@
 """The state directory of a server: its last two snapshots, each written atomically.
 
-    server.json                          how many times a server has started here
+    server.json                          the format, and how many times a server has started here
     address                              the address of the last start
     <serial>-<tag>-<sha256>.safetensors  a snapshot; its name holds the hash of its bytes, so that one rename puts
                                          content and checksum in place together
@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paramserver.server.storage.fresh_start import check_fresh_start
-from paramserver.server.storage.marker import MARKER_FILE, marker_text, read_marker
+from paramserver.server.storage.marker import marker_text, read_marker
 from paramserver.server.storage.wal_reader import reach, remove_segments, segments
 from paramserver.snapshots.files import (
     read_snapshot,
@@ -42,6 +42,7 @@ from paramserver.system import disk
 from paramserver.system.new_files import PRIVATE_MODE, create, make_private
 from paramserver.wire.errors import StateError
 from paramserver.wire.limits import KEPT_JOBS
+from paramserver.wire.versions import MARKER_FILE, check_state_directory
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +87,7 @@ class StateDirectory:
     The directory must be new, empty or a state directory. If anything is wrong with it, opening it changes nothing.
 
     Raises:
-        StateError: if the directory is in use, not a state directory, damaged, of a newer format, or not writable.
+        StateError: if the directory is in use, not a state directory, damaged, of another format, or not writable.
     """
 
     def __init__(self, path: Path, kept_jobs: int = KEPT_JOBS) -> None:
@@ -96,6 +97,7 @@ class StateDirectory:
         self.retention_by_job: Mapping[str, bool] = {}
         #: The job of each file in `finished/` that was read.
         self._finished_ids: dict[Path, str] = {}
+        check_state_directory(path)
         with as_state_error(self.path):
             _make(path)
             self._lock = disk.open_folder(path)
@@ -279,7 +281,7 @@ class StateDirectory:
         """Return the last snapshot of an earlier job; None if there is none, or it is damaged.
 
         Raises:
-            StateError: if a newer program has written it.
+            StateError: if it has another format.
         """
         # Try the newest file first: a resumed job can have finished several times.
         files = self.results().get(job_id, [])

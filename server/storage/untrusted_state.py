@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from paramserver.server.storage.marker import MARKER_FILE
 from paramserver.server.storage.state_directory import PARTIAL_FILE, StateDirectory, as_state_error, lock_folder
 from paramserver.server.storage.wal_reader import policy_of, segments, with_policy
 from paramserver.snapshots.files import SNAPSHOT_NAME, read_snapshot, snapshot_files, tag_of
 from paramserver.snapshots.snapshot import Snapshot
 from paramserver.system import disk
 from paramserver.wire.job.schema import TrainSection
+from paramserver.wire.versions import MARKER_FILE, check_state_directory
 
 #: Entries that cannot make a server run code: snapshots and logs (after `rewrite`), the directories of several servers,
 #: and the states of scripts, which hold only values.
@@ -80,6 +80,7 @@ def keep_only_snapshots(path: Path, harmless: re.Pattern[str] = _HARMLESS_NAMES)
 @contextmanager
 def _locked(path: Path) -> Iterator[int]:
     """Lock a state directory, and yield its descriptor. Every `OSError` in the block becomes a `StateError`."""
+    check_state_directory(path)
     with as_state_error(path):
         folder = disk.open_folder(path)
         try:

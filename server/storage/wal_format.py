@@ -22,9 +22,6 @@ from typing import BinaryIO, NamedTuple, Self
 from paramserver.server.engine.events import GradientHeader
 from paramserver.wire.job.schema import TrainSection
 
-#: Incremented whenever older releases can no longer read what this one writes.
-FORMAT = 1
-
 SEGMENT_ID_BYTES = 8
 
 _HEADER = struct.Struct(f"<{SEGMENT_ID_BYTES}sQQQQI")
@@ -94,7 +91,7 @@ class Frame(NamedTuple):
 
 def opening(name: SegmentName, train: TrainSection, durable: int) -> list[bytes | memoryview]:
     """Return the pieces of a segment's first frame; `train` is the policy under which its gradients are applied."""
-    head = {"format": FORMAT, "train": train.non_defaults()}
+    head = {"train": train.non_defaults()}
     return _frame(name.segment_id, name.base, durable, json.dumps(head).encode(), ())
 
 

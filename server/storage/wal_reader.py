@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from paramserver.server.storage.wal_format import (
-    FORMAT,
     Frame,
     Record,
     SegmentName,
@@ -63,7 +62,7 @@ def records(
             for frame in _frames(file, name.segment_id):
                 durable = max(durable, min(frame.durable, limit))
                 if train is None:
-                    train = _read_policy(frame, file)
+                    train = _read_policy(frame)
                 elif frame.head and frame.version == version + 1 and frame.version <= limit:
                     if version == until:
                         return
@@ -96,7 +95,7 @@ def policy_of(name: SegmentName, file: Path) -> TrainSection | None:
         StateError: if the segment cannot be read.
     """
     try:
-        policies = (_read_policy(frame, file) for frame in _frames(file, name.segment_id))
+        policies = (_read_policy(frame) for frame in _frames(file, name.segment_id))
         return next(filter(None, policies), None)
     except (ValueError, KeyError, TypeError) as error:
         raise StateError(f"log {file}: cannot be read by this program: {error}") from None
@@ -123,11 +122,8 @@ def _frames(file: Path, segment_id: bytes) -> Iterator[Frame]:
         raise StateError(f"log {file}: {error.strerror}") from None
 
 
-def _read_policy(frame: Frame, file: Path) -> TrainSection | None:
+def _read_policy(frame: Frame) -> TrainSection | None:
     """Return the segment's policy; None if its first frame is damaged, which makes the other frames unusable."""
     if not frame.head.startswith(b"{"):
         return None
-    head = json.loads(frame.head)
-    if (written := head["format"]) > FORMAT:
-        raise StateError(f"log {file} has format {written}, this program reads up to format {FORMAT}; use a newer one")
-    return TrainSection.model_validate(head["train"])
+    return TrainSection.model_validate(json.loads(frame.head)["train"])

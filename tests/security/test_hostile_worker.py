@@ -407,7 +407,7 @@ def test_a_wrong_first_message_ends_the_stream_with_the_reason(
     assert not control.status().workers
 
 
-@pytest.mark.parametrize(("protocol", "older"), [(PROTOCOL - 1, "worker"), (PROTOCOL + 1, "server")])
+@pytest.mark.parametrize(("protocol", "older"), [(PROTOCOL - 1, "worker 'lab-7'"), (PROTOCOL + 1, "the server")])
 def test_a_worker_of_another_protocol_version_is_refused_with_a_reason(
     cluster: Cluster, protocol: int, older: str
 ) -> None:
@@ -416,8 +416,8 @@ def test_a_worker_of_another_protocol_version_is_refused_with_a_reason(
     for _ in range(2):
         code, details = first_message(control, message)
     assert code is grpc.StatusCode.FAILED_PRECONDITION
-    assert f"worker 'lab-7' is refused: it speaks protocol {protocol}, this server speaks {PROTOCOL}" in details
-    assert details.endswith(f"Upgrade the {older}")
+    assert f"worker 'lab-7' speaks protocol {protocol}, but the server speaks protocol {PROTOCOL}" in details
+    assert f"upgrade {older}" in details
     status = control.status()
     assert (list(status.refusals), status.workers) == ([details], [])
     until(lambda: details in cluster.logs(), "the line in the log")

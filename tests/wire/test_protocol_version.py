@@ -2,7 +2,7 @@
 
 `protocol_versions/N.json` records what version N computes, and is never edited once the version is released. If this
 test fails, workers of that version would silently compute something else than ours. Raise `PROTOCOL`, update the
-specification, and record the new version with `python -m tests.wire.test_protocol_version`.
+specification, and record the new version with `make formats`.
 """
 
 from __future__ import annotations

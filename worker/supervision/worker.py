@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Self
 
 from paramserver.system.processes import pipe_selector
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.errors import NotAllowed
+from paramserver.wire.errors import NotAllowed, ProtocolError
 from paramserver.wire.logs import report_error
 from paramserver.wire.transport.handshake import check_key
 from paramserver.worker.options import WorkerOptions
@@ -104,7 +104,7 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
         """Work until `stop` is called or the options say so; return the exit status.
 
         Raises:
-            ParamserverError: if the server refuses the key, or the job process dies too often.
+            ParamserverError: if the server refuses the key or the protocol, or the job process dies too often.
         """
         if self._only_job is None:
             self._job_process = JobProcess(self._context)
@@ -112,7 +112,7 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
             while not self._is_stopped and self._status is None:
                 self._poll(is_ending=False)
                 if self._job_process is None and self._reports.error is not None:
-                    self._check_key()
+                    self._check_refusal()
         finally:
             self._end()
         if self._status is not None:
@@ -199,9 +199,9 @@ class WorkerSupervisor(AbstractContextManager["WorkerSupervisor"]):
         self._script = Script(self._context, *self._last_attempt, job, is_trusted=self._only_job is not None)
         self._script.on_response(response)
 
-    def _check_key(self) -> None:
-        """Raise an error if reports fail because the server refuses the key. Usually the job process does this."""
-        if isinstance(self._reports.error, NotAllowed):
+    def _check_refusal(self) -> None:
+        """Raise an error if the server refuses the key or the protocol. Usually the job process does this."""
+        if isinstance(self._reports.error, NotAllowed | ProtocolError):
             raise self._reports.error
         if self._reports.address and self._script is None:
             check_key(self._reports.address)

@@ -80,7 +80,7 @@ def launch(
     from paramserver.training.runs.launch import Launch
     from paramserver.training.runs.launched_run import launch_job
     from paramserver.training.runs.launched_script import launch_script, submit_script
-    from paramserver.training.runs.same_job import numbered_run
+    from paramserver.training.runs.same_job import numbered_folders, numbered_run
 
     arguments = arguments or []
     is_job_file = not module and file.endswith(".toml")
@@ -122,6 +122,9 @@ def launch(
     # Do not number the run directory under a launcher: ranks start at different times, so they could not agree on it.
     if is_job_file and not run and not group:
         folder = numbered_run(folder, Job.from_toml(Path(file)), name)
+    elif not run:
+        # Every rank skips the same directories of other versions, whenever it starts.
+        folder = next(numbered_folders(folder))
     plan = Launch(folder, group, machines, listen, _parse_processes(processes), restarts, server_per_machine, name)
     if is_job_file and server:
         train(Path(file), server=server, run=folder, name=name, detach=detach, as_json=as_json)

@@ -28,6 +28,7 @@ from paramserver.system.supervisor import Supervised, Supervisor
 from paramserver.system.temporary import TemporaryFolder
 from paramserver.wire.errors import JobFailed, ParamserverError, RequestError, Unreachable
 from paramserver.wire.security.keys import use_no_key
+from paramserver.wire.versions import PROTOCOL
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +104,7 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
     hosts: list[SshProcess] = []
     supervisor = Supervisor(logs / "supervisor.log", restarts)
     setup: dict[str, object] = {
-        "version": version("paramserver"),
+        "version": _version(),
         "key": leader.key,
         "addresses": leader.listen_for_ranks(),
     }
@@ -131,10 +132,15 @@ def start_hosts(leader: Leader, names: Sequence[str], logs: Path, base: Path, pr
     leader.checks.append(check)
 
 
+def _version() -> str:
+    # Clones of different commits have the same version, but may differ in their protocol.
+    return f"{version('paramserver')} (protocol {PROTOCOL})"
+
+
 def main() -> None:
     """Run the rank of this host."""
     setup = json.loads(sys.stdin.buffer.readline())
-    installed = version("paramserver")
+    installed = _version()
     if setup["version"] != installed:
         raise RequestError(f"{sys.executable} has paramserver {installed}; install version {setup['version']} there")
     if not setup["key"]:

@@ -92,7 +92,7 @@ def newest_state(path: Path, partitions: int) -> list[Snapshot]:
     """Return the newest state with parameters in `folders_of`, one snapshot for each server; empty if there is none.
 
     Raises:
-        StateError: if a snapshot was written by a newer program.
+        StateError: if a snapshot has another format.
     """
     first, *others = folders_of(path, partitions)
     for snapshot in _newest_first(first):
@@ -121,7 +121,7 @@ def newest_snapshots(state: Path) -> list[Snapshot]:
     """Return the newest version that all servers have saved, one snapshot for each; empty if there is none.
 
     Raises:
-        StateError: if a newer program has written a snapshot.
+        StateError: if a snapshot has another format.
     """
     for _ in range(_MAX_READ_ATTEMPTS):
         with suppress(OSError):

@@ -33,9 +33,7 @@ from paramserver.wire.tensors.embeddings import Table
 from paramserver.wire.tensors.layout import Array, Layout, theta_sha256
 from paramserver.wire.tensors.partitions import partition_layouts
 from paramserver.wire.tensors.tensor_file import Header, file_pieces, make_header, view_tensors
-
-#: Incremented whenever older releases can no longer read what this one writes.
-FORMAT = 2
+from paramserver.wire.versions import STATE_FORMAT, check_format
 
 _PARSE_ERRORS = ValueError, KeyError, TypeError, RecursionError, StopIteration, ParseError
 
@@ -132,7 +130,7 @@ class Snapshot:
 
     def _header(self, arrays: Mapping[str, Array], theta_hash: str) -> Header:
         record = self._record() | {"theta_sha256": theta_hash}
-        header = make_header(arrays, {"format": str(FORMAT), "snapshot": json.dumps(record)})
+        header = make_header(arrays, {"format": str(STATE_FORMAT), "snapshot": json.dumps(record)})
         if len(header.data) > MAX_READABLE_HEADER_BYTES:
             raise JobError(
                 f"the job's statistics and scores take {len(header.data) / 1e6:,.0f} MB, but a snapshot has room for "
@@ -199,17 +197,15 @@ def parse(content: Content) -> Snapshot:
     """Read an undamaged file. The parameters of the result are views of `content`.
 
     Raises:
-        StateError: if it was written by a newer program, or is not a snapshot at all.
+        StateError: if it has another format, or is not a snapshot at all.
     """
     try:
         arrays, metadata = view_tensors(content)
         written = int(metadata["format"])
     except _PARSE_ERRORS as error:
         raise StateError(f"not a snapshot: {error!r}") from None
-    if written < FORMAT and any(name.startswith("table/") for name in arrays):
-        raise StateError(f"has embedding tables in format {written}; start the version of paramserver that wrote it")
-    if written > FORMAT:
-        raise StateError(f"has format {written}, this program reads up to format {FORMAT}; use a newer one")
+    # A snapshot has its own number, because it also travels between clients and servers.
+    check_format("the file", "state", written)
     try:
         snapshot = _from_record(json.loads(metadata["snapshot"]), arrays)
         if differing := array_signatures(arrays) ^ array_signatures(snapshot._arrays()):
@@ -290,7 +286,7 @@ def _from_record(record: dict[str, Any], arrays: Mapping[str, Array]) -> Snapsho
         validations=[ParseDict(each, pb.Validation()) for each in record["validations"]],
         train=None if record["train"] is None else TrainSection.model_validate(record["train"]),
         submitted_by=record["submitted_by"],
-        platforms=[tuple(map(str, each)) for each in record.get("platforms", ())],
+        platforms=[tuple(map(str, each)) for each in record["platforms"]],
     )
 
 

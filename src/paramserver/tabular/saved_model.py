@@ -1,5 +1,6 @@
 """The files of a saved model: the job, the columns and scaling of its data, and its parameters.
 
+    format.json           the version of these files
     job.json              what was trained
     data.json             columns, categories and classes of the training data
     scaling.safetensors   `mean` and `deviation` of each column, if the job needs them
@@ -32,6 +33,7 @@ from paramserver.wire.progress import reading
 from paramserver.wire.tensors.embeddings import load_tensors
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.tensors.tensor_file import file_pieces, make_header
+from paramserver.wire.versions import check_folder
 
 JOB_FILE = "job.json"
 DATA_FILE = "data.json"
@@ -51,7 +53,7 @@ def read_saved(folder: Path) -> SavedModel:
     """Read a saved model.
 
     Raises:
-        RequestError: if a file is missing or damaged, or this worker may not read it.
+        RequestError: if it has another format, a file is missing or damaged, or this worker may not read it.
     """
     job, encoding = read_description(folder)
     return SavedModel(job, encoding, read_theta(folder))
@@ -63,6 +65,7 @@ def read_description(folder: Path) -> tuple[Job, Encoding]:
     Raises:
         RequestError: as `read_saved`.
     """
+    check_folder(folder)
     with _translate_read_errors(folder):
         job = Job.from_json((folder / JOB_FILE).read_text(encoding="utf-8"))
         stats = ParseDict(json.loads((folder / DATA_FILE).read_text(encoding="utf-8"))["stats"], pb.DatasetStats())

@@ -39,6 +39,7 @@ from paramserver.wire.job.schema import Job, named_arrays
 from paramserver.wire.statistics.moments import Moments
 from paramserver.wire.tensors.embeddings import Keys, Table, is_ascending, tensor_names, versions_name
 from paramserver.wire.tensors.layout import Array
+from paramserver.wire.versions import FORMAT_FILE
 
 #: The file that passes the arrays of `start` to local worker processes.
 START_FILE = "start-arrays.safetensors"
@@ -196,7 +197,7 @@ def open_start(job: Job, access: Access) -> WarmStart:
             path = access.data_path(name)
             for file in (
                 (path if path.is_dir() else path.parent) / each
-                for each in (JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE)
+                for each in (FORMAT_FILE, JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE)
             ):
                 # Check access to each file separately, because it may be a symlink to somewhere else.
                 if os.path.lexists(file):

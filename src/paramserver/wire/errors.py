@@ -8,7 +8,7 @@ ParamserverError
 │   │   └── NotFinite       a loss or gradient that is NaN or infinite; the job then ends with JobFailed
 │   ├── NotAllowed          the caller's key does not allow it
 │   ├── RunInUse            another process trains the run in a directory
-│   └── StateError          a state directory that cannot be used
+│   └── StateError          a state directory that cannot be used, or files of another format
 ├── JobFailed               the job ran and failed: exit status 1
 │   ├── JobLost             the server does not have the job
 │   └── ScriptFailed        a launched process has failed
@@ -65,7 +65,7 @@ class RunInUse(RequestError):
 
 
 class StateError(RequestError):
-    """A state directory is in use, damaged, written by a newer version, or cannot be written."""
+    """A state directory is in use, damaged or cannot be written, or stored files have another format."""
 
 
 class JobFailed(ParamserverError):

@@ -167,24 +167,16 @@ def test_a_flipped_bit_anywhere_in_the_marker_file_is_detected(tmp_path: Path) -
         broken = bytearray(whole)
         broken[position] ^= 1 << position % 7
         mark.write_bytes(broken)
-        refused_untouched(tmp_path, "is damaged")
+        refused_untouched(tmp_path, "is damaged|reads only format")
 
 
 def test_a_newer_format_is_refused_and_not_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as directory:
         directory.save(snapshot(6))
-        monkeypatch.setattr(snapshot_module, "FORMAT", 3)
+        monkeypatch.setattr(snapshot_module, "STATE_FORMAT", 999)
         directory.save(snapshot(7))
     monkeypatch.undo()
-    refused_untouched(tmp_path, "has format 3, this program reads up to format 2")
-
-
-def test_a_newer_marker_file_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as context:
-        context.setattr("paramserver.server.storage.marker.marker_text.__defaults__", (3,))
-        with opened(tmp_path):
-            pass
-    refused_untouched(tmp_path, "has format 3")
+    refused_untouched(tmp_path, "has format 999, but this version")
 
 
 def test_a_new_job_replaces_the_previous_one_and_never_falls_back_to_it(tmp_path: Path) -> None:

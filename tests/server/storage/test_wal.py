@@ -204,14 +204,6 @@ def test_a_missing_segment_is_noticed(tmp_path: Path) -> None:
     assert {file.name: file.read_bytes() for file in folder.iterdir()} == before
 
 
-def test_a_log_of_a_newer_program_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr("paramserver.server.storage.wal_format.FORMAT", 2)
-        folder, _, _ = kept(tmp_path)
-    with pytest.raises(StateError, match=r"format 2.*use a newer one"):
-        recovered(folder)
-
-
 def test_segments_older_than_the_oldest_snapshot_are_removed(tmp_path: Path) -> None:
     class FrequentSnapshots(Logged):
         def look(self) -> None:

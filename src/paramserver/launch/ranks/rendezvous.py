@@ -1,10 +1,11 @@
 """Carries the reports of ranks to the roster of their leader, over gRPC with the key of the run.
 
-All ranks of a run run the same program, so the messages are JSON and not part of the protocol.
+Only this program reads the messages, so they are JSON. Changing them still needs a new version of the protocol.
 """
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -15,11 +16,15 @@ import grpc
 
 from paramserver.launch.ranks.roles import Member, Role
 from paramserver.launch.ranks.roster import Roster
-from paramserver.wire.errors import RequestError
+from paramserver.wire.errors import ProtocolError, RequestError, from_rpc_error, status_code
+from paramserver.wire.logs import warn_once
 from paramserver.wire.security.keys import use_key_for
 from paramserver.wire.transport.address import join_address, split_address
-from paramserver.wire.transport.grpc_channels import add_port, open_channel, port_options
+from paramserver.wire.transport.grpc_channels import add_port, open_channel, port_options, protocol_of
 from paramserver.wire.transport.interfaces import host_towards
+from paramserver.wire.versions import check_protocol
+
+log = logging.getLogger(__name__)
 
 _SERVICE = "paramserver.Rendezvous"
 _METHOD = "Report"
@@ -52,7 +57,12 @@ def serve(roster: Roster, listen: str, key: str) -> Iterator[int]:
         RequestError: if the port is in use.
     """
 
-    def report(request: bytes, _context: object) -> bytes:
+    def report(request: bytes, context: grpc.ServicerContext) -> bytes:
+        try:
+            check_protocol("the rank", protocol_of(context.invocation_metadata()))
+        except ProtocolError as error:
+            warn_once(log, f"a rank was refused: {error}")
+            context.abort(status_code(error), str(error))
         return roster.report(Member.model_validate_json(request)).model_dump_json().encode()
 
     handler = grpc.method_handlers_generic_handler(_SERVICE, {_METHOD: grpc.unary_unary_rpc_method_handler(report)})
@@ -82,7 +92,11 @@ class Reporter:
         self._connection: tuple[str, grpc.Channel] | None = None
 
     def __call__(self, member: Member) -> Answer | None:
-        """Report, and return the answer; None if there is none."""
+        """Report, and return the answer; None if there is none.
+
+        Raises:
+            ProtocolError: if the leader speaks another protocol.
+        """
         channels: dict[str, Any] = dict([self._connection]) if self._connection else self._open_all()
         self._connection = None
         request = member.model_dump_json().encode()
@@ -93,6 +107,8 @@ class Reporter:
         }
         try:
             for address, call in calls.items():
+                if call.code() is grpc.StatusCode.FAILED_PRECONDITION:
+                    raise from_rpc_error(call.exception(), address)
                 with suppress(grpc.RpcError, OSError):
                     role = Role.model_validate_json(call.result())
                     host, port = split_address(address)

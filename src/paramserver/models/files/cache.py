@@ -13,9 +13,8 @@ from pathlib import Path
 from paramserver.models.files.cache_lock import locked
 from paramserver.system.file_writer import cache_folder
 from paramserver.system.temporary import TemporaryFolder
+from paramserver.wire.versions import CACHE_FORMAT
 
-#: Must change when the format of the files or the interpretation of cells changes.
-VERSION = 10
 #: Entries that were not used for this time are removed.
 MAX_AGE_S = 7 * 86400
 #: Maximum number of entries for one file. Another choice of columns creates a new entry, and so does a change of the
@@ -44,7 +43,7 @@ def entry(name: str, state: object, make: Callable[[Path], None]) -> Path:
     cache.mkdir(parents=True, exist_ok=True)
     # This fails if the cache belongs to another user.
     cache.chmod(0o700)
-    folder = cache / f"{file}-{_digest(repr((VERSION, state)))}"
+    folder = cache / f"{file}-{_digest(repr((CACHE_FORMAT, state)))}"
     # Several files may share a lock.
     with locked(cache.parent / f"lock-{file[:2]}"):
         if not folder.exists():

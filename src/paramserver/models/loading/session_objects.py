@@ -14,7 +14,6 @@ import mmap
 import os
 import pickle
 import sys
-from collections import namedtuple
 from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
@@ -28,7 +27,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paramserver.models.loading.import_path import (
-    add_folder,
     add_writer_path,
     added_folders,
     is_installed,
@@ -263,9 +261,6 @@ def _unpickle(file: io.BytesIO, arrays: list[memoryview], folders: list[Path]) -
 
     class Unpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
-            if (module, name) == (add_folder.__module__, "ImportPath"):
-                # Models that earlier versions have saved contain this tuple. Nothing reads it.
-                return namedtuple("ImportPath", "before after")
             claim(module)
             loaded = super().find_class(module, name)
             if module.startswith("cloudpickle") and name == "_make_function":

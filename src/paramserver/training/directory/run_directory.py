@@ -46,6 +46,7 @@ from paramserver.wire.errors import RequestError, RunInUse
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
 from paramserver.wire.tensors.embeddings import without_tables
+from paramserver.wire.versions import FORMAT_FILE, check_folder, write_format
 
 log = logging.getLogger(__name__)
 
@@ -56,10 +57,12 @@ LOCK_TIMEOUT_S = 8.0
 _RUN_FILES = frozenset(
     (JOB_FILE, ORIGIN_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, "theta.npz", HISTORY_FILE, TRACE_FILE, RESULT_FILE)
 )
+#: The format file is not discarded with a run, because other ranks may be checking the directory meanwhile.
+_OWN_FILES = _RUN_FILES | {FORMAT_FILE}
 _CODE_FILES = re.compile(rf"[a-z_]+-[0-9a-f]{{32}}{re.escape(SUFFIX)}")
 _LOG_FILES = re.compile(r"(server|worker|supervisor|host)(-\d+)?\.(log|address|address\.key)|failure\.txt")
 #: A file that a killed process was writing; see `new_files.atomically`.
-_PARTIAL_FILES = re.compile(rf"\.({'|'.join(map(re.escape, _RUN_FILES))})\.[0-9a-f]{{16}}")
+_PARTIAL_FILES = re.compile(rf"\.({'|'.join(map(re.escape, _OWN_FILES))})\.[0-9a-f]{{16}}")
 
 
 class RunDirectory(AbstractContextManager["RunDirectory"]):
@@ -67,7 +70,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     A run consists of attempts: calls with the same job, each of which continues from the snapshots in `state/`.
     `origin.json` says which job that is. It is written first and removed last, so a directory that has it is a run,
-    no matter when an attempt was killed.
+    no matter when an attempt was killed. Only `format.json` comes before it, so that no run lacks its number.
 
     The other files are `job.json`, `data.json` (columns and classes), `history.jsonl` (a point or a validation per
     line), `theta.safetensors`, `theta.npz` (without tables), `result.json` and `logs/`. Runs with worker processes
@@ -77,7 +80,7 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
         path: a run, an empty directory, or one that does not exist.
 
     Raises:
-        RequestError: if the directory has other files, is in use, or cannot be created.
+        RequestError: if the directory has other files or another format, is in use, or cannot be created.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -120,6 +123,8 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
                 # Delete `state/` again: the server was still running during `discard`, and may have written to it
                 # since.
                 self.delete_state()
+            with suppress(OSError):
+                (self.path / FORMAT_FILE).unlink()
             disk.delete_locked(self.path / LOCK_FILE, self._lock)
             remove_empty(self._created_folders)
 
@@ -178,8 +183,10 @@ class RunDirectory(AbstractContextManager["RunDirectory"]):
 
     def claim(self, base: Path, workers: int | None) -> None:
         """Mark a new directory as a run, before anything else is written to it."""
-        if self.is_new:
-            with wrap_disk_errors(self.path):
+        with wrap_disk_errors(self.path):
+            if not (self.path / FORMAT_FILE).exists():
+                write_format(self.path, "run")
+            if self.is_new:
                 write_origin(self.path, RunOrigin(self.job_id, base.as_posix(), workers, self.identity))
 
     def begin(self, job: Job, base: Path, workers: int | None) -> None:
@@ -294,13 +301,13 @@ def check_usable(path: Path) -> None:
     """Check that a directory is a run, is empty or does not exist.
 
     Raises:
-        RequestError: if it has other files.
+        RequestError: if it has other files or another format.
         OSError: if it cannot be read.
     """
+    check_folder(path)
     names = {entry.name for entry in path.iterdir()} if path.exists() else set()
-    others = sorted(
-        name for name in names - {LOGS_FOLDER, LOCK_FILE, SERVERS_FOLDER} if not _PARTIAL_FILES.fullmatch(name)
-    )
+    names -= {FORMAT_FILE, LOGS_FOLDER, LOCK_FILE, SERVERS_FOLDER}
+    others = sorted(name for name in names if not _PARTIAL_FILES.fullmatch(name))
     if others and _origin(path) is None:
         raise RequestError(
             f"run directory {path} is not empty: it has {others[0]!r}, and no run. Choose an empty or a new one"
@@ -309,7 +316,7 @@ def check_usable(path: Path) -> None:
 
 def _refuse_links(run: Path) -> None:
     """Refuse a link or a pipe among a run's own files. It could lead anywhere, or show each process other content."""
-    run_files = (run / name for name in (*_RUN_FILES, LOCK_FILE, LOGS_FOLDER, STATE_FOLDER, DATA_FOLDER))
+    run_files = (run / name for name in (*_OWN_FILES, LOCK_FILE, LOGS_FOLDER, STATE_FOLDER, DATA_FOLDER))
     for path in chain(run_files, (run / LOGS_FOLDER).rglob("*"), (run / STATE_FOLDER).rglob("*")):
         if path.is_symlink() or path.is_fifo():
             raise RequestError(

@@ -15,6 +15,7 @@ from paramserver.training.directory.files import LOGS_FOLDER, STATE_FOLDER, resu
 from paramserver.training.directory.run_directory import RunDirectory
 from paramserver.wire.errors import RequestError
 from paramserver.wire.job.schema import Job
+from paramserver.wire.versions import check_folder
 
 log = logging.getLogger(__name__)
 
@@ -26,8 +27,9 @@ def latest_model(folder: Path) -> tuple[SavedModel, int | None]:
         The model, and the step of the snapshot; the step is None if the model came from saved files instead.
 
     Raises:
-        RequestError: if there is no model yet.
+        RequestError: if there is no model yet, or the directory has another format.
     """
+    check_folder(folder)
     # Prefer the saved parameters to a snapshot if the last attempt wrote them. Stopped attempts write them too.
     if not (folder / JOB_FILE).exists() or RunDirectory.is_done(folder) or result_entry(folder, "theta_sha256"):
         return read_saved(folder), None

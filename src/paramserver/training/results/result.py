@@ -27,6 +27,7 @@ from paramserver.training.results.trained_model import TrainedModel
 from paramserver.wire.errors import JobError, NotReady, RequestError
 from paramserver.wire.job.schema import Job
 from paramserver.wire.job.timing import Death, Span
+from paramserver.wire.versions import check_folder
 
 
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)
@@ -225,6 +226,7 @@ def read_without_model(run: Path) -> Result:
     Raises:
         RequestError: if the directory has no run that has ended, or a file is damaged.
     """
+    check_folder(run)
     if not (run / JOB_FILE).is_file():
         why = f"has no {JOB_FILE}" if run.is_dir() else "is not a directory"
         raise RequestError(f"{run} {why}; the run directory of `paramserver train` or ps.train is expected")

@@ -62,6 +62,7 @@ from paramserver.wire.security.keys import KEY_VARIABLE
 from paramserver.wire.statistics.labels import labels_of
 from paramserver.wire.tensors.layout import Array
 from paramserver.wire.transport.address import Server
+from paramserver.wire.versions import FORMAT_FILE, check_folder, write_format
 from paramserver.worker.data.examples import are_read_by_model, batch_of
 
 log = logging.getLogger(__name__)
@@ -74,7 +75,7 @@ PRIVACY_FILE = "privacy.json"
 _MODEL_FILE_PATTERN = re.compile(
     "|".join(
         [
-            *map(re.escape, (JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, ORIGIN_FILE, PRIVACY_FILE)),
+            *map(re.escape, (FORMAT_FILE, JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, ORIGIN_FILE, PRIVACY_FILE)),
             r"model-[0-9a-f]{32}\.pickle",
         ]
     )
@@ -317,6 +318,7 @@ class TrainedModel:
             RequestError: if the directory has other files or cannot be written.
         """
         target = Path(folder)
+        check_folder(target)
         folder, old = (target.with_name(f".{target.name}.{os.getpid()}.{part}") for part in ("new", "old"))
         names = sorted(file.name for file in target.iterdir()) if target.is_dir() else []
         others = [name for name in names if not _MODEL_FILE_PATTERN.fullmatch(name)]
@@ -422,6 +424,7 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
     Raises:
         OSError, RequestError: if it cannot be written.
     """
+    write_format(folder, "model")
     # Redact the credentials in URLs, because saved models are shared with other people.
     write_text(folder / JOB_FILE, _redacted_job_text(saved.job))
     write_text(folder / DATA_FILE, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")

@@ -32,6 +32,7 @@ from paramserver.wire.security.keys import RUN_VARIABLE, derive_key, ensure_sign
 from paramserver.wire.transport.address import address_fault, is_loopback, join_address, port_of
 from paramserver.wire.transport.handshake import check_key
 from paramserver.wire.transport.interfaces import any_host
+from paramserver.wire.versions import check_folder
 
 log = logging.getLogger(__name__)
 
@@ -101,6 +102,8 @@ def lead_run(launch: Launch, job: Job, base: Path) -> Iterator[Leader]:
     """Yield the run's leader, and tell the other ranks when the run ends. After an interruption, they keep waiting."""
     group = launch.group or Group()
     run = launch.run
+    # Check before the block below, which records every error in the directory.
+    check_folder(run)
     is_local = group.is_on_one_machine and not launch.hosts
     listen = launch.listen or join_address("127.0.0.1" if is_local else any_host(), _port(group.server))
     ranks = launch.world_size if launch.group or launch.hosts else 0

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
+from itertools import chain, count
 from pathlib import Path
 from typing import Any, Literal
 
@@ -21,9 +22,11 @@ from paramserver.training.directory.run_origin import RunIdentity, read_origin
 from paramserver.training.results.result import Result
 from paramserver.training.runs.attempt import TrainingAttempt
 from paramserver.training.settings.arguments import Arguments
-from paramserver.wire.errors import RequestError
+from paramserver.wire.errors import RequestError, StateError
 from paramserver.wire.job.identity import DIGEST_PREFIX, differences, identity_of
 from paramserver.wire.job.schema import LENGTH_KEYS, Job
+from paramserver.wire.logs import warn_once
+from paramserver.wire.versions import check_folder
 
 log = logging.getLogger(__name__)
 
@@ -74,22 +77,38 @@ def finished_result(directory: RunDirectory | None, arguments: Arguments) -> Res
 
 def unfinished_run(job: Job, name: str = "", **settings: Any) -> Path | None:
     """Return the newest unfinished run of a job in `runs/` that no process uses; None if there is none."""
-    free = (path for path in runs_of(job) if not RunDirectory.is_done(path) and not RunDirectory.is_in_use(path))
+    unfinished = _in_this_format(path for path in runs_of(job) if not RunDirectory.is_done(path))
+    free = (path for path in unfinished if not RunDirectory.is_in_use(path))
     return _find_matching_run(free, job, name, **settings)
 
 
 def numbered_run(first: Path, job: Job, name: str) -> Path:
-    """Return the directory among `first`, `first-2`, … that has the run of a job, or else the first without a run."""
-
-    def path(number: int) -> Path:
-        return first if number == 1 else first.with_name(f"{first.name}-{number}")
-
+    """Return the directory among `numbered_folders` that has the run of a job, or else the first without a run."""
     runs: list[Path] = []
-    # Stop at a damaged directory, and leave it to `open_run` to report the error.
-    with suppress(OSError, ValueError):
-        while read_origin(path(len(runs) + 1)):
-            runs.append(path(len(runs) + 1))
-    return _find_matching_run(reversed(runs), job, name) or path(len(runs) + 1)
+    for path in numbered_folders(first):
+        try:
+            read_origin(path)
+        except (OSError, ValueError):
+            # Stop at a damaged directory too, and leave it to `open_run` to report the error.
+            break
+        runs.append(path)
+    return _find_matching_run(reversed(runs), job, name) or path
+
+
+def numbered_folders(first: Path) -> Iterator[Path]:
+    """Yield `first`, `first-2`, … without end, except for directories of another format."""
+    return _in_this_format(chain([first], (first.with_name(f"{first.name}-{number}") for number in count(2))))
+
+
+def _in_this_format(paths: Iterable[Path]) -> Iterator[Path]:
+    """Leave out the directories of another format. The user has not named them, so they must not prevent training."""
+    for path in paths:
+        try:
+            check_folder(path)
+        except StateError:
+            warn_once(log, f"{path} is not continued, because another version of paramserver wrote it")
+        else:
+            yield path
 
 
 def _find_matching_run(paths: Iterable[Path], job: Job, name: str, **settings: Any) -> Path | None:

@@ -1,4 +1,4 @@
-"""The version of the protocol, and the optional features of workers.
+"""The optional features of workers.
 
 A worker names its features in `Join.features`. It gets no job that needs a feature it lacks, since it would silently
 compute the wrong gradients or skip validation. Every job key requires a feature unless it is exempted below, so a
@@ -12,9 +12,8 @@ from typing import get_args
 from paramserver.wire.job.schema import SECTIONS, Job
 from paramserver.wire.job.section import is_custom
 
-#: Bump this whenever a change to docs/wire-format.md alters what a conforming worker computes for the same job.
-#: tests/wire/test_protocol_version.py records what each version computes.
-PROTOCOL = 4
+# `Join` states the protocol together with the features.
+from paramserver.wire.versions import PROTOCOL as PROTOCOL
 
 #: Needed if the model declares embedding tables. There is no job key for it.
 TABLES = "tables"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import atexit
 import gc
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import grpc
@@ -16,11 +17,17 @@ from paramserver.wire.errors import RequestError
 from paramserver.wire.limits import MAX_GRPC_CONNECTIONS
 from paramserver.wire.security.certificates import TLS_NAME, Certificate
 from paramserver.wire.security.keys import own_certificate
+from paramserver.wire.versions import PROTOCOL
 
 Options = Sequence[tuple[str, Any]]
 
 #: Ignore `http_proxy` in the environment, because a web proxy cannot carry this traffic.
 _NO_PROXY = (("grpc.enable_http_proxy", 0),)
+
+#: Every call names the version of the protocol at the start of its user agent, which the server reads before any
+#: message. Unlike other metadata, this is set once for a channel, so no call can forget it.
+_USER_AGENT = (("grpc.primary_user_agent", f"paramserver-protocol/{PROTOCOL}"),)
+_PROTOCOL_IN_USER_AGENT = re.compile(r"\bparamserver-protocol/([0-9]{1,9})\b")
 
 #: Pings reveal a peer that has vanished without closing its connection. They are sent only while nothing arrives.
 KEEPALIVE_OPTIONS = (
@@ -95,6 +102,14 @@ def open_async_channel(address: str, options: Options = ()) -> grpc.aio.Channel:
     return grpc.aio.secure_channel(address, credentials, options)
 
 
+def protocol_of(metadata: Iterable[Any] | None) -> int | None:
+    """Return the version of the protocol that the metadata of a call names; None if it names none."""
+    for key, value in metadata or ():
+        if key == "user-agent" and (match := _PROTOCOL_IN_USER_AGENT.search(value)):
+            return int(match[1])
+    return None
+
+
 def add_port(server: grpc.Server | grpc.aio.Server, address: str, key_of: str = "") -> int:
     """Make a server listen at an address once it is started; return the port, which is 1 for a Unix socket.
 
@@ -142,7 +157,7 @@ def _configuration(certificate: Certificate) -> grpc.ServerCertificateConfigurat
 
 def _credentials(address: str, options: Options) -> tuple[grpc.ChannelCredentials | None, Options]:
     certificate = own_certificate(address)
-    options = (*_NO_PROXY, *options)
+    options = (*_NO_PROXY, *_USER_AGENT, *options)
     if certificate is None:
         return None, options
     credentials = grpc.ssl_channel_credentials(certificate.authority, certificate.private_key, certificate.certificate)
