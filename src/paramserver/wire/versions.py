@@ -87,8 +87,8 @@ def check_folder(folder: Path) -> None:
     if not (is_model or has_origin or os.path.exists(folder / FORMAT_FILE)):
         return
     fields = _read_fields(folder / FORMAT_FILE)
-    is_run = fields["kind"] == "run" if "kind" in fields else os.path.exists(folder / "logs") or not is_model
-    if is_run:
+    looks_like_run = not is_model or os.path.exists(folder / "history.jsonl")
+    if fields.get("kind", "run" if looks_like_run else "model") == "run":
         check_format(f"the run in {folder}", "run", fields.get("format"))
     else:
         check_format(f"the model in {folder}", "model", fields.get("format"))
