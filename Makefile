@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows bench large-data large-model proto clean
+.PHONY: help setup demo test check docs chaos test-all simulate wheel oldest browser compose kubernetes windows bench large-data large-model proto formats clean
 
 # Targets marked with ### are those that a newcomer needs first.
 help:
@@ -45,10 +45,13 @@ demo: $(READY) ### show what a parameter server does: 1 server and 4 workers as 
 test: $(READY) ### run the main tests (five minutes on two cores); WITH=pytorch adds those of PyTorch
 	$(PYTEST)
 
-check: $(READY) ### lint, types, and the stubs against the .proto
+PROTOCOL = $(shell sed -n 's/^PROTOCOL = //p' src/paramserver/wire/versions.py)
+check: $(READY) ### lint, types, and the .proto against its stubs and its baseline
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/buf lint protos
+	$(BIN)/buf breaking protos --against tests/formats/fixtures/protocol-$(PROTOCOL) \
+	    || { echo "undo the change, or raise PROTOCOL and run 'make formats'; see CONTRIBUTING.md" >&2; exit 1; }
 	$(BIN)/mypy
 	$(BIN)/python -m pytest --quiet tests/wire/test_stubs.py
 
@@ -125,6 +128,9 @@ proto: ## generate the stubs from the .proto; needs Python 3.11 to 3.13
 	    || { echo "the generator of the stubs needs Python 3.11 to 3.13: make proto PYTHON=python3.13" >&2; exit 1; }
 	.venv-proto/bin/python -m grpc_tools.protoc -Iprotos --python_out=src --pyi_out=src --grpc_python_out=src \
 	    protos/paramserver/v1/*.proto
+
+formats: $(VENV)/.with-pytorch ## renew the protocol's baseline, and write the fixtures of a raised format; FORCE=1 replaces all
+	$(BIN)/python -m tests.formats $(if $(FORCE),--force)
 
 clean: ## remove what the other targets made, except the results in runs/
 	rm -rf $(VENV) .venv-oldest .venv-proto .venv-windows dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis

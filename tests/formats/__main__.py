@@ -1,0 +1,96 @@
+"""`make formats`: writes the fixtures and the baseline for the numbers in `versions.py`, and removes all others."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import zipfile
+from contextlib import chdir
+from pathlib import Path
+
+from paramserver.wire.security.keys import KEY_VARIABLE, new_key
+from paramserver.wire.versions import PROTOCOL
+from tests.formats import baseline, samples
+from tests.formats.fixtures import ALL, EXPECTED_FILE, FIXTURES, PROTOCOL_BASELINE, Fixture, kept_files
+
+ROOT = Path(__file__).resolve().parents[2]
+COMPUTATIONS = ROOT / "tests/wire/protocol_versions"
+
+
+def replace_folder(folder: Path, files: dict[str, bytes]) -> None:
+    """Write a fixture, and remove the earlier one of its kind."""
+    for earlier in FIXTURES.glob(f"{folder.name.rpartition('-')[0]}-*"):
+        shutil.rmtree(earlier)
+    for name, data in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
+    print(f"wrote {folder.relative_to(ROOT)}")
+
+
+def renew_baseline(is_forced: bool) -> None:
+    if PROTOCOL_BASELINE.exists() and not is_forced and (changes := baseline.breaking_changes(PROTOCOL_BASELINE)):
+        sys.exit(f"{changes}These changes break protocol {PROTOCOL}: raise PROTOCOL, and run `make formats` again.")
+    replace_folder(PROTOCOL_BASELINE, {name: text.encode() for name, text in baseline.current_files().items()})
+    if is_forced or not (COMPUTATIONS / f"{PROTOCOL}.json").exists():
+        for earlier in COMPUTATIONS.glob("*.json"):
+            earlier.unlink()
+        subprocess.run([sys.executable, "-m", "tests.wire.test_protocol_version"], cwd=ROOT, check=True)
+
+
+def renew_fixture(fixture: Fixture) -> None:
+    with tempfile.TemporaryDirectory() as temporary, chdir(temporary):
+        project = Path.cwd()
+        os.environ["XDG_CACHE_HOME"] = str(project / ".cache")
+        samples.write_project()
+        stored = project / "stored"
+        stored.mkdir()
+        files = {EXPECTED_FILE: (json.dumps(fixture.write(stored), indent=2) + "\n").encode()}
+        files |= {file.relative_to(stored).as_posix(): file.read_bytes() for file in kept_files(stored)}
+    replace_folder(fixture.folder, {name: without_machine(name, data, project) for name, data in files.items()})
+
+
+def without_machine(name: str, data: bytes, project: Path) -> bytes:
+    """Return a file without the paths and the name of this machine. Exit if they are in a file with a checksum."""
+    host = rb"(?<= on )%s\b" % re.escape(socket.gethostname()).encode()
+    if name.endswith(("origin.json", "result.json", ".jsonl")):
+        data = re.sub(host, b"host", data.replace(bytes(project), b"/project"))
+    content = data
+    if zipfile.is_zipfile(io.BytesIO(data)):
+        with zipfile.ZipFile(io.BytesIO(data)) as archive:
+            content = b"".join(map(archive.read, archive.namelist()))
+    for text in (
+        str(project),
+        str(ROOT),
+        f"@{socket.gethostname()}",
+        f'"{socket.gethostname()}',
+        os.environ[KEY_VARIABLE],
+    ):
+        if text.encode() in content:
+            sys.exit(f"{name} contains {text}, which must not be committed")
+    return data
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--force", action="store_true", help="replace them although their numbers are the same")
+    is_forced = parser.parse_args().force
+    # The key is discarded, so nothing in the fixtures can be used with a real server.
+    os.environ[KEY_VARIABLE] = new_key()
+    renew_baseline(is_forced)
+    for fixture in ALL:
+        if is_forced or not fixture.folder.exists():
+            renew_fixture(fixture)
+        else:
+            print(f"kept {fixture.folder.relative_to(ROOT)}: to replace it, raise {fixture.constant}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,93 @@
+"""Where the fixtures are, and how a sample is compared with one."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import zipfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from paramserver.wire.versions import MODEL_FORMAT, PROTOCOL, STATE_FORMAT
+from tests.formats import samples
+
+FIXTURES = Path(__file__).with_name("fixtures")
+PROTOCOL_BASELINE = FIXTURES / f"protocol-{PROTOCOL}"
+EXPECTED_FILE = "expected.json"
+
+#: These belong to one process on one machine, and no later process reads them.
+NOT_KEPT = "logs", "lock", "address", "port"
+
+
+class Fixture(NamedTuple):
+    kind: str
+    #: The name of the constant in `versions.py`, and its value.
+    constant: str
+    number: int
+    #: Writes the sample to a folder, and returns the results that it must give later.
+    write: Callable[[Path], dict[str, Any]]
+
+    @property
+    def folder(self) -> Path:
+        return FIXTURES / f"{self.kind}-{self.number}"
+
+    @property
+    def advice(self) -> str:
+        return f"the format has changed: raise {self.constant} and run `make formats`, see CONTRIBUTING.md"
+
+    def copy(self) -> dict[str, Any]:
+        """Copy the fixture to `stored` in the current directory, and return its expected results."""
+        shutil.copytree(self.folder, "stored")
+        return dict(json.loads((self.folder / EXPECTED_FILE).read_text(encoding="utf-8")))
+
+
+MODELS = Fixture("models", "MODEL_FORMAT", MODEL_FORMAT, samples.write_models)
+RUNS = Fixture("runs", "STATE_FORMAT", STATE_FORMAT, samples.write_runs)
+SCRIPT = Fixture("script", "STATE_FORMAT", STATE_FORMAT, samples.write_script)
+SERVER = Fixture("server", "STATE_FORMAT", STATE_FORMAT, samples.write_server)
+ALL = MODELS, RUNS, SCRIPT, SERVER
+
+
+def kept_files(folder: Path) -> list[Path]:
+    files = (path for path in folder.rglob("*") if path.is_file() and path.name != EXPECTED_FILE)
+    return sorted(file for file in files if {*file.relative_to(folder).parts}.isdisjoint(NOT_KEPT))
+
+
+def shape_of(folder: Path) -> set[str]:
+    """Return the names of all files, JSON keys and tensors, with the types of their values but not the values."""
+    shape = set()
+    for file in kept_files(folder):
+        name = file.relative_to(folder).as_posix()
+        # Hashes, ids and serial numbers differ between samples.
+        shape |= {re.sub(r"[0-9a-f]{8,}", "#", line) for line in (name, *_shape(name, _content(file)))}
+    return shape
+
+
+def _content(file: Path) -> Any:
+    data = file.read_bytes()
+    if file.suffix == ".json":
+        return json.loads(data)
+    if file.suffix == ".jsonl":
+        return [json.loads(line) for line in data.splitlines() if line]
+    if file.suffix in (".safetensors", ".snapshot"):
+        header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
+        metadata = {key: json.loads(text) for key, text in header.pop("__metadata__", {}).items()}
+        return {f"{name} {entry['dtype']} {len(entry['shape'])}d": "" for name, entry in header.items()} | metadata
+    if zipfile.is_zipfile(file):
+        with zipfile.ZipFile(file) as archive:
+            return dict.fromkeys(archive.namelist(), "")
+    return ""
+
+
+def _shape(place: str, value: Any) -> Iterator[str]:
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield f"{place}: {key}"
+            yield from _shape(f"{place}: {key}", item)
+    elif isinstance(value, list):
+        for item in value:
+            yield from _shape(f"{place}[]", item)
+    elif value is not None:
+        yield f"{place} is {'text' if isinstance(value, str) else 'a number'}"

@@ -1,0 +1,91 @@
+"""Files from the day on which a format got its number still mean the same, and today's files still look like them."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver as ps
+from paramserver.training.results.result import read_without_model
+from paramserver.v1 import paramserver_pb2 as pb
+from tests.formats import samples
+from tests.formats.fixtures import ALL, MODELS, RUNS, SCRIPT, SERVER, Fixture, shape_of
+from tests.support.processes.cluster import until
+from tests.support.security.named_keys import key_service
+
+pytestmark = pytest.mark.usefixtures("project")
+
+
+def assert_same(found: list[float], expected: list[float], fixture: Fixture) -> None:
+    # Processors round differently.
+    np.testing.assert_allclose(found, expected, rtol=1e-4, err_msg=fixture.advice)
+
+
+@pytest.mark.parametrize("fixture", ALL, ids=lambda fixture: fixture.kind)
+def test_new_files_have_the_shape_of_the_fixture(fixture: Fixture, project: Path) -> None:
+    if fixture is SCRIPT:
+        pytest.importorskip("torch")
+    assert fixture.folder.exists(), "run `make formats`"
+    (folder := project / "stored").mkdir()
+    fixture.write(folder)
+    now, before = shape_of(folder), shape_of(fixture.folder)
+    assert now == before, f"{fixture.advice}\nnew: {sorted(now - before)}\ngone: {sorted(before - now)}"
+
+
+@pytest.mark.parametrize("name", ["one-hot", "hashed"])
+def test_a_saved_model_predicts_the_same(name: str) -> None:
+    expected = MODELS.copy()
+    assert_same(samples.predictions(ps.load(f"stored/{name}")), expected[name], MODELS)
+
+
+@pytest.mark.parametrize("name", ["finished", "unfinished"])
+def test_a_run_predicts_the_same(name: str) -> None:
+    expected = RUNS.copy()
+    assert_same(samples.predictions(ps.load(f"stored/{name}")), expected[name], RUNS)
+
+
+def test_a_finished_run_keeps_its_result() -> None:
+    expected = RUNS.copy()
+    stored = read_without_model(Path("stored/finished"))
+    result = samples.train(Path("stored/finished"))
+    assert (result.steps, result.seconds, len(result.history)) == (samples.STEPS, stored.seconds, samples.STEPS)
+    assert_same(samples.predictions(result.model), expected["finished"], RUNS)
+
+
+def test_an_unfinished_run_continues(caplog: pytest.LogCaptureFixture) -> None:
+    expected = RUNS.copy()
+    result = samples.train(Path("stored/unfinished"))
+    assert f"continuing the run in stored/unfinished at step {samples.INTERRUPTED_STEP}" in caplog.text
+    assert_same(samples.predictions(result.model), expected["finished"], RUNS)
+
+
+def test_a_script_continues_from_its_saved_state(project: Path) -> None:
+    pytest.importorskip("torch")
+    expected = SCRIPT.copy()
+    samples.launch_loop("--processes", "1", "--run", str(project / "stored/run"))
+    assert not Path("script/computed").exists(), SCRIPT.advice
+    assert_same(samples.loop_weights(), expected["weights"], SCRIPT)
+
+
+def test_a_server_keeps_its_finished_script() -> None:
+    SCRIPT.copy()
+    with samples.server_on(Path("stored/state")) as (_, control), closing(ps.Client(control.address)) as client:
+        assert [(job.name, job.state) for job in client.jobs()] == [("loop", "done")]
+
+
+def test_a_server_keeps_its_keys_and_results_and_continues_its_jobs() -> None:
+    expected = SERVER.copy()
+    with samples.server_on(Path("stored/state")) as (cluster, control), closing(ps.Client(control.address)) as client:
+        until(lambda: [job.state for job in client.jobs()] == ["done"] * 4, "the end of all jobs")
+        assert f"version {samples.INTERRUPTED_STEP}" in cluster.logs()
+        for job in ("running", "waiting"):
+            client.follow(job)
+            assert_same([float(values[0]) for values in client.pull()[0].values()], expected["line"], SERVER)
+        assert_same(samples.predictions(ps.load("finished", server=control.address)), expected["finished"], SERVER)
+        keys = key_service(control).ListKeys(pb.ListKeysRequest()).keys
+        assert ("alice", "member") in [(key.name, key.role) for key in keys]
+        output = b"".join(piece.data for piece in client.output("running").output)
+        assert output.count(b"the model is loaded") == 2
