@@ -38,6 +38,7 @@ def test_a_finished_run_has_all_its_files(tmp_path: Path, job: Job, new: Any) ->
     run.history.append(HISTORY[1:])
     run.finish({"w": np.ones(3)}, {"status": "done"})
     names = {
+        "format.json",
         "job.json",
         "history.jsonl",
         "theta.npz",
@@ -156,7 +157,7 @@ def test_parameters_that_do_not_fit_on_the_disk_are_an_error_and_leave_no_partia
     run = new(tmp_path / "run")
     with full(size), pytest.raises(RequestError, match="File too large"):
         run.finish({"w": np.ones(20_000)}, {"status": "done"})
-    assert {entry.name for entry in run.path.iterdir()} == {"job.json", "origin.json", "lock", "logs"}
+    assert {entry.name for entry in run.path.iterdir()} == {"format.json", "job.json", "origin.json", "lock", "logs"}
 
 
 def test_an_existing_directory_becomes_private_once_it_holds_a_run(tmp_path: Path, new: Any) -> None:

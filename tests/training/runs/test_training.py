@@ -104,6 +104,7 @@ def test_train_matches_gradient_descent_in_one_process(tmp_path: Path, monkeypat
     assert "state/server.json" in kept
     assert files - kept == logs | {
         "trace.json",
+        "format.json",
         "job.json",
         "data.json",
         "origin.json",
