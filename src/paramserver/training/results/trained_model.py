@@ -55,6 +55,7 @@ from paramserver.wire.job.schema import Job
 from paramserver.wire.security.key_search import key_search
 from paramserver.wire.statistics.labels import labels_of
 from paramserver.wire.tensors.layout import Array
+from paramserver.wire.versions import FORMAT_FILE, check_folder, write_format
 from paramserver.worker.data.examples import are_read_by_model, batch_of
 
 log = logging.getLogger(__name__)
@@ -67,7 +68,7 @@ PRIVACY_FILE = "privacy.json"
 _MODEL_FILE_PATTERN = re.compile(
     "|".join(
         [
-            *map(re.escape, (JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, CODE_FILE, PRIVACY_FILE)),
+            *map(re.escape, (FORMAT_FILE, JOB_FILE, DATA_FILE, SCALING_FILE, THETA_FILE, CODE_FILE, PRIVACY_FILE)),
             r"model-[0-9a-f]{32}\.pickle",
         ]
     )
@@ -307,6 +308,7 @@ class TrainedModel:
             RequestError: if the directory has other files or cannot be written.
         """
         target = Path(folder)
+        check_folder(target)
         folder, old = (target.with_name(f".{target.name}.{os.getpid()}.{part}") for part in ("new", "old"))
         names = sorted(file.name for file in target.iterdir()) if target.is_dir() else []
         others = [name for name in names if not _MODEL_FILE_PATTERN.fullmatch(name)]
@@ -419,6 +421,7 @@ def write_saved(folder: Path, saved: SavedModel) -> None:
     Raises:
         OSError, RequestError: if it cannot be written.
     """
+    write_format(folder, "model")
     # Redact the credentials in URLs, because saved models are shared with other people.
     write_text(folder / JOB_FILE, _without_credentials(job_text(saved.job)))
     write_text(folder / DATA_FILE, json.dumps({"stats": MessageToDict(saved.encoding.stats)}, indent=2) + "\n")
