@@ -82,7 +82,8 @@ def open_project(server: Server, job_id: str, job: Job, base: Path) -> Path:
         written = _stat_files(folder)
         _write_missing(project, folder)
         _link(base.resolve(), folder)
-        _copy_small_files(folder, project.stayed)
+        if job.is_script:
+            _copy_small_files(folder)
         input_files = {name: version for name, version in _stat_files(folder).items() if name not in written}
         missing = {name: why for name, why in project.stayed.items() if not os.path.exists(folder / name)}
         manifest = {"files": input_files, "missing": missing, "project": project.version}
@@ -309,15 +310,15 @@ def _link(source: Path, folder: Path) -> None:
                 target.symlink_to(path, path.is_dir())
 
 
-def _copy_small_files(folder: Path, stayed: Collection[str]) -> None:
-    """Replace links to the project's own files with copies. They may be earlier results, which the job overwrites."""
+def _copy_small_files(folder: Path) -> None:
+    """Replace links with copies, so that a script does not change the originals, nor return what others write there."""
     files = _stat_files(folder)
-    links = {name: files[name] for name in files if (folder / name).is_symlink() and files[name][0]}
-    for name in _smallest_within_limits(
-        {name: links[name] for name in links if name in stayed or name.partition("/")[0] in stayed}
-    ):
-        with suppress(OSError), (folder / name).open("rb") as source, atomically(folder / name, sync=False) as copy:
-            shutil.copyfileobj(source, copy)
+    links = {name: files[name] for name in files if (folder / name).is_symlink() and files[name][1]}
+    for name in _smallest_within_limits(links):
+        with suppress(OSError), (folder / name).open("rb") as source:
+            mode = os.fstat(source.fileno()).st_mode & 0o777 | 0o600
+            with atomically(folder / name, mode, sync=False) as copy:
+                shutil.copyfileobj(source, copy)
 
 
 def _smallest_within_limits(files: dict[str, list[int]]) -> list[str]:

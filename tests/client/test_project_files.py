@@ -114,9 +114,10 @@ def test_data_that_stayed_is_found_in_the_base_or_explained(cluster: Cluster, jo
     write(job.folder, {".gitignore": "*.npy", "settings/x.npy": "", "y.npy": ""})
     many = {f"images/{number}": "" for number in range(300)}
     write(base, {"settings/x.npy": "here", "out/old": "", "rows.csv": "other", "stale.py": "", **many})
+    script = with_project(script_job(str(job.folder / "model.py")))
     with Client(address) as client:
-        client.submit(job, "job")
-    folder, before = open_project(address, "job", job, base), content(base)
+        client.submit(script, "job")
+    folder, before = open_project(address, "job", script, base), content(base)
     assert content(folder) == FILES | {"settings/x.npy": "here", "out/old": ""}
     assert len(os.listdir(folder / "images")) == 300
     assert "y.npy was not sent with the job, because .gitignore lists it" in missing_file_hint(
@@ -156,15 +157,22 @@ def test_written_files_outlast_an_interruption_and_come_back(cluster: Cluster, j
     assert content(cluster.folder / "later") == written | {"latest.pt": "best"}
 
 
-def test_a_linked_file_that_the_job_overwrites_comes_back(cluster: Cluster, job: Job) -> None:
+def test_files_of_the_base_come_back_only_if_the_script_has_changed_them(
+    cluster: Cluster, job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
     address, base = cluster.server().address, cluster.folder / "base"
-    write(base, {"model.pt": "old", "data.npy": "unchanged"})
+    script = with_project(script_job(str(job.folder / "model.py")))
+    write(base, {"large.pt": "x" * 100, "large.npy": "x" * 100, "results.log": "", "worker.log": "old"})
+    monkeypatch.setattr(project, "MAX_PROJECT_BYTES", 50)
+    written = {"large.pt": "trained", "results.log": "new"}
     with Client(address) as client:
-        client.submit(job, "job")
-        write(folder := open_project(address, "job", job, base), {"model.pt": "trained"})
+        client.submit(script, "job")
+        write(folder := open_project(address, "job", script, base), written)
+        write(base, {"worker.log": "longer"})
         assert return_files(address, "job", folder) == ""
         fetch_into_empty_folder(client, "job", cluster.folder / "out")
-    assert content(cluster.folder / "out") == {"model.pt": "trained"}
+    assert content(cluster.folder / "out") == written
+    assert content(base)["results.log"] == ""
 
 
 def test_a_file_that_changes_during_the_upload_is_sent_again(

@@ -68,6 +68,7 @@ def write_project() -> None:
     files = {
         "table.csv": "\n".join(["age,city,shop,bought", *labelled, ""]),
         "new.csv": NEW_ROWS,
+        "own.py": f"from {LogisticRegression.__module__} import LogisticRegression as Base\nclass Own(Base): ...\n",
         "worker/line.csv": "x,y\n" + "".join(f"{n / 8},{n / 4 + 1.5}\n" for n in range(8)),
         "worker/slow.py": slow_model(0) + '\nprint("the model is loaded")\n',
         "script/loop.py": _LOOP,
@@ -137,13 +138,17 @@ def _anonymous() -> Iterator[None]:
 
 
 def write_models(folder: Path) -> dict[str, Any]:
-    """Save a model of each kind of encoding in a subfolder; return their predictions."""
+    """Save a model of each kind of encoding, and one with its own code, in subfolders; return their predictions."""
     expected = {}
     for name in ("one-hot", "hashed"):
         result = train(is_hashed=name == "hashed")
         result.save(folder / name)
         expected[name] = predictions(result.model)
-    return expected
+    result = ps.train(
+        "own.py:Own", "table.csv", label="bought", standardize=True, missing="mean", steps=STEPS, workers=0
+    )
+    result.save(folder / "own")
+    return expected | {"own": predictions(result.model)}
 
 
 @_anonymous()

@@ -35,10 +35,10 @@ def test_new_files_have_the_shape_of_the_fixture(fixture: Fixture, project: Path
     assert now == before, f"{fixture.advice}\nnew: {sorted(now - before)}\ngone: {sorted(before - now)}"
 
 
-@pytest.mark.parametrize("name", ["one-hot", "hashed"])
+@pytest.mark.parametrize("name", ["one-hot", "hashed", "own"])
 def test_a_saved_model_predicts_the_same(name: str) -> None:
     expected = MODELS.copy()
-    assert_same(samples.predictions(ps.load(f"stored/{name}")), expected[name], MODELS)
+    assert_same(samples.predictions(ps.load(f"stored/{name}", base=".")), expected[name], MODELS)
 
 
 @pytest.mark.parametrize("name", ["finished", "unfinished"])

@@ -105,7 +105,7 @@ class WorkerService(object):
 class FileServiceStub(object):
     """The files that travel with a job whose `project` is set, and those that it returns. The project is a ZIP archive of
     plain files with relative names, up to 100 MB and 10,000 files when unpacked. Returned files are a stream that only
-    the server's quota limits, see docs/wire-format.md#returned-files. The server looks into neither.
+    the server's quota limits, see models/files/returned_files.py. The server looks into neither.
     DATA_LOSS: the server cannot save them.
     """
 
@@ -140,7 +140,7 @@ class FileServiceStub(object):
 class FileServiceServicer(object):
     """The files that travel with a job whose `project` is set, and those that it returns. The project is a ZIP archive of
     plain files with relative names, up to 100 MB and 10,000 files when unpacked. Returned files are a stream that only
-    the server's quota limits, see docs/wire-format.md#returned-files. The server looks into neither.
+    the server's quota limits, see models/files/returned_files.py. The server looks into neither.
     DATA_LOSS: the server cannot save them.
     """
 
@@ -208,7 +208,7 @@ def add_FileServiceServicer_to_server(servicer, server):
 class FileService(object):
     """The files that travel with a job whose `project` is set, and those that it returns. The project is a ZIP archive of
     plain files with relative names, up to 100 MB and 10,000 files when unpacked. Returned files are a stream that only
-    the server's quota limits, see docs/wire-format.md#returned-files. The server looks into neither.
+    the server's quota limits, see models/files/returned_files.py. The server looks into neither.
     DATA_LOSS: the server cannot save them.
     """
 
