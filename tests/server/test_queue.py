@@ -180,7 +180,7 @@ def test_a_detached_job_is_listed_watched_exported_and_fetched_by_the_same_comma
     predicted = team.run("alice", "predict", "Line", "data.npz", "--base", ".").split()
     np.testing.assert_allclose([*map(float, predicted)], team.x @ team.descent(0.01), rtol=1e-9)
     run = json.loads(team.run("alice", *first, "--json").splitlines()[-1])["run"]
-    np.testing.assert_allclose(ps.load(team.folder / run).theta["w"], team.descent(0.01), rtol=1e-12)
+    np.testing.assert_allclose(ps.load(team.folder / run, base=team.folder).theta["w"], team.descent(0.01), rtol=1e-12)
     assert len(json.loads(team.run("carol", "jobs", "--json"))["jobs"]) == 2
 
 
@@ -222,7 +222,9 @@ def test_ctrl_c_removes_a_waiting_job_from_the_queue_and_the_same_command_submit
         team.hold.unlink()
         team.run("alice", *command)
         assert states(client) == [("other", "done"), ("mine", "done")]
-    np.testing.assert_allclose(ps.load(team.folder / "run").theta["w"], team.descent(0.02), rtol=1e-12)
+    np.testing.assert_allclose(
+        ps.load(team.folder / "run", base=team.folder).theta["w"], team.descent(0.02), rtol=1e-12
+    )
 
 
 @pytest.mark.long

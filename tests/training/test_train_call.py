@@ -309,9 +309,9 @@ def test_a_model_that_cannot_be_copied_is_an_error_with_a_remedy(tmp_path: Path)
 def test_a_replaced_model_is_not_loaded(tmp_path: Path) -> None:
     ps.train(Line(), (X, Y), workers=1, epochs=1, run=tmp_path / "run")
     [file] = (tmp_path / "run").glob("*.pickle")
-    file.write_bytes(b"something else")
+    file.write_bytes(file.read_bytes() + b"something else")
     with pytest.raises(ps.RequestError, match="does not match the hash in its name"):
-        ps.load(tmp_path / "run")
+        ps.load(tmp_path / "run", trust=True)
 
 
 def test_the_workers_of_a_server_get_the_name_of_a_class_in_a_file(tmp_path: Path) -> None:

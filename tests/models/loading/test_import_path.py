@@ -184,7 +184,7 @@ USE = """
 import numpy as np
 import paramserver as ps
 
-model = ps.load("model")
+model = ps.load("model", trust=True)
 import config
 print(config.PROJECT, model.predict(np.eye(4))[0])
 """

@@ -72,7 +72,7 @@ def test_the_folder_of_the_model_takes_precedence_over_the_folder_of_the_script(
     script = """
 print(train("a", workers=1).theta["w"][0], (a := train("a")).theta["w"][0])
 a.save("saved")
-print(ps.load("saved").predict(np.eye(4))[0])
+print(ps.load("saved", trust=True).predict(np.eye(4))[0])
 """
     assert run(tmp_path, "import helper", script).split() == ["1.0", "1.0", "1.0"]
 

@@ -114,4 +114,5 @@ def test_an_unfinished_run_gives_the_module_so_far(tmp_path: Path) -> None:
         ps.train(module(), DATA, loss=torch.nn.MSELoss(), steps=10**6, workers=0, run=tmp_path, progress=interrupt)
     expected = module()
     ps.train(expected, DATA, loss=torch.nn.MSELoss(), steps=found[0], workers=0)
-    torch.testing.assert_close(load(tmp_path).state_dict(), expected.state_dict(), rtol=0, atol=0)
+    for loaded in (load(tmp_path, trust=True), load(tmp_path, module)):
+        torch.testing.assert_close(loaded.state_dict(), expected.state_dict(), rtol=0, atol=0)

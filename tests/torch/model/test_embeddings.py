@@ -103,7 +103,7 @@ def test_kills_do_not_change_the_result_and_the_whole_module_is_returned(tmp_pat
     assert found.metrics == expected.metrics
     assert [each.loss for each in found.validations] == [each.loss for each in expected.validations]
     assert {*found.theta} == {*there.state_dict()}
-    again = load(tmp_path / "run")
+    again = load(tmp_path / "run", there)
     for name, tensor in there.named_parameters():
         assert torch.equal(here.state_dict()[name], tensor)
         assert torch.equal(again.state_dict()[name], tensor)

@@ -89,9 +89,9 @@ def test_ten_billion_rows_train_and_predict_and_the_module_stays_unchanged(tmp_p
 
     expected = result.predict(IDS)
     result.save(tmp_path / "saved")
-    for source in (tmp_path / "saved", tmp_path / "run"):
-        np.testing.assert_array_equal(ps.load(source).predict(IDS), expected)
-        loaded = copy.deepcopy(load(source).to("cpu"))
+    for source, permission in ((tmp_path / "saved", {"trust": True}), (tmp_path / "run", {"model": Net})):
+        np.testing.assert_array_equal(ps.load(source, **permission).predict(IDS), expected)
+        loaded = copy.deepcopy(load(source, **permission).to("cpu"))
         np.testing.assert_allclose(loaded(torch.from_numpy(IDS)).detach(), expected, atol=1e-12)
     assert not load(result).user(torch.tensor([0])).any()
     with pytest.raises(ps.ParamserverError, match=r"user reads its rows from a trained model.*start="):

@@ -59,7 +59,7 @@ def test_a_module_learns_in_worker_processes(tmp_path: Any) -> None:
     result = ps.train(net, (X, Y), loss=LOSS, workers=2, **PRIVATE)
     assert (net(X).argmax(1) == Y).float().mean() > 0.85
     result.save(tmp_path / "model")
-    assert ps.load(tmp_path / "model").privacy.epsilon == result.privacy.epsilon
+    assert ps.load(tmp_path / "model", trust=True).privacy.epsilon == result.privacy.epsilon
 
 
 @pytest.mark.parametrize(

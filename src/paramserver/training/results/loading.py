@@ -147,7 +147,7 @@ def _refuse_code_in(folder: Path, origin: str, access: Access) -> None:
 
 
 def _why_not_loaded(folder: Path, job: Job, code: ModelCode) -> str:
-    what = printable(code.name or _class_name(job))
+    what = printable(code.name or ("a PyTorch module" if code.framework else _class_name(job)))
     ways = _ways(job, code, has_pickle=bool(_pickle_of(job)))
     if code.name:
         return f"the model in {folder} has code of its own ({what}), which runs only if you permit it: {ways}"
