@@ -115,9 +115,8 @@ class Compose(AbstractContextManager["Compose"]):
 
     def watch(self, container: str) -> None:
         """Record the counters of a container until it ends."""
-        # The processes run as this user, and nobody else may see how much they have read.
-        owner = (ROOT / "docker-compose.yml").stat()
-        command = f"exec --user {owner.st_uid}:{owner.st_gid} {container} sh -c"
+        # The entry point switches to the user of the processes. Nobody else may see how much they have read.
+        command = f"exec {container} docker-entrypoint.sh sh -c"
         self.start(command, PRINT_COUNTERS, output=self.folder / container)
 
     def usage(self, container: str) -> Usage:

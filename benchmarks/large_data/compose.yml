@@ -18,14 +18,14 @@ services:
 
   worker: *limited
 
-  worker-key: *image
-
   client:
     <<: *limited
     volumes: ["${SCRATCH}/runs:/job/runs"]
 
   s3:
     <<: *image
+    # The entry point would switch to a user who cannot write to /store.
+    entrypoint: []
     user: root
     command: [weed, server, -s3, -dir=/store, -ip=127.0.0.1, -ip.bind=0.0.0.0, -volume.max=100]
     environment: [AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_DEFAULT_REGION, AWS_ENDPOINT_URL]

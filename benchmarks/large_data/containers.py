@@ -94,7 +94,7 @@ def server_status(compose: Compose) -> Any:
 def reset(compose: Compose) -> None:
     """Remove the workers with their caches, and the server with its state. The bucket stays."""
     compose.docker("compose kill server worker")
-    compose.docker("compose rm --stop --force --volumes server worker worker-key")
+    compose.docker("compose rm --stop --force --volumes server worker")
     compose.docker("volume rm", f"{compose.name}_state")
 
 

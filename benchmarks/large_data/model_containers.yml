@@ -16,9 +16,7 @@ services:
     # Each container gets a state volume of its own.
     volumes: [/job/state]
 
-  worker:
-    <<: *limited
-    volumes: ["key:/job/key:ro"]
+  worker: *limited
 
   # The runs are in the job's folder, so that workers can read the model from which the next day starts.
   client:

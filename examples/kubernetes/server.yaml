@@ -27,7 +27,7 @@ spec:
           command: [python, /job/files/rank_0.py]
           # The last argument is a job file or a script. With --listen, the files are sent to the other workers.
           args: [paramserver, launch, --listen, "0.0.0.0:50051", --run, /job/runs/training, /job/files/job.toml]
-          # /job/files is read-only, so the files that a script writes come back here.
+          # In /job, `launch` would take all of /job for a script's project.
           workingDir: /job/runs
           env:
             # The number of workers: this pod and those of workers.yaml.

@@ -5,8 +5,9 @@ x-s3: &s3 [AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_DEFA
 
 services:
   worker:
-    command: [python, -m, paramserver.worker, --server, "server:50051", --base, folder, --accept-code,
-              --allow-path, "${DATA_URL:?set it to the folder that jobs may read, such as s3://bucket/clicks}"]
+    command: >
+      paramserver work --server server:50051 --base folder
+      --allow-path "${DATA_URL:?set it to the folder that jobs may read, such as s3://bucket/clicks}"
     environment: *s3
 
   # The client lists the files, and reads the test data.

@@ -10,23 +10,30 @@ services:
     extends: { file: ../../docker-compose.yml, service: server }
     ports: !reset []
 
+  # The sites get a key that can only compute.
   worker-key:
-    extends: { file: ../../docker-compose.yml, service: worker-key }
+    extends: { file: ../team/compose.yml, service: worker-key }
 
   north:
     extends: { file: ../../docker-compose.yml, service: worker }
-    command: [paramserver, work, --server, "server:50051", --site, folder, --name, north]
-    # This replaces the folder that all workers share in docker-compose.yml.
-    volumes: ["./north:/job/folder:ro"]
+    command: paramserver work --server server:50051 --site folder --name north
+    depends_on:
+      worker-key: { condition: service_completed_successfully }
+    # These replace the folder and the key that all workers share in docker-compose.yml.
+    volumes: ["./north:/job/folder:ro", "worker-key:/job/key:ro"]
 
   south:
     extends: { file: ../../docker-compose.yml, service: worker }
-    command: [paramserver, work, --server, "server:50051", --site, folder, --name, south]
-    volumes: ["./south:/job/folder:ro"]
+    command: paramserver work --server server:50051 --site folder --name south
+    depends_on:
+      worker-key: { condition: service_completed_successfully }
+    volumes: ["./south:/job/folder:ro", "worker-key:/job/key:ro"]
 
   client:
     extends: { file: ../../docker-compose.yml, service: client }
-    command: [paramserver, train, job.toml, --server, "server:50051"]
+    command: paramserver train job.toml --server server:50051
+    environment:
+      RUN_AS_OWNER_OF: job.toml
     volumes:
       - ./job.toml:/job/job.toml:ro
       # An empty folder replaces the shared one.

@@ -40,6 +40,11 @@ if run.is_main:
     return (ROOT / "examples/own_loop.py").read_text(encoding="utf-8").replace("best)", "best, shards=4)") + end
 
 
+def returned_file(run: Path, name: str) -> Path:
+    """Return the path in a run directory of a file that the script has written."""
+    return run / "files" / name
+
+
 class Shell:
     """Runs command lines in a folder, with further environment variables."""
 

@@ -10,13 +10,14 @@ import secrets
 import shutil
 import sys
 from collections.abc import Iterator
+from importlib.metadata import version as installed_version
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 import paramserver as ps
-from tests.containers.commands import ROOT, SLOW_MODEL, Shell, hashing_script, wait_until
+from tests.containers.commands import ROOT, SLOW_MODEL, Shell, hashing_script, returned_file, wait_until
 from tests.package import copy_sources
 from tests.support.processes.gate import Gate
 
@@ -24,6 +25,7 @@ from tests.support.processes.gate import Gate
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(1200)]
 
 UP = "docker compose up --build --scale worker=2 --exit-code-from client"
+TEAM = "docker-compose.yml:examples/team/compose.yml"
 
 #: The owner of the copy. Root chooses another user, so that file permissions apply.
 OWNER = (os.getuid(), os.getgid()) if os.getuid() else (4321, 8765)
@@ -43,6 +45,24 @@ batch_size = 32
 steps = 600
 """
 
+#: Each process of the loader prepares two batches of 39 MB. Docker's default for shared memory is 64 MB.
+PICTURES = """
+import sys
+import torch
+from paramserver.torch import join
+
+pictures = torch.utils.data.TensorDataset(torch.ones(256, 3, 224, 224))
+loader = torch.utils.data.DataLoader(pictures, batch_size=64, num_workers=2)
+model = torch.nn.Conv2d(3, 1, 1, stride=32)
+run = join(model)
+for epoch in run.epochs(1):
+    for step in run.steps(loader):
+        for (batch,) in step:
+            step.backward(model(batch).mean())
+        model.zero_grad()
+print("finished with", sys.argv[1:])
+"""
+
 
 def give_to_owner(folder: Path) -> None:
     for path in (folder, *folder.rglob("*")):
@@ -56,17 +76,25 @@ def clone(tmp_path: Path) -> Iterator[Shell]:
     folder, name = tmp_path / "clone", f"paramserver-test-{secrets.token_hex(4)}"
     copy_sources(folder)
     shutil.copytree(ROOT / "examples", folder / "examples", ignore=shutil.ignore_patterns("__pycache__"))
-    for part in ("Dockerfile", ".dockerignore"):
+    for part in ("Dockerfile", ".dockerignore", "docker-entrypoint.sh"):
         shutil.copy(ROOT / part, folder)
-    text = (ROOT / "docker-compose.yml").read_text(encoding="utf-8")
-    text = text.replace("image: paramserver", f"image: {name}").replace("127.0.0.1:50051:", "127.0.0.1::")
-    (folder / "docker-compose.yml").write_text(text, encoding="utf-8")
+    for file in TEAM.split(":"):
+        text = (ROOT / file).read_text(encoding="utf-8").replace("image: paramserver", f"image: {name}")
+        (folder / file).write_text(re.sub(r"127\.0\.0\.1:\d+:", "127.0.0.1::", text), encoding="utf-8")
     give_to_owner(folder)
-    shell = Shell(folder, COMPOSE_PROJECT_NAME=name, EXTRAS="sklearn,autograd")
+    shell = Shell(folder, COMPOSE_PROJECT_NAME=name)
     shell.run("docker info")
     yield shell
     shell.run("docker compose down --volumes --remove-orphans --timeout 0")
     shell.run(f"docker image rm --force {name}")
+
+
+def use_scripts(clone: Shell) -> None:
+    """Select the example for scripts. Its image gets this machine's Python and PyTorch, so that the bits are equal."""
+    torch = installed_version("torch").partition("+")[0]
+    (clone.folder / "examples/requirements.txt").write_text(f"torch=={torch}\n", encoding="utf-8")
+    python = f"{sys.version_info.major}.{sys.version_info.minor}"
+    clone.environment |= {"COMPOSE_FILE": TEAM, "PYTHON_VERSION": python}
 
 
 def wait_for_snapshot(clone: Shell) -> int:
@@ -100,16 +128,45 @@ def interrupt(clone: Shell) -> int:
     return version
 
 
+def owners(folder: Path) -> set[tuple[int, int]]:
+    return {(path.lstat().st_uid, path.lstat().st_gid) for path in (folder, *folder.rglob("*"))}
+
+
 def only_run(clone: Shell, expected: ps.Result) -> Path:
     """Return the only run directory, which must belong to the owner and have the expected result."""
     (run,) = (path for path in (clone.folder / "runs").iterdir() if not path.name.startswith("."))
     assert json.loads((run / "result.json").read_bytes())["theta_sha256"] == expected.theta_sha256
-    assert {(path.stat().st_uid, path.stat().st_gid) for path in (run.parent, run, *run.rglob("*"))} == {OWNER}
+    assert owners(run.parent) == {OWNER}
     return run
 
 
 def first_step(output: str) -> int:
     return int(re.findall(r"train +step (\d+)/", output)[0])
+
+
+def test_the_command_of_the_readme_uses_all_four_workers(clone: Shell) -> None:
+    (up,) = re.findall(r"docker compose up .*", (ROOT / "README.md").read_text(encoding="utf-8"))
+    output = clone.run(up)
+    assert re.findall(r"step \d+/.* (\d+) workers", output)[-1] == "4", output
+    assert "left out" not in output
+    only_run(clone, ps.train(ps.Job.from_toml(ROOT / "examples/digits.toml"), workers=0))
+
+
+@pytest.mark.skipif(OWNER[0] == os.getuid(), reason="only root can give files to other users")
+def test_results_belong_to_the_owner_of_runs_if_the_data_belongs_to_root(clone: Shell) -> None:
+    (clone.folder / "runs").mkdir()
+    give_to_owner(clone.folder / "runs")
+    clone.environment |= {"FOLDER": str(clone.folder / "shared"), "JOB": "line.toml"}
+    clone.run("mkdir shared; cp examples/line.* shared; chmod -R a+rX shared")
+    clone.run(UP)
+    only_run(clone, ps.train(ps.Job.from_toml(ROOT / "examples/line.toml"), workers=0))
+
+
+def test_a_command_has_no_privileges_even_if_the_folder_belongs_to_root(clone: Shell) -> None:
+    # Under rootless Docker, every folder of the user looks like this one.
+    clone.environment["FOLDER"] = "/usr/local/bin"
+    status = clone.run("docker compose build server; docker compose run --rm -T --no-deps worker cat /proc/self/status")
+    assert re.findall(r"^(?:Uid|CapEff|NoNewPrivs):\s+(\w+)", status, re.MULTILINE) == ["0", "0" * 16, "1"]
 
 
 def test_an_example_continues_after_the_server_was_killed(clone: Shell) -> None:
@@ -143,7 +200,7 @@ def test_a_private_folder_continues_after_the_server_was_killed(clone: Shell, tm
 
 def test_a_script_and_a_job_file_wait_in_one_queue_and_end_like_local_runs(clone: Shell, tmp_path: Path) -> None:
     examples, local = clone.folder / "examples", tmp_path / "local"
-    (examples / "requirements.txt").write_text("torch\n", encoding="utf-8")
+    use_scripts(clone)
     (examples / "own_loop.py").write_text(hashing_script(), encoding="utf-8")
     shutil.copytree(examples, local)
     Shell(local, PARAMSERVER_KEY_FILE=str(tmp_path / "key")).run(
@@ -173,17 +230,39 @@ def test_a_script_and_a_job_file_wait_in_one_queue_and_end_like_local_runs(clone
             first.kill()
     assert "waits for its turn" in output
     assert "epoch 9" in output
-    returned = clone.folder / "runs/own_loop"
-    assert (returned / "out/hash.txt").read_bytes() == (local / "out/hash.txt").read_bytes()
-    assert (returned / "best.pt").read_bytes() == (local / "best.pt").read_bytes()
-    shutil.rmtree(returned)
+    run = clone.folder / "runs/own_loop"
+    for name in ("out/hash.txt", "best.pt"):
+        assert returned_file(run, name).read_bytes() == (local / name).read_bytes()
+    assert owners(run) == {OWNER}
+    shutil.rmtree(run)
     only_run(clone, calm)
     # The command of the documentation finds the finished run, and brings its files again.
     clone.run("JOB=own_loop.py docker compose up --scale worker=3 --exit-code-from client")
-    assert (returned / "best.pt").read_bytes() == (local / "best.pt").read_bytes()
+    assert returned_file(run, "best.pt").read_bytes() == (local / "best.pt").read_bytes()
+
+
+def test_a_script_gets_its_arguments_and_enough_shared_memory_for_pictures(clone: Shell) -> None:
+    use_scripts(clone)
+    (clone.folder / "examples/pictures.py").write_text(PICTURES, encoding="utf-8")
+    give_to_owner(clone.folder / "examples")
+    clone.environment["JOB"] = "pictures.py --size 224"
+    assert "finished with ['--size', '224']" in clone.run(UP.replace("worker=2", "worker=1"))
+
+
+def test_the_dashboard_shows_its_page_with_a_key_that_can_only_read(clone: Shell) -> None:
+    clone.environment["COMPOSE_FILE"] = TEAM
+    clone.run("docker compose up --detach --build dashboard")
+    wait_until(lambda: "http://" in clone.run("docker compose logs dashboard"), "the dashboard prints its link")
+    secret = re.findall(r":8050/(\S+)", clone.run("docker compose logs dashboard"))[-1]
+    in_dashboard = "docker compose exec -T dashboard"
+    clone.run(
+        f"{in_dashboard} python -c 'from urllib.request import urlopen; urlopen(\"http://127.0.0.1:8050/{secret}\")'"
+    )
+    assert "role viewer" in clone.run(f"{in_dashboard} paramserver key list --server server:50051", status=None)
 
 
 def test_the_code_of_a_job_finds_no_key_that_can_do_more_than_compute(clone: Shell) -> None:
+    clone.environment["COMPOSE_FILE"] = TEAM
     clone.run("docker compose up --detach --build --wait --scale worker=2 server worker")
     in_worker = "docker compose exec -T worker"
     key = clone.run("docker compose exec -T server paramserver key").strip()
@@ -195,9 +274,9 @@ def test_the_code_of_a_job_finds_no_key_that_can_do_more_than_compute(clone: She
     assert clone.run(f"{in_worker} cat key/key") == before
 
 
-def test_a_worker_can_write_its_cache_to_a_disk(clone: Shell) -> None:
+def test_a_worker_can_write_its_cache_to_a_volume(clone: Shell) -> None:
     clone.run("docker compose build server")
-    script = "touch ${XDG_CACHE_HOME:?}/file && stat --file-system --format %T $XDG_CACHE_HOME"
+    script = "cd ${XDG_CACHE_HOME:?} && mountpoint . && touch file && stat --file-system --format %T ."
     assert "tmpfs" not in clone.run(f"docker compose run --rm -T --no-deps worker sh -c '{script}'")
 
 
@@ -221,6 +300,7 @@ def test_each_site_sees_only_its_own_rows(clone: Shell) -> None:
         for site in ("north", "south")
     }
     (result,) = clone.folder.glob("runs/*/result.json")
+    assert owners(clone.folder / "runs") == {OWNER}
     # A fifth of the rows is test data.
     assert json.loads(result.read_bytes())["sites"] == {site: 0.8 * len(rows) for site, rows in lines.items()}
     line = np.polyfit(*np.loadtxt([*lines["north"], *lines["south"]], delimiter=",", unpack=True), deg=1)

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.containers.commands import ROOT, SLOW_MODEL, Shell, hashing_script, wait_until
+from tests.containers.commands import ROOT, SLOW_MODEL, Shell, hashing_script, returned_file, wait_until
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(1800)]
 
@@ -126,7 +126,7 @@ def test_a_script_ends_like_a_local_run_and_its_files_are_on_the_volume(example:
     example.run(printed("kubectl cp").replace("kubectl delete pod files --now", "kubectl cp train.py files:/tmp/"))
     example.run("kubectl exec files -- sh -ec 'cd /tmp; paramserver launch --processes 1 train.py'")
     for name in ("out/hash.txt", "best.pt"):
-        example.run(f"kubectl exec files -- cmp /tmp/{name} /job/runs/{name}")
+        example.run(f"kubectl exec files -- cmp /tmp/{name} {returned_file(Path('/job/runs/training'), name)}")
 
 
 @pytest.mark.parametrize(

@@ -13,18 +13,20 @@ services:
     ports: !reset []
 
   worker-key:
-    extends: { file: ../../../docker-compose.yml, service: worker-key }
+    extends: { file: ../../team/compose.yml, service: worker-key }
 
   worker:
     extends: { file: ../../../docker-compose.yml, service: worker }
-    command: [python, folder/worker.py]
+    command: python folder/worker.py
+    depends_on:
+      worker-key: { condition: service_completed_successfully }
     # A worker exits when the job has ended, so only a crash needs a restart.
     restart: on-failure
-    volumes: [".:/job/folder:ro"]
+    volumes: [".:/job/folder:ro", "worker-key:/job/key:ro"]
 
   client:
     extends: { file: ../../../docker-compose.yml, service: client }
-    command: [python, folder/client.py]
+    command: python folder/client.py
     volumes: [".:/job/folder:ro"]
 
 volumes:
