@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -61,6 +62,35 @@ for epoch in run.epochs(1):
             step.backward(model(batch).mean())
         model.zero_grad()
 print("finished with", sys.argv[1:])
+"""
+
+
+#: Writes its file when the test has measured the memory, and only once.
+LARGE = """
+import hashlib, os, time
+
+print("ready", flush=True)
+while not os.path.exists("/job/folder/.go"):
+    time.sleep(0.1)
+if not os.path.exists("digest"):
+    digest = hashlib.sha256()
+    with open("model.pt", "wb") as file:
+        for _ in range(1000):
+            digest.update(block := os.urandom(10**6))
+            file.write(block)
+    open("digest", "w").write(digest.hexdigest())
+"""
+
+NETWORK = """
+import torch
+from paramserver.torch import Model
+
+class Net(torch.nn.Sequential):
+    def __init__(self):
+        super().__init__(torch.nn.Linear(1, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1), torch.nn.Flatten(0))
+
+def network():
+    return Model(Net, torch.nn.MSELoss())
 """
 
 
@@ -247,6 +277,62 @@ def test_a_script_gets_its_arguments_and_enough_shared_memory_for_pictures(clone
     give_to_owner(clone.folder / "examples")
     clone.environment["JOB"] = "pictures.py --size 224"
     assert "finished with ['--size', '224']" in clone.run(UP.replace("worker=2", "worker=1"))
+
+
+def peak_memory(clone: Shell, service: str) -> int:
+    """Return the largest peak of resident memory among the processes of a container, in bytes; 0 if it has ended."""
+    output = clone.run(f"docker compose exec -T {service} sh -c 'grep -h VmHWM /proc/[0-9]*/status'", status=None)
+    return max(map(int, re.findall(r"VmHWM:\s+(\d+) kB", output)), default=0) << 10
+
+
+def test_a_large_file_comes_back_after_an_interruption_without_passing_through_memory(clone: Shell) -> None:
+    (clone.folder / "examples/large.py").write_text(LARGE, encoding="utf-8")
+    give_to_owner(clone.folder / "examples")
+    clone.environment |= {"COMPOSE_FILE": TEAM, "JOB": "large.py"}
+    clone.run("docker compose up --detach --build worker client")
+    wait_until(lambda: "ready" in clone.run("docker compose logs client"), "the script starts")
+    before = {service: peak_memory(clone, service) for service in ("server", "client")}
+    # The client misses the end of the job, and then loses its connection.
+    clone.run("docker compose pause client; touch examples/.go")
+    wait_until(lambda: " done " in clone.run("docker compose exec -T server paramserver jobs"), "the file is uploaded")
+    peaks = {"server": peak_memory(clone, "server"), "client": 0}
+    clone.run("docker compose kill client; docker compose up --detach --no-deps client")
+
+    def has_ended() -> bool:
+        peaks["server"] = max(peaks["server"], peak_memory(clone, "server"))
+        peaks["client"] = max(peaks["client"], peak_memory(clone, "client"))
+        return not clone.run("docker compose ps --quiet client")
+
+    wait_until(has_ended, "the client ends")
+    assert "model.pt to runs/large/files-" in clone.run("docker compose logs --tail 1 client")
+    run = clone.folder / "runs/large"
+    with returned_file(run, "model.pt").open("rb") as file:
+        assert hashlib.file_digest(file, "sha256").hexdigest() == returned_file(run, "digest").read_text()
+    print({service: f"{before[service] / 1e6:.0f} MB, then {peak / 1e6:.0f} MB" for service, peak in peaks.items()})
+    assert all(0 < peak < before[service] + 200e6 for service, peak in peaks.items())
+
+
+@pytest.mark.parametrize("use", ["huber.py:Huber", "net.py:network"])
+def test_a_model_predicts_on_the_host_with_another_key_from_a_renamed_folder(
+    clone: Shell, tmp_path: Path, use: str
+) -> None:
+    examples = clone.folder / "examples"
+    if use.startswith("net"):
+        use_scripts(clone)
+    (examples / "net.py").write_text(NETWORK, encoding="utf-8")
+    (examples / "rows.csv").write_text("x,y\n" + "".join(f"{n / 20},{n / 10 + 0.5}\n" for n in range(20)))
+    job = f'task.use = "{use}"\ndata.source = "rows.csv"\ntrain.steps = 50\n'
+    (examples / "mine.toml").write_text(job, encoding="utf-8")
+    give_to_owner(examples)
+    expected = ps.train(ps.Job.from_toml(examples / "mine.toml"), workers=0).predict(examples / "rows.csv")
+    clone.environment["JOB"] = "mine.toml"
+    clone.run(UP)
+    (run,) = (clone.folder / "runs").iterdir()
+    renamed = shutil.copytree(examples, tmp_path / "renamed")
+    host = Shell(renamed, HOME=str(tmp_path))
+    predict = f"{sys.executable} -m paramserver.cli predict {run} rows.csv"
+    assert "--base" in host.run(predict, status=2)
+    assert [*map(float, host.run(f"{predict} --base .").split())] == pytest.approx(expected, abs=1e-4)
 
 
 def test_the_dashboard_shows_its_page_with_a_key_that_can_only_read(clone: Shell) -> None:

@@ -114,5 +114,7 @@ def test_an_unfinished_run_gives_the_module_so_far(tmp_path: Path) -> None:
         ps.train(module(), DATA, loss=torch.nn.MSELoss(), steps=10**6, workers=0, run=tmp_path, progress=interrupt)
     expected = module()
     ps.train(expected, DATA, loss=torch.nn.MSELoss(), steps=found[0], workers=0)
-    for loaded in (load(tmp_path, trust=True), load(tmp_path, module)):
-        torch.testing.assert_close(loaded.state_dict(), expected.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(load(tmp_path, trust=True).state_dict(), expected.state_dict(), rtol=0, atol=0)
+    # A snapshot lacks the frozen layer, which a new module could have with other values.
+    with pytest.raises(ps.ModelError, match=r"lack 0\.weight"):
+        load(tmp_path, module)
